@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Exponential backoff: the delay doubles with each failure, and is reset by a run that lasts as long as the
-/// maximum delay.
+/// Exponential backoff for restarts. The delay doubles with each failure. It is reset once the job or host
+/// has stayed up for as long as the maximum delay.
 pub(crate) struct Backoff {
     first: Duration,
     max: Duration,
@@ -15,7 +15,7 @@ impl Backoff {
         Self { first, max, next: first }
     }
 
-    /// Returns the delay after a run that failed after `uptime`.
+    /// Returns how long to wait before restarting a job or host that failed after running for `uptime`.
     pub(crate) fn after_failure(&mut self, uptime: Duration) -> Duration {
         let delay = if uptime >= self.max { self.first } else { self.next };
         self.next = (delay * 2).min(self.max);

@@ -1,14 +1,15 @@
-//! Claim numbers. If two actors claim the same name, the claim with the lower number wins on all nodes.
+//! Priority numbers of claims. If two actors claim the same name, the claim with the lower number wins on all
+//! nodes.
 //!
-//! The claiming node derives the number from how many members it can reach. After a partition, the side that
-//! had at least half of the members therefore keeps the claim. After a pause of the holder, its successor
-//! keeps the claim.
+//! The claiming node derives the number from how many members it can reach. After a partition heals, the side
+//! that had at least half of the members therefore keeps the claim. If the claiming node was paused and
+//! another node took over the name, that other node keeps the claim.
 //!
 //! | previous claim | at least half reachable | fewer than half reachable |
 //! |---|---|---|
 //! | none | the node's start time, in seconds | start time + 2^40 |
 //! | ended gracefully | previous number - 1 | previous number + 1,000 |
-//! | holder died | previous number - 1,000 | previous number + 1,000 |
+//! | its node died | previous number - 1,000 | previous number + 1,000 |
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -22,20 +23,21 @@ use crate::entry::Entry;
 /// A name and a message KIND. One actor at a time can claim each pair.
 pub(crate) type ClaimKey = (Arc<str>, Arc<str>);
 
-/// The amounts subtracted from the previous claim number after a graceful release and after the holder's
-/// death.
+/// The amount subtracted from the previous claim's priority number if that claim was released gracefully.
+/// `DEATH_STEP` is subtracted instead if the claim's node died.
 const GRACEFUL_STEP: u64 = 1;
 const DEATH_STEP: u64 = 1000;
 
-/// The amounts added when fewer than half of the members are reachable: to the previous claim number, or to
-/// the node's start time if there was no claim.
+/// The amount added to the previous claim's priority number when fewer than half of the members are
+/// reachable, so that the new claim loses conflicts. If there was no previous claim, `FIRST_MINORITY_PENALTY`
+/// is added to the node's start time instead.
 const MINORITY_PENALTY: u64 = 1000;
 const FIRST_MINORITY_PENALTY: u64 = 1 << 40;
 
 /// The maximum difference between the end times that two nodes record for the same claim.
 pub(crate) const END_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
-/// The maximum number of ended claims to remember, and their retention time.
+/// The maximum number of ended claims to remember. Each is remembered for at most `RETENTION`.
 const MAX_ENDED: usize = 1 << 16;
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
@@ -48,7 +50,7 @@ pub(crate) struct EndedClaim {
     pub(crate) at: Instant,
     /// Whether the claim ended because its node died, as opposed to a graceful release.
     pub(crate) died: bool,
-    /// When the dead node became unresponsive, if known.
+    /// When the claim's node became unresponsive, if the node died and that time is known.
     pub(crate) unresponsive_since: Option<Instant>,
 }
 
@@ -61,7 +63,7 @@ pub(crate) struct Reachability {
     reachable: usize,
     /// The number of members that have not left: alive, suspected or dead.
     members: usize,
-    /// The time of the latest ping response from any peer, and from each peer.
+    /// When this node last received a ping response from any peer. `answers` has that time for each peer.
     answered: Option<Instant>,
     answers: BTreeMap<NodeId, Instant>,
     lost: BTreeMap<NodeId, LostMember>,
@@ -71,17 +73,19 @@ pub(crate) struct Reachability {
 #[derive(Clone, Copy, Debug)]
 struct LostMember {
     since: Instant,
-    /// Whether this node saw the member as suspected first. If not, a peer reported the death.
+    /// Whether this node saw the member become suspected. If `false`, this node only learned of its death
+    /// from a peer.
     was_suspected: bool,
 }
 
 /// The effect of a membership change on claims.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReachabilityChange {
-    /// The time of the last response from any lost member. Set only if this change leaves fewer than half of
-    /// the members reachable.
+    /// When this node last received a response from any member that is now suspected or dead. Set only if
+    /// this change reduces the reachable members to fewer than half.
     pub(crate) partitioned_since: Option<Instant>,
-    /// If a lost member has returned, the time at which it was lost.
+    /// If a suspected or dead member is alive again, the time at which it was first suspected or declared
+    /// dead.
     pub(crate) returned: Option<Instant>,
 }
 
@@ -172,8 +176,9 @@ impl Reachability {
         2 * self.reachable > self.members
     }
 
-    /// Returns the number for a new claim, and the number that the claim would get on a minority side.
-    /// `started` is the node's start time.
+    /// Returns two priority numbers for a new claim: the number to use now, and the number to use if this
+    /// node turns out to be on the minority side of a partition. The lower number wins a conflict. `started`
+    /// is the node's start time.
     pub(crate) fn number(&self, started: u64, last: Option<&EndedClaim>) -> (u64, u64) {
         let (majority, minority) = match last {
             None => (started, started.saturating_add(FIRST_MINORITY_PENALTY)),
@@ -185,8 +190,9 @@ impl Reachability {
         (if self.has_half() && self.is_in_touch(last) { majority } else { minority }, minority)
     }
 
-    /// Returns whether any peer has responded since the previous holder became unresponsive. If peers exist
-    /// and none has responded, this node is partitioned, although its view does not show that yet.
+    /// Returns whether any peer has responded since the node of the previous claim became unresponsive. If
+    /// peers exist and none has responded, this node is partitioned, although its membership view does not
+    /// show that yet.
     fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
         let unresponsive_since = last.and_then(|last| last.unresponsive_since);
         self.members <= 2
@@ -198,7 +204,7 @@ fn is_lost(state: MemberState) -> bool {
     matches!(state, MemberState::Suspect | MemberState::Dead)
 }
 
-/// The most recent ended claim of each name, from which the next claim number is derived.
+/// The most recently ended claim of each name. The priority number of the next claim is derived from it.
 #[derive(Debug, Default)]
 pub(crate) struct EndedClaims(BTreeMap<ClaimKey, EndedClaim>);
 
@@ -207,15 +213,15 @@ impl EndedClaims {
         self.0.get(key)
     }
 
-    /// Handles a new claim. If the same node has just ended a claim with a lower number, the claim was only
-    /// [renumbered](crate::inner::Inner::renumber_claims), so the record of its end is dropped.
+    /// Handles a new claim. If the same node has just ended a claim with a lower priority number, the claim
+    /// was only [renumbered](crate::inner::Inner::renumber_claims), so the record of its end is dropped.
     pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
         if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
             self.0.remove(key);
         }
     }
 
-    /// Records the end of a winning claim.
+    /// Records the end of the claim that owned the name.
     pub(crate) fn record_end(&mut self, key: ClaimKey, ended: EndedClaim) {
         self.0.insert(key, ended);
         if self.0.len() > MAX_ENDED {
@@ -231,7 +237,8 @@ impl EndedClaims {
         }
     }
 
-    /// Adds an ended claim reported by a peer, unless the stored claim has a lower number.
+    /// Stores an ended claim reported by a peer, unless the claim already stored for `key` has an equal or
+    /// lower priority number.
     pub(crate) fn learn(&mut self, key: ClaimKey, ended: EndedClaim) {
         if self.get(&key).is_none_or(|known| ended.number < known.number) {
             self.record_end(key, ended);
@@ -242,7 +249,8 @@ impl EndedClaims {
         self.0.retain(|_, ended| at.saturating_duration_since(ended.at) < RETENTION);
     }
 
-    /// Returns, in key order, the claims after the key `after` that ended at or after `time`.
+    /// Returns the claims that ended at or after `time`, in key order. Iteration starts after the key
+    /// `after`.
     pub(crate) fn since(
         &self,
         after: Option<&ClaimKey>,

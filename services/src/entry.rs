@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of a name, label or KIND, in bytes.
 pub const MAX_NAME: usize = 255;
 
-/// The KIND of a standby's entry.
+/// The KIND of the registry entry that marks a node as a standby, that is, as waiting to claim a name.
 pub(crate) const STANDBY: &str = "services.waits/1";
 
 /// The KIND of the entry for a host of keyed actors. The label holds the placement mode.
 pub(crate) const HOST: &str = "services.host/1";
 
-/// The KIND of a host's offer to own slots. The label holds the host number and the lease duration in
-/// milliseconds.
+/// The KIND of the registry entry with which a host of keyed actors announces that it is ready to own slots
+/// (shards of keys). The label holds the host number and the lease duration in milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
 /// The type of a registry entry.
@@ -25,7 +25,7 @@ pub(crate) const OFFER: &str = "services.offer/1";
 pub(crate) enum Role {
     /// An actor that handles messages. Several actors may share a name.
     Actor,
-    /// An actor that claims exclusive use of its name. The claim with the lowest number wins; see
+    /// An actor that claims exclusive use of its name. The claim with the lowest priority number wins; see
     /// [`claims`](crate::claims).
     Claim(u64),
     /// A topic hub, which receives each published message once for all subscribers on its node. Standbys
@@ -104,7 +104,7 @@ impl Entry {
         &self.record.kind
     }
 
-    /// Returns the label of a subscriber, or an empty string for any other actor.
+    /// Returns the actor's label if it is a topic subscriber, or an empty string otherwise.
     pub fn label(&self) -> &str {
         self.record.label.as_deref().unwrap_or("")
     }
@@ -154,7 +154,7 @@ pub enum Ended {
     NodeLeft,
     /// Another actor claimed the same name and won. The state of the replaced actor may be stale.
     Replaced,
-    /// The observing node stopped, so the reason is unknown.
+    /// The local node stopped, so it cannot tell what happened to the registration.
     Unknown,
     /// The claim was made [by majority](crate::Services::by_majority), and the actor's node lost contact with
     /// a quorum of the members.

@@ -19,7 +19,7 @@ pub enum NotFound {
         name: String,
         /// The requested KIND.
         kind: &'static str,
-        /// The KINDs that are handled under the name.
+        /// The KINDs of the messages that the actors with this name do handle.
         others: String,
     },
 }
@@ -87,8 +87,8 @@ pub enum RegisterError {
         /// The peer that uses the other placement mode.
         node: NodeId,
     },
-    /// The conversions of [`KeyedBuilder::migrate_from`](crate::KeyedBuilder::migrate_from) do not lead from an older
-    /// state type to the type of `hand_over`.
+    /// The chain of conversions given to [`KeyedBuilder::migrate_from`](crate::KeyedBuilder::migrate_from)
+    /// does not convert an older state type into the state type that `hand_over` uses.
     #[error("the migration from {from} does not end in the state type of `hand_over`")]
     Migration {
         /// The name of the older type.

@@ -38,7 +38,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time between two broadcasts. Local changes are batched in the meantime.
 const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The maximum number of ticks that startup waits for the entries of peers.
+/// The maximum time that startup waits for the registry entries of peers, in ticks.
 const STARTUP_TICKS: u32 = 12;
 
 /// The number of ticks to wait for a new member to announce its entries before pulling them.
@@ -47,7 +47,7 @@ const ANNOUNCE_TICKS: u32 = 3;
 /// The timeout for a request to a peer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A broadcast of the sender's changes, starting at version `first`.
+/// A broadcast of changes to the sender's registry entries. The first change has version `first`.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.changes/1")]
@@ -56,8 +56,8 @@ pub(crate) struct Changes {
     changes: Vec<Change>,
 }
 
-/// A request for the updates that the sender lacks. It covers the nodes in `known`, or all nodes if `of_all`
-/// is set.
+/// A request for the registry updates that the sender is missing. It asks for the entries of the nodes in
+/// `known`, or of all nodes if `of_all` is set.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Missing")]
 #[peer_message(kind = "services.pull/1")]
@@ -104,7 +104,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     })
 }
 
-/// Ends all watches, waits and registrations once the node has stopped.
+/// A guard that ends all watches, pending waits and registrations when it is dropped at node shutdown.
 struct ShutdownGuard(Arc<Inner>);
 
 impl Drop for ShutdownGuard {
@@ -175,8 +175,8 @@ async fn broadcast_changes(inner: Arc<Inner>) {
 #[derive(Default)]
 pub(crate) struct Exchange {
     inner: Weak<Inner>,
-    /// Whether a pull is in flight, and whether that pull is the catch-up after this node lost contact with
-    /// its peers.
+    /// Whether a pull request is in flight. `catching_up` is set if that request fetches the changes that
+    /// this node missed while it had no contact with its peers.
     pulling: bool,
     catching_up: bool,
     ticks: u32,
@@ -184,8 +184,8 @@ pub(crate) struct Exchange {
     unconfirmed_ticks: u32,
     /// The number of messages that the links had dropped at the last check.
     undelivered: u64,
-    /// A member that has returned, and the earliest time at which a returned member was lost. The next tick
-    /// asks that member which claims ended in the meantime.
+    /// A suspected or dead member that is alive again, and the earliest time at which contact with any such
+    /// member was lost. The next tick asks the member which claims have ended since then.
     away: Option<(NodeId, Instant)>,
 }
 

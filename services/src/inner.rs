@@ -41,7 +41,8 @@ pub(crate) struct Inner {
     pub(crate) stopped: StoppedActors,
     /// Whether this node may have missed changes while it had no contact with its peers.
     pub(crate) behind: AtomicBool,
-    /// Jobs that are paused until this node is up to date again. Each tick wakes them to check.
+    /// The wakers of jobs that are paused until this node has caught up with its peers. Each tick wakes the
+    /// jobs so that they check again.
     pub(crate) paused_jobs: Mutex<Vec<Waker>>,
     pub(crate) jobs: Jobs,
     /// The pending requests to keyed actors.
@@ -93,8 +94,8 @@ impl Inner {
         result
     }
 
-    /// Releases the lock and performs the side effects of a change. It drops the removed local actors, which
-    /// runs application code, triggers the broadcast, and synchronizes new hubs.
+    /// Releases the lock and then performs the side effects of a registry change: dropping the removed local
+    /// actors (which runs application code), triggering the broadcast, and synchronizing new topic hubs.
     pub(crate) fn finish(&self, mut state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
         let due = std::mem::take(&mut state.publishers.due);
         let is_unsent = state.is_unsent();
@@ -144,8 +145,9 @@ impl Inner {
         self.finish(state, removed);
     }
 
-    /// Registers the local claims made after `since` again, with their minority numbers. This node made those
-    /// claims during a partition that it had not detected yet.
+    /// Re-registers the local claims made after `since` with a worse priority number, so that they lose to
+    /// claims from the majority side. This node made those claims while on the minority side of a partition
+    /// that it had not detected yet.
     pub(crate) fn renumber_claims(&self, since: Instant) {
         let Some(node) = self.node.upgrade() else { return };
         let mut guard = self.write();

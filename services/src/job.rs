@@ -1,4 +1,4 @@
-//! Jobs: futures of the application that run on the node that holds their name.
+//! Singleton jobs: application futures that run only on the node that has claimed the job's name.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -24,36 +24,36 @@ use crate::registration::Registration;
 use crate::services::Services;
 use crate::state::now;
 
-/// The KIND of a claim for a job, which handles no messages.
+/// The KIND under which a job claims its name. A job handles no messages.
 pub(crate) const JOB: &str = "services.job/1";
 
-/// The initial and maximum backoff before a node stands by again after its job has panicked.
+/// The initial and maximum delay before a node tries to claim a job's name again after the job has panicked.
 const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 impl Services {
     /// Runs a job as a cluster singleton, on one node at a time.
     ///
-    /// The node that holds `name` runs the job, and the other nodes that call this method stand by. When the
-    /// job finishes, this method releases the name and returns the job's result.
+    /// The node that has claimed `name` runs the job, and the other nodes that call this method wait as
+    /// standbys. When the job finishes, this method releases the name and returns the job's result.
     ///
     /// - If the node loses the name, the job is dropped at its next `await`. `job` is called again when the
     ///   node regains the name.
-    /// - [`Cluster::leave`] drops the job before its successor starts, and does not wait for the job to
+    /// - [`Cluster::leave`] drops the job before another node starts it, and does not wait for the job to
     ///   finish.
-    /// - If the job panics, the panic is logged and the name is released. The node stands by again after one
-    ///   second. That delay doubles with each further panic, up to a minute.
-    /// - The job does not start while the node is joining, or is refused by its cluster. If the seeds are
-    ///   only unreachable, the job starts after 15 s, with a warning.
+    /// - If the job panics, the panic is logged and the name is released. The node becomes a standby again
+    ///   after one second. That delay doubles with each further panic, up to a minute.
+    /// - The job does not start while the node is joining, or while the cluster rejects its join requests. If
+    ///   the seeds are merely unreachable, the job starts after 15 s, with a warning.
     /// - After a pause of the whole process, the job does not continue until peers have responded.
     ///
-    /// Two instances of the job can run concurrently, briefly after a failure or on both sides of a
+    /// Two instances of the job can run concurrently, either briefly after a failure or on both sides of a
     /// partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job whose
     /// thread hangs keeps the name. [`Numbered::while_claimed`](crate::Numbered::while_claimed) has neither
     /// limitation, and provides a fencing token.
     ///
     /// This is the usual way to run continuous work on one node, such as a queue consumer. For work at fixed
-    /// times or intervals, use [`schedule`](Services::schedule), because each new holder of the name calls
-    /// this job again.
+    /// times or intervals, use [`schedule`](Services::schedule), because this method calls `job` again
+    /// whenever another node takes over the name.
     ///
     /// ```
     /// # use actix_memberlist_services::{RegisterError, Services};
@@ -81,7 +81,7 @@ impl Services {
         loop {
             let mut leave = self.inner.jobs.leave.subscribe();
             let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
-            // A leave waits for this guard, which is dropped after the job.
+            // A graceful leave waits until this guard is dropped, which happens after the job is dropped.
             let _running = self.inner.jobs.running.subscribe();
             tokio::select! {
                 biased;
@@ -95,7 +95,7 @@ impl Services {
         }
     }
 
-    /// Waits for `delay`, and then stands by until this node has claimed the job's name.
+    /// Sleeps for `delay`, and then waits as a standby until this node has claimed the job's name.
     pub(crate) async fn wait_for_job(
         &self,
         name: &str,
@@ -120,7 +120,8 @@ impl Services {
         }
     }
 
-    /// Polls a job only while this node is up to date, because another node may hold the name after a pause.
+    /// Polls a job only while this node's registry is up to date, because another node may have taken over
+    /// the job's name while this process was paused.
     async fn while_up_to_date<T>(&self, job: impl Future<Output = T>) -> T {
         let mut job = pin!(job);
         poll_fn(|cx| {
@@ -136,24 +137,27 @@ impl Services {
     }
 }
 
-/// A graceful leave of this node.
+/// A graceful departure of this node from the cluster.
 #[derive(Clone)]
 pub(crate) struct Leave {
     node: NodeId,
     /// The time at which the node stops waiting for its jobs.
     pub(crate) deadline: Instant,
-    /// The time at which the leave counts as cancelled, if the node is still the same instance.
+    /// The deadline after which the leave is assumed to have been cancelled, if the node is still running as
+    /// the same instance.
     cancelled_at: Instant,
 }
 
 /// The jobs of a node. Jobs of `Numbered::while_claimed` are not included, because their hosts stop them.
 #[derive(Default)]
 pub(crate) struct Jobs {
-    /// The latest leave.
+    /// The most recent graceful leave that this node started, if any.
     pub(crate) leave: watch::Sender<Option<Leave>>,
-    /// Signalled when a seed refuses this node, which drops the jobs that hold a claim.
+    /// Signalled when a seed rejects this node's join request. Jobs that have claimed their name are then
+    /// dropped.
     refusal: watch::Sender<()>,
-    /// A leave waits until all receivers are dropped. Each running job holds a receiver.
+    /// Tracks the running jobs, each of which holds a receiver. A graceful leave waits until all receivers
+    /// are dropped.
     pub(crate) running: watch::Sender<()>,
     /// The names of the scheduled jobs.
     scheduled: Mutex<BTreeSet<Arc<str>>>,
@@ -174,7 +178,8 @@ impl Jobs {
         }
     }
 
-    /// Stops the jobs that started while no seed was reachable, once a seed refuses this node.
+    /// Stops the running jobs if a seed has rejected this node's join request. Such jobs can have started
+    /// while no seed was reachable.
     pub(crate) fn stop_if_refused(&self, node: &Cluster) {
         if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
             self.refusal.send_replace(());
@@ -191,7 +196,7 @@ impl Jobs {
     }
 }
 
-/// Runs a job of `while_claimed`, and backs off after its panics.
+/// Runs the job passed to `while_claimed`, and tracks the restart backoff after panics.
 pub(crate) struct JobRuns {
     node: NodeId,
     name: Box<str>,
@@ -208,7 +213,8 @@ impl JobRuns {
         Ok(Self { node: node.view().local().id.clone(), name: name.into(), metrics, backoff })
     }
 
-    /// Runs the job once. After a panic, returns the delay before the node may stand by again.
+    /// Runs the job once. If the job panics, returns how long the node must wait before it tries to claim the
+    /// job's name again.
     pub(crate) async fn run<T>(&mut self, job: impl Future<Output = T>) -> Result<T, Duration> {
         let began = now();
         self.metrics.run(job).await.map_err(|error| {
@@ -219,7 +225,7 @@ impl JobRuns {
     }
 }
 
-/// Counts the runs of one job, and catches their panics.
+/// Counts the executions of one job in the metrics, and catches the job's panics.
 pub(crate) struct RunCounter(Arc<Mutex<JobMetrics>>);
 
 impl RunCounter {
@@ -240,7 +246,7 @@ impl RunCounter {
     }
 }
 
-/// A guard that records the end of a run in the metrics when dropped.
+/// A guard that records the end of a job execution in the metrics when dropped.
 struct CountedRun<'m> {
     metrics: &'m Mutex<JobMetrics>,
     end: &'static str,

@@ -1,4 +1,5 @@
-//! Delays claims until the node has joined, because before that the node cannot know who holds a name.
+//! Delays claims until the node has joined the cluster, because until then it cannot know whether a name is
+//! taken.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +7,8 @@ use actix_memberlist::{Cluster, JoinError, JoinState, Refusal};
 
 use crate::state::now;
 
-/// How long a node waits for unreachable seeds. The seeds may not exist yet if this node is the first to
-/// start.
+/// How long a node waits for unreachable seeds before it claims a name anyway. The wait is limited because
+/// the first node of a cluster has no running seeds.
 const UNREACHABLE_SEEDS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +28,8 @@ pub(crate) struct JoinGate {
 }
 
 impl JoinGate {
-    /// Returns whether the node may claim `name` now. Logs the obstacle whenever it changes.
+    /// Returns whether the node may claim `name` now. Logs the reason for a delay whenever that reason
+    /// changes.
     pub(crate) fn is_open(&mut self, node: &Cluster, name: &str) -> bool {
         let state = node.join_state();
         if state.is_ready() {
@@ -71,13 +73,13 @@ fn log(obstacle: Obstacle, node: &str, name: &str, state: &JoinState) {
     }
 }
 
-/// Returns the error from a running seed that refuses this node. Returns `None` if the node has joined
-/// before.
+/// Returns the join error if a running seed has rejected this node. Always returns `None` if the node has
+/// joined successfully before.
 pub(crate) fn refusal(state: &JoinState) -> Option<&JoinError> {
     let JoinState::Alone { failed, was_joined: false } = state else { return None };
     failed.iter().map(|(_, error)| error).find(|error| match error {
         JoinError::Refused(refusal) => *refusal != Refusal::NotMe,
-        // This is how peers with another key, label or certificate refuse a node.
+        // Peers with a different key, cluster label or certificate cause these errors.
         JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => true,
         _ => false,
     })

@@ -13,7 +13,7 @@ pub use self::postgres::PostgresRegister;
 /// The error returned by a [`Register`] call. It is logged and sent to peers, so it must not contain secrets.
 pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 
-/// A compare-and-swap store that records which nodes own the keys of a name. See
+/// A compare-and-swap store that records which nodes host the keyed actors of each name. See
 /// [`Services::numbered`](crate::Services::numbered).
 ///
 /// For each name, the register stores a value of about 30 bytes per host, and a version number that increases
@@ -23,7 +23,7 @@ pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 /// by a replica or a cache, and a failover must not lose writes.
 ///
 /// The methods run on the actors' thread and must not block. Calls may overlap, and a call that takes longer
-/// than the lease is dropped.
+/// than the lease duration is cancelled.
 #[doc(alias = "compare-and-swap store")]
 pub trait Register: 'static {
     /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.

@@ -14,13 +14,14 @@ use crate::inner::Inner;
 use crate::registration::Registration;
 use crate::registry::NodeVersion;
 
-/// The initial backoff before a member is asked again. It doubles after each attempt.
+/// The initial delay before a confirmation request to a member is retried. The delay doubles after each
+/// retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Asks whether the receiver has the sender's changes up to the given version, and treats the sender's
-/// entries as live.
+/// Asks whether the receiver has applied the sender's registry changes up to the given version and considers
+/// the sender's entries live.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
 #[peer_message(kind = "services.knows/1")]
@@ -45,10 +46,10 @@ actix_memberlist::debug_as_display!(NotKnown);
 impl Registration {
     /// Waits until the registration has been replicated to all members.
     ///
-    /// This covers the members that this node considers alive and that run a registry. Afterwards each of
-    /// them finds the actor, and sends the messages that it publishes to a new subscriber immediately. A node
-    /// that joins later receives the registration before its [`Services::start`](crate::Services::start)
-    /// returns.
+    /// The call waits for the members that this node considers alive and that run a registry. Afterwards, a
+    /// lookup on any of them finds the actor. If the actor is a subscriber, it immediately receives what
+    /// those members publish. A node that joins later receives the registration before its
+    /// [`Services::start`](crate::Services::start) returns.
     ///
     /// The call does not wait for a member that leaves or is declared dead in the meantime. If such a member
     /// was only partitioned, it receives the registration when it reconnects.

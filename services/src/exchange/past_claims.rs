@@ -1,7 +1,7 @@
 //! Replication of ended claims.
 //!
-//! Nodes need the previous claim of a name to derive the next claim number. A node that was disconnected also
-//! learns in this way that a peer has held a name that the node still claims.
+//! Nodes need the previous claim of a name to derive the priority number of the next claim. Ended claims also
+//! let a reconnected node discover that a peer took over one of its names while it was disconnected.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ const MAX_PAGE_BYTES: usize = 32 << 10;
 pub(super) struct PullClaims {
     /// The pagination cursor. The page starts after this key, in the order of names and KINDs.
     after: Option<ClaimKey>,
-    /// The maximum time since a claim ended, in milliseconds.
+    /// If set, only claims that ended within this many milliseconds are returned.
     within: Option<u64>,
 }
 

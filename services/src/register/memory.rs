@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{Register, RegisterFailure};
 
-/// The version number and value of a name.
+/// The version number and value stored under a name.
 type Row = (u64, Vec<u8>);
 
 /// An in-memory [`Register`] for tests whose nodes run in one process. Clones share the same data.
