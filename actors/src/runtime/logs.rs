@@ -1,8 +1,8 @@
 //! Rate-limited logging, which prevents peers and unknown senders from flooding the log.
 //!
-//! The first line of each kind ([`LogLine`]) is written immediately, or one line for each of the first few
-//! subjects ([`LogLine::of`]). Further lines are counted for a minute and then summarized. Text from
-//! untrusted sources is escaped and truncated.
+//! The first line of each kind ([`LogLine`]) is written immediately. If lines name a subject, such as a peer
+//! ([`LogLine::of`]), one line is written for each of the first few subjects. Further lines are counted for a
+//! minute and then reported in a summary. Text from untrusted sources is escaped and truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,14 +34,14 @@ use crate::runtime::clock::now;
 use crate::runtime::latest::Follower;
 use crate::supervisor::lock;
 
-/// The interval of the rate limit. Most kinds of line are written once per interval.
+/// The length of the rate limit's window. Most kinds of log line are written at most once per window.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of membership changes logged per interval. Only a cluster under attack reaches this limit.
 const MAX_CHANGE_LINES: u32 = 10_000;
 
-/// Maximum number of key, label and encryption commands logged per interval. This covers several consecutive
-/// rotations.
+/// Maximum number of key, label and encryption commands logged per rate-limit interval. The limit is high
+/// enough to log several consecutive key rotations in full.
 const MAX_COMMAND_LINES: u32 = 20;
 
 /// Maximum length of untrusted text other than names, in characters.
@@ -58,7 +58,8 @@ macro_rules! log_lines {
             Packet(WireError),
             /// A stream that was dropped because of invalid content.
             Stream(WireError),
-            /// A panic in the named actor. Names that are not in [`PANICKING`] count as tasks.
+            /// A panic in the named actor. Actors that are not listed in [`PANICKING`] share one rate limit
+            /// with background tasks.
             Panicked(&'static str),
             $( $line, )*
         }
@@ -168,7 +169,7 @@ impl LogLine {
         }
     }
 
-    /// Returns the maximum number of lines per interval.
+    /// Returns the maximum number of log lines of this kind that may be written per rate-limit interval.
     fn limit(self) -> u32 {
         match self {
             Self::Change => MAX_CHANGE_LINES,
@@ -178,14 +179,15 @@ impl LogLine {
         }
     }
 
-    /// Attaches a subject. Each subject is rate-limited separately, so lines about other subjects do not
-    /// suppress this line.
+    /// Attaches a subject, such as the peer that the log line is about. Each subject is rate-limited
+    /// separately, so lines about other subjects do not suppress this line.
     pub(crate) fn of(self, who: Subject) -> LogKey {
         LogKey { line: self, who: Some(who) }
     }
 }
 
-/// A kind of log line with an optional subject.
+/// The key by which a log line is rate-limited: its kind and, optionally, the peer or other subject that it
+/// is about.
 pub(crate) struct LogKey {
     line: LogLine,
     who: Option<Subject>,
@@ -213,13 +215,14 @@ fn summary(index: usize) -> (Level, String) {
 /// The rate limit state for the current interval.
 struct LogState {
     throttle: LogRateLimit<LINES>,
-    /// The subjects of each line kind, by the kind's index.
+    /// The subjects, such as peers, that each kind of log line has mentioned in this interval, keyed by the
+    /// kind's index.
     subjects: BTreeMap<usize, Subjects>,
 }
 
 impl LogState {
-    /// Starts the next interval for a line kind. Returns the formatted list of subjects whose lines were
-    /// suppressed.
+    /// Starts the next rate-limit interval for one kind of log line. Returns a formatted list of the subjects
+    /// whose lines were suppressed in the previous interval.
     fn begin(&mut self, index: usize, view: &View) -> String {
         self.subjects.get_mut(&index).map(|subjects| subjects.begin(view)).unwrap_or_default()
     }
@@ -230,7 +233,8 @@ pub(crate) struct Logs {
     node: Name,
     view: Follower<View>,
     state: Mutex<LogState>,
-    /// Notified when a summary becomes due at the end of the interval.
+    /// Wakes the summary task when the first line of a kind is suppressed, so that the task writes a summary
+    /// at the end of the interval.
     wake: Notify,
     left_out: AtomicU64,
 }
@@ -300,7 +304,7 @@ impl Logs {
         who.member(&self.view.borrow()).map(|member| display(name(member.name()).to_string()))
     }
 
-    /// Writes the summary of an interval.
+    /// Logs how many lines of one kind were suppressed in the last rate-limit interval.
     fn write_summary(&self, index: usize, left_out: u64, subject_list: &str) {
         let (level, what) = summary(index);
         let (node, seconds) = (self.node(), INTERVAL.as_secs());
@@ -318,7 +322,8 @@ impl Logs {
         }
     }
 
-    /// Writes a summary for each line kind and suppressed count that `next` returns.
+    /// Calls `next` until it returns `None`, and logs a summary for each result. A result is the index of a
+    /// kind of log line and the number of suppressed lines.
     fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<LINES>) -> Option<(usize, u64)>) {
         loop {
             let mut state = lock(&self.state);

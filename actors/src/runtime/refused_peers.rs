@@ -1,5 +1,5 @@
-//! A bounded list of the peers whose packets or streams this node has refused, with the reasons, for
-//! operators.
+//! A bounded list of the peers whose packets or streams this node has rejected. It records the reason for
+//! each peer, to help operators find misconfigured nodes.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ const MAX_PEERS: usize = 64;
 /// How long a peer stays in the list after its last refusal.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Minimum interval between updates of a peer's reason, because a peer may be refused thousands of times per
-/// second.
+/// Minimum interval between updates of the recorded reason for rejecting a peer. Updates are throttled
+/// because a peer's packets may be rejected thousands of times per second.
 const REASON_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer whose packets or streams this node has refused within the last hour.
@@ -35,9 +35,9 @@ pub struct RefusedPeer {
     pub name: Option<String>,
     /// How the peer's settings differ from this node's settings, and what to check.
     pub why: String,
-    /// The number of refusals.
+    /// How many times this node has rejected a packet or stream from the peer.
     pub times: u64,
-    /// The time of the last refusal.
+    /// When this node last rejected a packet or stream from the peer.
     pub last: Instant,
 }
 
@@ -65,7 +65,7 @@ struct Entry {
 pub(crate) struct RefusedPeers(Mutex<Vec<Entry>>);
 
 impl RefusedPeers {
-    /// Records a refusal.
+    /// Records that this node rejected a packet or stream from a peer. `why` describes the reason.
     pub(crate) fn note(&self, who: &Subject, why: impl FnOnce() -> String) {
         let (host, port, name) = match who {
             Subject::At(addr) => (addr.ip(), Some(addr.port()), None),
@@ -105,7 +105,7 @@ impl RefusedPeers {
         peers
     }
 
-    /// Returns the peers that were refused within the last `time`.
+    /// Returns the peers whose traffic this node has rejected recently. `time` is how far to look back.
     pub(crate) fn lately(&self, time: Duration) -> Vec<Subject> {
         let now = now();
         let known = lock(&self.0);

@@ -35,7 +35,8 @@ impl Restarts {
         Self { core: core.clone(), name, escalation, history, panics: 0 }
     }
 
-    /// Runs a task again after each panic, until it returns. State that must survive a panic belongs to the closure.
+    /// Runs a task to completion, restarting it after each panic. Any state that must survive a panic has to
+    /// be captured by the closure.
     pub(crate) async fn run_task(mut self, mut task: impl AsyncFnMut()) {
         while let Err(panic) = CatchPanic(Box::pin(task())).await {
             self.report_and_wait(panic).await;
@@ -82,7 +83,8 @@ impl Restarts {
     }
 }
 
-/// Runs a task that cannot be restarted, on a thread that the node's supervisor does not cover. Logs and counts its panic.
+/// Runs a task, and logs and counts a panic without restarting the task. Use this for tasks that cannot be
+/// restarted and that run on a thread outside the node's supervisor.
 pub(crate) async fn report_panic(core: Arc<Core>, task: &'static str, future: impl Future<Output = ()>) {
     if let Err(panic) = CatchPanic(Box::pin(future)).await {
         core.counters.drop(DropReason::Panicked);

@@ -103,8 +103,8 @@ impl StorePlace {
         Self::Thread { thread_name: "rejoin file", place: store.place(), store: Box::new(store) }
     }
 
-    /// Creates the store for a persistent map's file, without performing I/O. The first `load` acquires the
-    /// lock, which can take two seconds. `save` fails until a `load` has succeeded.
+    /// Creates the store for a persistent map's file, without performing I/O. The first `load` locks the
+    /// file, waiting up to two seconds if it is already locked. `save` fails until a `load` has succeeded.
     pub(crate) fn locked_file(path: PathBuf) -> Self {
         let store = locked::LockedFile::new(path);
         Self::Thread { thread_name: "shared map file", place: store.place(), store: Box::new(store) }

@@ -119,7 +119,7 @@ fn wake<T>(mut waiting: MutexGuard<'_, SubscriberQueueState<T>>) {
     }
 }
 
-/// Subscriber queues with their subscription numbers.
+/// A list of subscriber queues, each paired with its subscription ID.
 pub(crate) type Subscribers<T> = Vec<(u64, Arc<SubscriberQueue<T>>)>;
 
 /// Removes a subscription and drops its queued items.
@@ -150,7 +150,8 @@ impl<T> Drop for NewSubscription<T> {
     }
 }
 
-/// Publishes node or link events to subscribers. Holds `None` once closed.
+/// Publishes node or link events to subscribers. The subscriber list is `None` after the publisher has been
+/// closed.
 ///
 /// Every part of the node publishes these events directly, because an intermediate actor could be the actor
 /// whose failure is being reported.
@@ -163,7 +164,8 @@ impl<T> Default for Publisher<T> {
 }
 
 impl<T: Clone> Publisher<T> {
-    /// Adds a subscriber. If the publisher is closed, the subscriber receives only `last`.
+    /// Adds a subscriber with the subscription ID `number`. If the publisher is already closed, the
+    /// subscriber receives only the final event `last`, if there is one.
     pub(crate) fn add(&self, number: u64, queue: Arc<SubscriberQueue<T>>, last: Option<T>) {
         match &mut *lock(&self.0) {
             Some(queues) => {
@@ -183,8 +185,8 @@ impl<T: Clone> Publisher<T> {
         self.publish_sized(event, 0)
     }
 
-    /// Publishes an event that counts as `bytes` against each queue's memory limit. Returns false if any
-    /// queue was full.
+    /// Publishes an event, charging `bytes` bytes against the memory limit of each subscriber's queue.
+    /// Returns false if any queue was full.
     pub(crate) fn publish_sized(&self, event: &T, bytes: usize) -> bool {
         let mut queues = lock(&self.0);
         let Some(queues) = &mut *queues else { return true };

@@ -13,7 +13,7 @@ use tokio::time::{Instant, Timeout, timeout_at};
 use crate::runtime::tasks::SendTask;
 use crate::supervisor::lock;
 
-/// The timers for the callers of a node.
+/// The timers that enforce timeouts for code that calls a node's API from any thread.
 pub(crate) struct Timers {
     node: ThreadId,
     timer_runtime: Handle,
@@ -33,7 +33,8 @@ impl Timers {
         timeout_at(deadline, future)
     }
 
-    /// Runs a task on the timer thread until the returned set is dropped. The task must never block.
+    /// Runs a task on the shared timer thread. Dropping the returned `JoinSet` cancels the task. The task
+    /// must never block.
     pub(crate) fn spawn(&self, task: SendTask) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         tasks.spawn_on(task, &self.timer_runtime);

@@ -10,7 +10,7 @@ use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
 use crate::supervisor::catch;
 
-/// Describes the spans of one handler.
+/// The attributes of the tracing spans that are created for one message handler.
 pub(crate) struct SpanLabel {
     pub(crate) kind: &'static str,
     pub(crate) name: Option<Arc<str>>,

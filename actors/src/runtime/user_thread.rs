@@ -20,13 +20,15 @@ pub(crate) enum ThreadError {
     Gone,
 }
 
-/// The sender for a job's result. It also shows whether the caller is still waiting.
+/// The channel on which a job's result is sent. A job can also use it to check whether the caller is still
+/// waiting.
 pub(crate) type ResultSender<R> = oneshot::Sender<Result<R, ThreadError>>;
 
 type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
 
-/// An application value that lives on a dedicated thread. One job can be queued while another job runs. When
-/// this handle is dropped, the thread finishes both jobs and exits.
+/// A handle to a dedicated thread that owns an application-provided value and runs jobs on that value. One
+/// job can be queued while another runs. When the handle is dropped, the thread finishes any running and
+/// queued jobs and exits.
 pub(crate) struct UserThread<T>(mpsc::Sender<Job<T>>);
 
 impl<T: Send + 'static> UserThread<T> {

@@ -102,7 +102,8 @@ pub enum Event {
         /// The number of times that the child has panicked so far.
         nth: u32,
     },
-    /// All children were restarted because there were too many delayed restarts.
+    /// All children were restarted, because the number of restarts with backoff exceeded the restart policy's
+    /// limit.
     AllRestarted,
     /// A task panicked. Tasks are not restarted.
     TaskPanicked {
@@ -142,8 +143,8 @@ pub enum Ended {
 /// The children stop when [`stop`](Self::stop) is called or the last handle is dropped.
 #[derive(Clone)]
 pub struct Supervisor {
-    /// Commands and reports are boxed, because a channel allocates 32 slots and rarely holds more than one
-    /// item.
+    /// The channel for commands to the supervisor task. Commands are boxed to save memory, because the
+    /// channel allocates space for 32 items but rarely holds more than one.
     commands: mpsc::UnboundedSender<Box<Command>>,
     reports: mpsc::UnboundedSender<Box<Report>>,
     ended: watch::Receiver<Option<Ended>>,
@@ -328,7 +329,8 @@ impl SupervisorTask {
         self.children.iter_mut().find(|slot| slot.number == number)
     }
 
-    /// Handles a report. Returns the responsible child's name if the supervisor must give up.
+    /// Handles a report from a child or task. If the supervisor must give up on restarts, returns the name of
+    /// the child that caused the failure.
     fn handle(&mut self, report: Report) -> Option<&'static str> {
         match report {
             Report::TaskPanicked { task, panic } => (self.observer)(Event::TaskPanicked { task, panic }),
@@ -435,7 +437,8 @@ impl<F: Future + Unpin> Future for CatchPanic<F> {
     }
 }
 
-/// Spawns a task that catches its own panics. All tasks are spawned here.
+/// Spawns a task as part of `process`. The task must catch its own panics. The supervisor spawns all of its
+/// tasks through this function.
 #[expect(clippy::disallowed_methods, reason = "the one place where supervised tasks are spawned")]
 fn spawn(process: &Process, task: impl Future<Output = ()> + 'static) {
     drop(actix_rt::spawn(process.run(task)));

@@ -1,7 +1,7 @@
-//! Orders from the supervisor to a child's shell.
+//! Restart and stop orders from the supervisor to the `Shell` that runs a child actor.
 //!
 //! A shell checks for orders on every poll and almost never finds any, so orders are stored in one atomic
-//! instead of a queue.
+//! variable instead of a queue.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,15 +21,16 @@ const NONE: u8 = 0;
 const RESTART: u8 = 1;
 const STOP: u8 = 2;
 
-/// The pending order for one child. Pending restarts are coalesced, and a stop is final.
+/// The pending restart or stop order for one child actor. Repeated restart orders are merged into one, and a
+/// stop order cannot be overridden.
 #[derive(Debug, Default)]
 struct Orders {
     pending: AtomicU8,
-    /// The shell's waker.
+    /// The waker of the task that runs the child actor.
     waker: Mutex<Option<Waker>>,
 }
 
-/// The shell's end of the order channel.
+/// Receives the supervisor's restart and stop orders in the task that runs a child actor.
 #[derive(Debug)]
 pub(super) struct OrderReceiver {
     orders: Arc<Orders>,
@@ -57,8 +58,8 @@ impl OrderReceiver {
     }
 }
 
-/// The supervisor's end of the order channel. Dropping it stops the child, so that no child runs
-/// unsupervised.
+/// Sends restart and stop orders from the supervisor to a child actor. Dropping the sender stops the child,
+/// so that no child runs unsupervised.
 #[derive(Debug)]
 pub(super) struct OrderSender(Arc<Orders>);
 

@@ -20,7 +20,7 @@ use super::{CatchPanic, Child, orders, panic};
 
 /// A report to the supervisor.
 pub(super) enum Report {
-    /// A child panicked and is waiting for an order.
+    /// A child panicked and is waiting for the supervisor to restart or stop it.
     Panicked { number: usize, panic: String },
     /// A child has stopped.
     Ended { number: usize },
@@ -62,7 +62,8 @@ impl Drop for ShellReports {
     }
 }
 
-/// An event that a shell must handle.
+/// An event that the task running a child actor must handle: an order from the supervisor, a panic, or the
+/// actor's exit.
 enum ShellInput {
     Order(Order),
     Panic(String),
@@ -132,8 +133,8 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         polled.map(|ended| ended.map_or_else(ShellInput::Panic, |()| ShellInput::End))
     }
 
-    /// Replaces the actor with a fresh instance before the next message. The factory runs inside the context,
-    /// so a panic in the factory counts as a panic of the child.
+    /// Replaces the actor with a fresh instance before the next message is handled. The factory runs inside
+    /// the actor's context, so a panic in the factory is handled like a panic in the actor.
     fn restart(&mut self) {
         let context = &mut self.context;
         // This drops the old instance's futures, whose destructors may panic too.
@@ -149,8 +150,8 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
     async fn stop(&mut self) {
         self.context.ctx().stop();
         let stopped = CatchPanic(&mut self.context);
-        // The timeout limits how long an application actor's hooks can wait. Boxing keeps it out of the
-        // shell's future.
+        // The timeout keeps an application's actor from delaying shutdown indefinitely. It is boxed to keep
+        // the shell's future small.
         let _ = Box::pin(tokio::time::timeout(std::time::Duration::from_secs(1), stopped)).await;
         self.context.ctx().terminate();
         self.end();

@@ -6,7 +6,7 @@ use actix::{Actor, Addr, Arbiter, AsyncContext, Context, Handler, MailboxError, 
 
 use super::*;
 
-/// Runs on a paused clock.
+/// Runs a test in an actix system whose clock is paused.
 fn paused<T>(test: impl Future<Output = T>) -> T {
     let runtime =
         || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -142,7 +142,8 @@ fn panic_in_a_timer_or_in_boot_is_caught() {
     });
 }
 
-/// Actix keeps its list of cancelled futures across a restart, but reuses the handle numbers.
+/// Actix keeps its list of cancelled futures across a restart but reuses their handle numbers, so it could
+/// wrongly cancel the timers of the new instance.
 #[test]
 fn timers_of_boot_are_not_cancelled_by_the_former_instance() {
     struct Ticker(Rc<Cell<u32>>);

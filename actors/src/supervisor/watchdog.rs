@@ -10,9 +10,11 @@ use super::panic::{catch, lock};
 
 type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
-/// The heartbeat shared by the actors on one thread.
+/// A progress indicator that the actors on one thread update around each poll, so that the watchdog can
+/// detect a stalled handler.
 pub(crate) struct Heartbeat {
-    /// Odd while a handler runs.
+    /// A counter that is incremented when a handler starts and when it finishes, so its value is odd while a
+    /// handler is running.
     beats: AtomicU64,
     actor: Mutex<&'static str>,
     limit: Duration,
@@ -46,14 +48,14 @@ impl Heartbeat {
 
 /// A heartbeat and its last observed state.
 struct Watched {
-    /// The entry is removed when the watchdog holds the last reference.
+    /// The monitored heartbeat. The watchdog stops monitoring it once all other references have been dropped.
     heartbeat: Arc<Heartbeat>,
     beats: u64,
     since: Instant,
     reported: bool,
 }
 
-/// The interval between two checks.
+/// How often the watchdog checks for stalled handlers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 static WATCHED: Mutex<Vec<Watched>> = Mutex::new(Vec::new());

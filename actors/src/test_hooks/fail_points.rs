@@ -40,8 +40,8 @@ pub(crate) mod testing {
         met: Tally,
     }
 
-    /// A counter per pair. Every message is counted, so for speed, pairs are compared by string address
-    /// instead of content. `read` merges entries with equal content.
+    /// Counts how often each pair of strings occurs. Because this runs for every message, the strings are
+    /// compared by pointer instead of by content. `read` merges entries that have equal content.
     #[derive(Debug, Default)]
     struct Tally(Vec<(Pair, u64)>);
 

@@ -105,7 +105,7 @@ mod testing {
         }
     }
 
-    /// A task of a process.
+    /// A task that belongs to a simulated process and is not polled while that process is suspended.
     pub(crate) struct Task {
         process: Process,
         task: Pin<Box<dyn Future<Output = ()>>>,

@@ -27,10 +27,11 @@ pub use self::deploy::{Deploy, DeployOrder, StartupFault};
 pub use self::replica::Replica;
 pub use self::tasks::TaskSet;
 
-/// The environment variable that selects a single seed.
+/// The environment variable that makes a test run with only the given random seed.
 const SEED_VARIABLE: &str = "MEMBERLIST_TEST_SEED";
 
-/// How long a network policy that is applied late refuses the connections of a new replica.
+/// How long a new replica's connections are refused under `StartupFault::Dial`. This simulates a network
+/// policy that takes effect late.
 const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
 
 /// Runs replicas of an application on an in-memory network, in virtual time. Requires the feature `testing`.
@@ -39,9 +40,9 @@ const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
 /// keyed actors, is available through [`app`](Self::app). The actors and tasks that the application starts
 /// belong to its replica, and are paused and stopped with that replica.
 ///
-/// Time advances only while all tasks are idle, so a test that simulates minutes takes milliseconds. Runs
-/// with the same seed are identical. The application must wait with `actix::clock` or `tokio::time`, and read
-/// the wall clock with [`Cluster::now`].
+/// Time advances only while all tasks are idle, so a test that simulates minutes takes milliseconds. Test
+/// runs with the same random seed are identical. The application must use `actix::clock` or `tokio::time` to
+/// sleep, and [`Cluster::now`] to read the wall clock.
 ///
 /// Replicas are numbered from 0, oldest first. When a replica stops, the later replicas are renumbered.
 /// Methods that take a replica number panic if there is no such replica. Clones of a `TestCluster` control
@@ -110,8 +111,8 @@ impl TestCluster {
         })
     }
 
-    /// Implements [`cluster_test`](crate::cluster_test). Runs the test with each seed below `count`, and
-    /// stops at the first failure.
+    /// Implements [`cluster_test`](crate::cluster_test). Runs the test once for each random seed in
+    /// `0..count`, and stops at the first failure.
     #[doc(hidden)]
     #[allow(clippy::print_stderr, reason = "the test runner shows this beside the failure")]
     pub fn run_seeds<T>(count: u64, test: impl AsyncFn(Self) -> T, is_failure: impl Fn(&T) -> bool) -> T {
@@ -183,7 +184,8 @@ impl TestCluster {
         .await;
     }
 
-    /// Starts `count` members that run no application. They are not replicas, so deploys do not replace them.
+    /// Starts `count` nodes that join the cluster but run no application. These nodes are not replicas, so
+    /// deploys do not replace them.
     ///
     /// # Panics
     /// Panics if a node cannot start, or has not joined after ten minutes.
@@ -257,8 +259,8 @@ impl TestCluster {
         self.0.replicas.borrow().clone()
     }
 
-    /// Returns the replica with this number. The handle keeps referring to the same process when replicas are
-    /// renumbered.
+    /// Returns the running replica at index `number`, where 0 is the oldest. The handle keeps referring to
+    /// the same process even if its index changes later.
     #[track_caller]
     pub fn replica(&self, number: usize) -> Replica {
         let mut replicas = self.replicas();
@@ -278,8 +280,8 @@ impl TestCluster {
         self.replica(number).app()
     }
 
-    /// Stops a replica gracefully, like `SIGTERM`. The node has `grace_period` to leave, and then the process
-    /// exits.
+    /// Stops a replica gracefully, like `SIGTERM`. The node is given up to `grace_period` to leave the
+    /// cluster, and then the process exits.
     pub async fn terminate(&self, number: usize, grace_period: Duration) -> LeaveReport {
         self.replica(number).terminate(grace_period).await
     }
@@ -323,21 +325,22 @@ impl TestCluster {
         self.replica(number).set_clock(time);
     }
 
-    /// Advances the reference time and every node's wall clock by `duration`, for example to skip the idle
-    /// hours before a scheduled job.
+    /// Advances the simulation's wall clock and every node's wall clock by `duration`, for example to skip
+    /// the idle hours before a scheduled job.
     ///
     /// A clock that was [set](Self::set_clock) keeps its offset, and replicas that start later see the new
     /// time. No virtual time passes, so timers are not affected and a large step costs no more than a small
     /// step.
     ///
     /// Call [`run_for`](Self::run_for) afterwards, because replicas notice the new time only when they next
-    /// read the clock. A large step looks like a suspended host, so each node reconfirms its membership with
-    /// its peers.
+    /// read the clock. After a large step, each node assumes that its host was suspended, and reconfirms its
+    /// membership with its peers.
     pub fn advance_clocks(&self, duration: Duration) {
         self.0.network.advance_time_of_day(duration);
     }
 
-    /// Returns the reference wall-clock time, which [`set_clock`](Self::set_clock) does not affect.
+    /// Returns the simulation's true wall-clock time. Changing a replica's clock with
+    /// [`set_clock`](Self::set_clock) does not affect this time.
     pub fn now(&self) -> SystemTime {
         self.0.network.time_of_day()
     }
@@ -352,7 +355,7 @@ impl TestCluster {
         &self.0.network
     }
 
-    /// Returns the seed of this run.
+    /// Returns the random seed of this test run.
     pub fn seed(&self) -> u64 {
         self.0.seed
     }

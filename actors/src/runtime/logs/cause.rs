@@ -2,7 +2,8 @@
 
 use tracing::Metadata;
 
-/// The cause of a log event that `doctor` also detects by other means, and must not report twice.
+/// Identifies a logged problem that the `doctor` command also detects by other means, so that the command can
+/// avoid reporting the problem twice.
 ///
 /// The cause is stored as the name of the `tracing` event, which the usual formatters do not print.
 #[doc(hidden)]
@@ -17,11 +18,11 @@ pub enum LogCause {
     Reconnected,
     /// This node's TLS certificate is invalid or expires soon.
     Certificate,
-    /// A shared map is nearly full, or its copies differ.
+    /// A shared map is nearly full, or its replicas on different nodes differ.
     SharedMap,
-    /// The record of a scheduled job is ahead of this node's clock.
+    /// The stored record of a scheduled job has a time that is in the future according to this node's clock.
     JobRecord,
-    /// The number of events that the rate limit has suppressed.
+    /// The event reports how many log lines the rate limit has suppressed.
     Summary,
     /// A problem with seeds or the rejoin file. Every event of the `joining` module has this cause.
     Joining,

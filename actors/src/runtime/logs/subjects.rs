@@ -15,22 +15,24 @@ pub(super) const MAX_LINES_PER_INTERVAL: u32 = 16;
 /// Maximum number of subjects listed in a summary. The rest appear as "others".
 const MAX_LISTED: usize = 50;
 
-/// The node, source or value that a log line is about.
+/// The peer, seed source, message type or shared value that a log line is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
-    /// The node that sends datagrams from this address, or is dialled at it.
+    /// A peer that is identified by its address: the source of its datagrams, or the address that this node
+    /// dialled.
     At(SocketAddr),
-    /// The node that dials from this host. The port is omitted because it differs for each stream.
+    /// A peer that opened a stream from this IP address. The port is omitted because it differs for each
+    /// stream.
     Host(IpAddr),
     /// The node with this name and address.
     Node(Name, SocketAddr),
     /// The seed source with this name.
     Source(Arc<str>),
-    /// The messages of this KIND, or the broadcasts, exchanged with the named node.
+    /// The traffic of one message `KIND`, or the broadcast traffic, between this node and the named peer.
     Messages(&'static str, Name),
-    /// The handler for this KIND.
+    /// The local handler for messages of this `KIND`.
     Kind(&'static str),
-    /// The shared value with this name, and optionally the name of one holder.
+    /// The shared value with this name and, optionally, the name of a peer that holds a replica of the value.
     Map(Name, Option<Name>),
 }
 
@@ -82,12 +84,13 @@ impl Subject {
     }
 }
 
-/// The subjects of one line kind in the current interval.
+/// The subjects, such as peers, that one kind of log line has mentioned in the current rate-limit interval.
 #[derive(Debug, Default)]
 pub(super) struct Subjects {
     /// The subjects, each with its number of suppressed lines.
     known: Vec<(Subject, u64)>,
-    /// Whether a line was suppressed for a subject that did not fit into `known`.
+    /// Whether a log line was suppressed without recording its subject, because the list of subjects was
+    /// full.
     others: bool,
 }
 
@@ -108,10 +111,11 @@ impl Subjects {
         }
     }
 
-    /// Starts the next interval. Subjects with suppressed lines stay in the list, so they do not get a new
-    /// line in that interval.
+    /// Starts the next rate-limit interval. Subjects whose lines were suppressed stay in the list, so their
+    /// lines remain suppressed in the new interval.
     ///
-    /// Returns those subjects formatted for the summary: ` (n4 at 10.0.0.4:7946, 10.0.0.5:7946 and others)`.
+    /// Returns those subjects formatted for the summary, for example
+    /// ` (n4 at 10.0.0.4:7946, 10.0.0.5:7946 and others)`.
     pub(super) fn begin(&mut self, view: &View) -> String {
         self.known.retain(|(_, left_out)| *left_out > 0);
         self.known.iter_mut().for_each(|(_, left_out)| *left_out = 0);

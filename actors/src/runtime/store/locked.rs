@@ -14,18 +14,20 @@ mod tests;
 
 const MAX_LEN: usize = 1 << 30;
 
-/// The previous owner may still be stopping, so a held lock is retried for two seconds.
+/// How many times to retry locking a file that is already locked. The retries last two seconds in total,
+/// because the previous owner may still be shutting down.
 const LOCK_RETRIES: u32 = 100;
 const LOCK_BACKOFF: Duration = Duration::from_millis(20);
 
-/// A [`FileStore`] for up to 1 GiB, with a single owner. The first `load` locks `<path>.lock` until
-/// the store is dropped. `save` fails unless the last `load` succeeded, so that a file that could not
-/// be read is never replaced.
+/// A [`FileStore`] that holds up to 1 GiB and can be used by only one owner at a time.
+///
+/// The first `load` locks `<path>.lock`, and the lock is held until the store is dropped. `save` fails unless
+/// the last `load` succeeded, so that a file that could not be read is never overwritten.
 pub(super) struct LockedFile {
     path: PathBuf,
     max_len: usize,
-    /// The lock and the file that it protects. The lock file is never removed, because two processes
-    /// could then lock different files of the same name.
+    /// The open lock file and the store for the data file, once the lock has been acquired. The lock file is
+    /// never deleted, because two processes could then lock different files that have the same name.
     locked: Option<(File, FileStore)>,
     is_loaded: bool,
 }
@@ -44,7 +46,8 @@ impl LockedFile {
     }
 }
 
-/// Follows a symbolic link, so that all paths to a file share one lock and a save keeps the link.
+/// Returns the absolute path of the file, following a symbolic link. All paths to the file then share one
+/// lock, and saving replaces the link's target instead of the link.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     if !path.is_symlink() {
         // The application may change its working directory later.

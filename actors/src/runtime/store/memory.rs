@@ -28,7 +28,7 @@ struct Inner {
     created_at: Instant,
     /// Offset of the store's clock, in seconds.
     ahead: i64,
-    /// The store for a second record, created on first use.
+    /// A companion store that simulates a second file next to this one. It is created on first use.
     second: Option<MemoryStore>,
 }
 
@@ -102,7 +102,8 @@ impl MemoryStore {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Returns the store that simulates a sibling file.
+    /// Returns a companion store that simulates a second file next to this one, creating the store on first
+    /// use.
     pub(crate) fn second(&self) -> Self {
         lock(&self.0).second.get_or_insert_with(Self::new).clone()
     }

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 #[cfg(test)]
 mod tests;
 
-/// The file system calls that [`replace`] makes. Tests implement them with a disk that loses power.
+/// The file system operations that [`replace`] needs. Tests implement this trait with a simulated disk that
+/// can lose power.
 pub(super) trait Disk {
     type File: Write;
 
@@ -67,7 +68,8 @@ pub(super) fn sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
     Ok(sibling.into())
 }
 
-/// Rewords a "not found" error from creating a file, which can only refer to the directory.
+/// Replaces the message of a `NotFound` error from creating a file, to explain that the parent directory is
+/// missing.
 pub(super) fn explain_missing_directory(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::NotFound => io::Error::new(error.kind(), "its directory does not exist"),
@@ -75,8 +77,8 @@ pub(super) fn explain_missing_directory(error: io::Error) -> io::Error {
     }
 }
 
-/// Replaces the contents of `path`. A power cut leaves the complete old or new contents, and the new
-/// contents once this function has returned `Ok`.
+/// Atomically replaces the contents of `path`. After a power failure, the file has either its complete old
+/// contents or its complete new contents. Once this function has returned `Ok`, the new contents are durable.
 pub(super) fn replace(disk: &mut impl Disk, path: &Path, record: &[u8]) -> io::Result<()> {
     // The name is always the same, so that crashes leave at most one temporary file.
     let temporary = sibling(path, ".new")?;

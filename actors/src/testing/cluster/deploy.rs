@@ -10,23 +10,27 @@ use super::replica::{self, Application, Replica};
 use crate::runtime::tasks::join_all;
 use crate::{Cluster, LeaveReport};
 
-/// How [`TestCluster::deploy`] replaces the replicas. Start from `Deploy::default()`, and set fields.
+/// Options that control how [`TestCluster::deploy`] replaces the replicas. Start from `Deploy::default()` and
+/// set the fields that you need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Deploy {
-    /// Whether a replica starts before or after its predecessor stops. Default: before.
+    /// Whether each new replica starts before or after the replica that it replaces has stopped. By default,
+    /// the new replica starts first.
     pub order: DeployOrder,
     /// The number of replicas that are replaced concurrently. `usize::MAX` replaces all in one step. Default: 1.
     pub batch_size: usize,
-    /// The delay between new replicas becoming ready and the next `SIGTERM`. Default: zero.
+    /// How long to wait after a batch of new replicas is ready before terminating the next old replicas.
+    /// Default: zero.
     pub ready_delay: Duration,
-    /// How long a replica may take to leave. Default: 30 s.
+    /// How long a terminated replica may take to leave the cluster before it is killed. Default: 30 s.
     pub grace_period: Duration,
     /// Whether new replicas get only the oldest member as a seed, instead of all replicas. Default: false.
     pub single_seed: bool,
     /// A fault that is injected into the startup of each new replica. Default: none.
     pub startup_fault: Option<StartupFault>,
-    /// Whether the deploy is rolled back once half of the replicas, rounded up, are replaced. Default: false.
+    /// Whether to roll the deploy back after half of the replicas (rounded up) have been replaced. Default:
+    /// false.
     pub rollback_halfway: bool,
 }
 
@@ -44,15 +48,17 @@ impl Default for Deploy {
     }
 }
 
-/// The order in which a replica and its successor stop and start.
+/// The order in which a deploy stops an old replica and starts its replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeployOrder {
-    /// The successor starts first, with a new name and address, as in a Kubernetes Deployment.
+    /// The new replica starts before the old replica stops, and has a new name and address, as in a
+    /// Kubernetes Deployment.
     StartFirst,
-    /// The replica stops first. Its successor has a new name and address.
+    /// The old replica stops before the new replica starts. The new replica has a new name and address.
     StopFirst,
-    /// The replica stops first. Its successor has the same name and address, as after a restart by systemd.
+    /// The old replica stops before the new replica starts. The new replica reuses its name and address, as
+    /// after a restart by systemd.
     InPlace,
 }
 
@@ -136,11 +142,11 @@ impl TestCluster {
         new
     }
 
-    /// Generates a random deploy from the seed of this run.
+    /// Generates random deploy options from the random seed of this test run.
     ///
     /// The deploy has a random order and batch size, a delay of up to a minute, and a grace period of 1 to 30
-    /// s. Some deploys also have a single seed, a startup fault or a rollback. At least one replica is always
-    /// running, unless the cluster has only one replica.
+    /// seconds. Some deploys also use a single seed node, a startup fault or a rollback. The options keep at
+    /// least one replica running at all times, unless the cluster has only one replica.
     pub fn random_deploy(&self) -> Deploy {
         use DeployOrder::{InPlace, StartFirst, StopFirst};
         let replicas = self.replicas().len();
@@ -148,7 +154,7 @@ impl TestCluster {
         let mut pick = |choices: usize| rng.random_range(0..choices);
         let order = [StartFirst, StartFirst, StopFirst, InPlace][pick(4)];
         let largest_batch = if order == StartFirst { replicas } else { replicas.saturating_sub(1) }.max(1);
-        // Short delays find the most faults.
+        // Favour short delays, because they expose the most bugs.
         let longest_delay = [0, 0, 100, 100, 1000, 1000, 5000, 60_000][pick(8)];
         Deploy {
             order,

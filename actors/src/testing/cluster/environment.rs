@@ -12,7 +12,7 @@ use crate::network::{Binding, Network};
 use crate::supervisor::lock;
 use crate::{DEFAULT_PORT, Resolver, Resolving};
 
-/// The seed address of every node. Only [`Dns`] resolves it.
+/// The host name that every test node uses as its seed. Only the simulated [`Dns`] can resolve it.
 pub(super) const SERVICE_NAME: &str = "replicas.test";
 
 /// The name and the address of a node.
@@ -23,14 +23,15 @@ pub(super) struct Identity {
     pub(super) addr: SocketAddr,
 }
 
-/// The addresses of the running replicas, as a headless service in Kubernetes publishes them.
+/// A simulated DNS service that lists the addresses of the running replicas, like a headless service in
+/// Kubernetes.
 #[derive(Clone, Default)]
 pub(super) struct Dns(Arc<Mutex<Records>>);
 
 #[derive(Default)]
 struct Records {
     identities: u32,
-    /// Oldest first.
+    /// The published addresses, oldest first.
     addrs: Vec<SocketAddr>,
     returns_one: bool,
 }
@@ -81,11 +82,11 @@ impl Resolver for NodeResolver {
     }
 }
 
-/// The network as one node sees it, with a wall clock that a test can set.
+/// A wrapper around the in-memory network that gives one node its own wall clock, which a test can set.
 #[derive(Clone)]
 pub(super) struct WallClock {
     network: MemoryNetwork,
-    /// The most recently set time, and the reference time at that moment.
+    /// The time to which the test last set this clock, and the network's true wall-clock time at that moment.
     setting: Arc<Mutex<Option<(SystemTime, SystemTime)>>>,
 }
 

@@ -14,7 +14,8 @@ use super::environment::{Dns, Identity, WallClock};
 use super::tasks::TaskSet;
 use crate::{Cluster, LeaveReport};
 
-/// Virtual time costs little, but a replica that never becomes ready must fail the test instead of hanging it.
+/// How long a replica may take to become ready before the test fails instead of hanging. The timeout is
+/// generous because waiting in virtual time is cheap.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
 
 const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
@@ -22,7 +23,7 @@ const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// The application's result, and the name of its type.
 type Output = (Box<dyn Any>, &'static str);
 
-/// An application with any result type.
+/// A type-erased application: the async function that a replica runs on its node.
 pub(super) type Application = Rc<dyn Fn(Cluster) -> Pin<Box<dyn Future<Output = Output>>>>;
 
 pub(super) fn erase<T: 'static>(app: impl AsyncFn(Cluster) -> T + 'static) -> Application {
@@ -105,9 +106,9 @@ impl Replica {
         self.0.identity.addr
     }
 
-    /// Returns true if a load balancer would send requests to this replica. That requires that the
-    /// application has returned, the node is [ready](Cluster::readiness), and the replica is not being
-    /// stopped.
+    /// Returns true if a load balancer would send requests to this replica. This is the case when the
+    /// application's startup function has returned, the node is [ready](Cluster::readiness), and the replica
+    /// is not being stopped.
     pub fn is_ready(&self) -> bool {
         self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.readiness().is_ready()
     }
@@ -163,7 +164,7 @@ impl Replica {
 
     pub(super) async fn kill(&self) {
         self.0.is_ending.set(true);
-        // A successor may have the same address by now.
+        // Do not kill the replica twice, because its replacement may already be using the same address.
         if self.0.has_ended.replace(true) {
             return;
         }

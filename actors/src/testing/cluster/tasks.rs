@@ -54,7 +54,8 @@ impl TaskSet {
         Self { new_tasks, gate, driver }
     }
 
-    /// Adds a task. After [`kill`](Self::kill) the task is dropped.
+    /// Adds a task to the set. If [`kill`](Self::kill) has already been called, the task is dropped without
+    /// running.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let _ = self.new_tasks.send(Box::pin(task));
     }

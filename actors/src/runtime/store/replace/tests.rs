@@ -21,7 +21,8 @@ struct Inode {
 }
 
 impl Inode {
-    /// Returns the contents that a power cut can leave. Unsynced data may be truncated or read as zeros.
+    /// Returns every possible content of this file after a power failure. Unsynced data may be truncated or
+    /// read as zeros.
     fn outcomes(&self) -> Vec<Vec<u8>> {
         let torn = (self.synced..=self.data.len()).flat_map(|len| {
             let mut zero_filled = self.data[..len].to_vec();
@@ -32,7 +33,8 @@ impl Inode {
     }
 }
 
-/// An atomic change of the directory, which points names to an inode or removes them.
+/// An atomic update of directory entries. Each item links a file name to an inode, or removes the name if the
+/// inode is `None`.
 type DirectoryChange = Vec<(PathBuf, Option<usize>)>;
 
 #[derive(Default)]
@@ -40,16 +42,17 @@ struct State {
     inodes: Vec<Inode>,
     durable_names: BTreeMap<PathBuf, usize>,
     unsynced_changes: Vec<DirectoryChange>,
-    /// The number of calls so far.
+    /// The number of file system calls made so far.
     steps: usize,
-    /// The call that fails with an I/O error.
+    /// The sequence number of the file system call that should fail with an I/O error, if any.
     failing_step: Option<usize>,
-    /// All states that a power cut before any of the calls so far could have left.
+    /// Every state that the disk could be in if power had failed at any earlier point.
     outcomes_so_far: BTreeSet<Files>,
 }
 
 impl State {
-    /// Returns the directory after applying the unsynced changes whose bit is set in `kept`.
+    /// Returns the directory entries that result if only some unsynced changes reach the disk. Bit `i` of
+    /// `kept` is set if change `i` does.
     fn names(&self, kept: usize) -> BTreeMap<PathBuf, usize> {
         let mut names = self.durable_names.clone();
         let changes = self.unsynced_changes.iter().enumerate().filter(|(bit, _)| kept >> bit & 1 == 1);
@@ -170,8 +173,9 @@ fn records(outcomes: &BTreeSet<Files>) -> BTreeSet<Option<&[u8]>> {
     outcomes.iter().map(|files| files.get(Path::new(PATH)).map(Vec::as_slice)).collect()
 }
 
-/// Saves `record` on a disk with these files, and checks a power cut at every step. Returns all
-/// states that a cut during the save can leave.
+/// Saves `record` on a simulated disk that contains `files`, and asserts that a power failure at any step
+/// leaves either the old or the new record. Returns every state that a power failure during the save could
+/// leave.
 fn save_with_power_cuts(files: &Files, record: &[u8]) -> BTreeSet<Files> {
     let mut disk = SimulatedDisk::with(files);
     replace(&mut disk, Path::new(PATH), record).unwrap();
