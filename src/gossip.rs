@@ -54,24 +54,26 @@ impl BroadcastBody for MembershipUpdate {
     }
 }
 
-/// Identifies a broadcast to the caller when the broadcast ends.
+/// Identifies a broadcast in the callback that reports its removal from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ticket<T> {
     /// A membership update, with the time at which it was queued.
     News(Instant),
-    /// An application broadcast, with the ticket that the caller supplied. Forwarded broadcasts have no
-    /// ticket.
+    /// An application broadcast, with the identifier that the caller supplied when queueing it. The
+    /// identifier is `None` for broadcasts that were forwarded for a peer.
     User(Option<T>),
 }
 
-/// Resolution of the updates' queue timestamps. At this resolution, a `u32` covers two years.
+/// Resolution of the timestamp that records when a membership update was queued. At this resolution, a `u32`
+/// covers two years.
 const TICK: Duration = Duration::from_millis(16);
 
-/// Gossip counts as backlogged if sending each queued update once would take more than this many rounds.
+/// Gossip is considered backlogged if it would take more than this many gossip rounds to send each queued
+/// update once.
 const BACKLOG_ROUNDS: usize = 4;
 
-/// Holds a node's broadcast queues and fills packets from them. `T` is the caller's ticket type for
-/// application broadcasts.
+/// Holds a node's broadcast queues and fills packets from them. `T` is a caller-supplied value that
+/// identifies an application broadcast when its outcome is reported.
 #[derive(Debug)]
 pub struct Gossip<T> {
     queues: GossipQueues<T>,
@@ -81,7 +83,7 @@ pub struct Gossip<T> {
     wire: Wire,
     buf: Vec<u8>,
     announcements: Announcements,
-    /// Number of this node's relayed broadcasts that are not yet fully acknowledged.
+    /// Number of broadcasts that this node has sent along the relay tree and that are still waiting for acks.
     relayed: usize,
 }
 
@@ -98,8 +100,8 @@ impl<T> Gossip<T> {
         Self { queues, key, wire: config.wire, buf: vec![0; size], announcements, relayed: 0 }
     }
 
-    /// Queues an update about a member instance, replacing any older update about that instance. Returns the
-    /// number of other updates that were evicted to make space.
+    /// Queues an update about a member, replacing any older update about the same instance of that member.
+    /// Returns the number of other updates that were evicted to make space.
     ///
     /// # Errors
     /// Returns [`TooLarge`] if the update does not fit into a packet.
@@ -126,7 +128,8 @@ impl<T> Gossip<T> {
         Ok(pruned)
     }
 
-    /// Queues an application broadcast from this node, and drops the broadcasts that it replaces.
+    /// Queues an application broadcast from this node. Queued broadcasts are dropped if their name equals
+    /// `name` or is listed in `replaces`.
     ///
     /// # Errors
     /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
@@ -168,13 +171,14 @@ impl<T> Gossip<T> {
         }
     }
 
-    /// Announces that the local node `own` has the relayed broadcast `id`. The announcement is piggybacked on
-    /// other packets.
+    /// Queues an announcement that the local node `own` has received the broadcast `id`, so that peers that
+    /// missed it can request it. The announcement is piggybacked on other packets.
     pub fn announce(&mut self, own: &NodeId, id: BroadcastId) {
         self.announcements.add(own, id);
     }
 
-    /// Discards all pending announcements. Call this when a member does not support them.
+    /// Discards all pending broadcast announcements. Call this when some member's protocol version does not
+    /// support announcements.
     pub fn forget_announcements(&mut self) {
         self.announcements.clear();
     }
@@ -184,29 +188,30 @@ impl<T> Gossip<T> {
         self.queues.updates.is_empty() && self.queues.users.is_empty()
     }
 
-    /// Returns `true` if the queued membership updates exceed the capacity of several gossip rounds. Updates
-    /// then take many times longer than usual to reach all members.
+    /// Returns `true` if sending the queued membership updates would take several gossip rounds. With such a
+    /// backlog, updates take many times longer than usual to reach all members.
     pub fn is_behind(&self, config: &Config) -> bool {
         let round = config.gossip_nodes * config.packet_size();
         let is_on = round > 0 && !config.gossip_interval.is_zero();
         is_on && self.queues.updates.room(BroadcastOrigin::Own) > BACKLOG_ROUNDS * round
     }
 
-    /// Returns the number of queued membership updates and the number of application broadcasts, including
-    /// relayed broadcasts.
+    /// Returns the number of queued membership updates and the number of pending application broadcasts. The
+    /// second number includes relayed broadcasts that are waiting for acks.
     pub fn len(&self) -> (usize, usize) {
         (self.queues.updates.len(), self.queues.users.len() + self.relayed)
     }
 
-    /// Sets the number of this node's relayed broadcasts that are not yet acknowledged.
+    /// Records how many of the broadcasts that this node has sent along the relay tree are still waiting for
+    /// acks.
     pub fn set_relayed(&mut self, relayed: usize) {
         self.relayed = relayed;
     }
 
-    /// Builds a packet body from the queued broadcasts.
+    /// Builds a packet body from the queued membership updates and application broadcasts.
     ///
-    /// A quarter of the packet is reserved for application broadcasts. Either kind of broadcast may use the
-    /// space that the other kind leaves.
+    /// A quarter of the packet is reserved for application broadcasts. If either kind of message does not
+    /// fill its share, the other kind may use the remaining space.
     pub fn packet(
         &mut self,
         limit: u32,
@@ -239,7 +244,8 @@ impl<T> Gossip<T> {
         packer.written()
     }
 
-    /// Completes all broadcasts as sent. Call this when the node has no peers.
+    /// Empties the queues and reports every broadcast as sent. Call this when the node has no peers to send
+    /// to.
     pub fn finish(&mut self, ended: impl FnMut(Option<T>, BroadcastOutcome)) {
         self.queues.updates.finish(|_, _| {});
         self.queues.users.finish(ended);
@@ -280,8 +286,8 @@ impl<T> Gossip<T> {
 
 /// Whether to piggyback membership updates on a packet.
 ///
-/// Updates are sent only to members. Otherwise, pings from an unknown sender would use up the updates'
-/// retransmissions and reveal the member list.
+/// Updates are sent only to members. Each update is transmitted a limited number of times, so an unknown
+/// sender could otherwise use up those transmissions with pings. It would also learn the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Piggyback {
     /// Add updates, because the receiver is a member.
@@ -290,13 +296,13 @@ pub enum Piggyback {
     No,
 }
 
-/// Selects the targets of one gossip round. Candidates are alive and suspect members, plus recently dead
-/// members so that they can refute.
+/// Selects the members to send gossip to in one round. The candidates are alive and suspect members. Members
+/// that were recently declared dead are candidates too, so that they get a chance to refute.
 pub fn targets<R: Rng + ?Sized>(view: &View, config: &Config, now: Instant, rng: &mut R) -> Vec<Arc<Member>> {
     sample(view, config, config.gossip_nodes, now, rng, |_| true)
 }
 
-/// Returns up to `count` random gossip candidates that satisfy `filter`.
+/// Returns up to `count` random members that are eligible for gossip and satisfy `filter`.
 fn sample<R: Rng + ?Sized>(
     view: &View,
     config: &Config,

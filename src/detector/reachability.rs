@@ -18,24 +18,26 @@ use std::time::{Duration, Instant};
 use crate::config::Config;
 use crate::membership::Name;
 
-/// Length of a round, in probe intervals. A member is probed once per interval on average, or once in eight
-/// intervals if every node has the worst health score.
+/// Length of one observation round, in probe intervals. The round is long enough that a reachable node is
+/// almost certain to be probed: on average that happens once per interval, or once in eight intervals if
+/// every node has the worst health score.
 const INTERVALS_PER_ROUND: u32 = 20;
 
-/// Number of rounds without a probe after which the node counts as unreachable. A round starts when the node
-/// is suspected or declared dead.
+/// Number of observation rounds without an incoming probe after which this node considers itself unreachable.
+/// A round starts when a peer suspects this node or declares it dead.
 const UNREACHABLE_AFTER_ROUNDS: u32 = 2;
 
-/// Maximum number of peers recorded as having declared this node dead.
+/// Maximum length of the list of peers that have declared this node dead.
 const MAX_WITNESSES: usize = 32;
 
 /// This node's estimate of whether its peers can reach it.
 #[derive(Debug)]
 pub struct Reachability {
     interval: Duration,
-    /// End of the current round, or the time of the next check if the node is unreachable.
+    /// Time at which the current observation round ends. While this node is unreachable, this is the time of
+    /// the next check instead.
     due: Option<Instant>,
-    /// Number of consecutive rounds without a probe.
+    /// Number of consecutive observation rounds in which no peer probed this node.
     silent: u32,
     witnesses: Vec<Name>,
 }
@@ -59,8 +61,8 @@ impl Reachability {
         }
     }
 
-    /// Records a probe received at the advertised address. Returns `true` if the node counted as unreachable
-    /// before.
+    /// Records that a peer's probe reached this node at its advertised address. Returns `true` if this node
+    /// was considered unreachable until now.
     pub fn probed(&mut self) -> bool {
         let was_unreachable = self.is_unreachable();
         (self.due, self.silent) = (None, 0);
@@ -73,12 +75,13 @@ impl Reachability {
         self.due.is_none() && self.silent == 0 && self.witnesses.is_empty()
     }
 
-    /// Returns `true` if no peer appears to reach this node.
+    /// Returns `true` if peers appear to be unable to reach this node.
     pub fn is_unreachable(&self) -> bool {
         self.silent >= UNREACHABLE_AFTER_ROUNDS
     }
 
-    /// Returns the peers that have declared this node dead since the last probe, in order of arrival.
+    /// Returns the peers that have declared this node dead since it last received a probe, in the order in
+    /// which their messages arrived.
     pub fn witnesses(&self) -> &[Name] {
         &self.witnesses
     }
@@ -88,7 +91,8 @@ impl Reachability {
         self.due
     }
 
-    /// Ends the current round if it has expired. Returns `true` if the node has just become unreachable.
+    /// Ends the current observation round if its time is up. Returns `true` if this node is considered
+    /// unreachable as a result.
     pub fn on_time(&mut self, now: Instant) -> bool {
         let Some(late) = self.due.and_then(|due| now.checked_duration_since(due)) else { return false };
         if self.is_unreachable() {

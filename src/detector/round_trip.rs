@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::membership::NodeId;
 
-/// Maximum number of members with individual statistics.
+/// Maximum number of members for which individual round-trip and loss statistics are kept.
 const MAX_MEMBERS: usize = 4096;
 
 /// Number of recent samples used for the median.
@@ -24,7 +24,7 @@ pub struct RoundTrip {
 }
 
 impl RoundTrip {
-    /// Adds a sample to the smoothed estimate.
+    /// Adds a round-trip time sample to the smoothed estimate.
     pub fn note(&mut self, rtt: Duration) {
         let Some(smoothed) = self.smoothed else {
             (self.smoothed, self.deviation) = (Some(rtt), rtt / 2);
@@ -34,7 +34,8 @@ impl RoundTrip {
         self.smoothed = Some((smoothed * 7 + rtt) / 8);
     }
 
-    /// Adds a sample to the median. Late acks should be included.
+    /// Adds a round-trip time sample to the window from which the median is computed. The caller should also
+    /// pass the samples from acks that arrived after their timeout.
     pub fn note_any(&mut self, rtt: Duration) {
         self.last[self.answers % MEDIAN_WINDOW] = rtt;
         self.answers += 1;
@@ -96,7 +97,8 @@ impl MemberProbes {
 /// Per-member probe statistics.
 #[derive(Debug, Default)]
 pub struct MemberRoundTrips {
-    /// Keyed by instance number, which keeps the entries small in clusters of thousands of members.
+    /// The statistics of each member, keyed by its instance ID instead of its name to save memory in large
+    /// clusters.
     members: BTreeMap<u64, MemberProbes>,
 }
 
@@ -115,8 +117,8 @@ impl MemberRoundTrips {
         self.member(id).ended(1.0);
     }
 
-    /// Resets the loss statistics of a member that has returned, because pings lost during its downtime do
-    /// not reflect its network.
+    /// Resets the loss statistics of a member that has rejoined. The pings that were lost while it was down
+    /// say nothing about the quality of its network.
     pub fn forget_losses(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get_mut(&id.run()) {
             *member = MemberProbes { micros: member.micros, ..MemberProbes::default() };

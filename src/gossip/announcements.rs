@@ -1,7 +1,8 @@
-//! Announcements: the IDs of recent broadcasts, piggybacked on other packets.
+//! Announcements tell peers which recent broadcasts this node has, so that a peer can request any that it
+//! missed.
 //!
-//! Announcements need no extra packets. They reach the few members that missed both the relayed broadcast and
-//! its initial announcements.
+//! These announcements are piggybacked, so they need no extra packets. They reach the few members that missed
+//! both the broadcast itself and the announcements that were sent right after it.
 
 use std::collections::VecDeque;
 
@@ -10,8 +11,8 @@ use crate::wire::native;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-/// Number of packets that announce each broadcast. An idle node sends one ping and one ack per probe
-/// interval, so the announcements last about as long as broadcasts are
+/// Number of packets in which each broadcast is announced. An idle node sends one ping and one ack per probe
+/// interval, so with this value a broadcast is announced for about as long as it is
 /// [retained](super::stream_fallback::SPAN).
 const TRANSMISSIONS: u8 = 8;
 
@@ -22,10 +23,10 @@ const MAX_PENDING: usize = 1024;
 /// Maximum number of IDs per packet.
 const MAX_IDS_PER_PACKET: usize = 64;
 
-/// Announcements may reserve the free space in a packet divided by this number.
+/// Announcements may reserve at most `1 / RESERVE_DIVISOR` of the free space in a packet.
 const RESERVE_DIVISOR: usize = 8;
 
-/// The IDs waiting to be announced, each with its number of remaining transmissions.
+/// The broadcast IDs that are waiting to be announced, each with the number of times it is still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     own: Option<NodeId>,
@@ -53,8 +54,8 @@ impl Announcements {
         self.waiting.clear();
     }
 
-    /// Reserves space for announcements before a packet is filled. Only every second packet reserves space,
-    /// because some updates need a whole packet.
+    /// Reserves space for announcements before a packet is filled. Space is reserved only in every second
+    /// packet, because some membership updates need a whole packet.
     pub(super) fn keep_room(&mut self, packer: &mut Packer<'_>) {
         self.had_room = !self.had_room;
         if self.had_room
@@ -64,15 +65,15 @@ impl Announcements {
         }
     }
 
-    /// Encodes as many IDs as fit into `room` bytes. Returns the message and the ID count, or `None` if the
-    /// count is zero.
+    /// Encodes an announcement with as many pending broadcast IDs as fit into `room` bytes. Returns the
+    /// message and the number of IDs in it, or `None` if the message would be empty.
     fn encoded(&self, room: usize) -> Option<(Vec<u8>, usize)> {
         let ids: Vec<_> = self.waiting.iter().take(MAX_IDS_PER_PACKET).map(|(id, _)| id.clone()).collect();
         Some(native::encode_i_have(self.own.as_ref()?, &ids, room)).filter(|(_, count)| *count > 0)
     }
 
-    /// Appends as many IDs as fit. The announcement is the last message in the packet, so that a peer that
-    /// does not support it drops nothing else.
+    /// Appends an announcement with as many pending broadcast IDs as fit into the packet. It must be the last
+    /// message in the packet, so that a peer that cannot decode it still processes all the other messages.
     pub(super) fn fill(&mut self, packer: &mut Packer<'_>) {
         packer.keep_free(0);
         let encoded = self.encoded(packer.room().saturating_sub(PART_OVERHEAD));

@@ -1,7 +1,7 @@
 //! The duplicate filter, which ensures that each application broadcast is handled and forwarded once.
 //!
-//! A sender can claim any origin. The filter therefore tracks members and unknown origins separately, so that
-//! forged origins can only evict each other.
+//! A sender can forge the origin of a broadcast. The filter therefore tracks members and unknown origins in
+//! separate caches, so that forged origins cannot evict the entries of real members.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use crate::util::number_window::NumberWindow;
 
 old_names!(gossip::duplicates);
 
-/// Records which of the last 4,096 broadcast numbers of one origin have been seen.
+/// Records which of one sender's latest 4,096 broadcast sequence numbers have been seen.
 type SeenNumbers = Box<NumberWindow<64>>;
 
-/// Maximum number of member origins to track.
+/// Maximum number of members whose broadcasts are tracked for duplicates.
 const MAX_MEMBERS: usize = 4096;
 
-/// Maximum number of unknown origins to track. These include former members, and nodes whose broadcast
-/// arrived before their alive message.
+/// Maximum number of non-members whose broadcasts are tracked for duplicates. Non-members include former
+/// members, and new nodes whose broadcast arrived before their alive message.
 const MAX_UNKNOWN_ORIGINS: usize = 256;
 
 /// Whether the origin of a broadcast is a known member.
@@ -29,7 +29,8 @@ pub enum OriginKind {
     Stranger,
 }
 
-/// Tracks the broadcasts that have been seen, by origin and number.
+/// Detects duplicate broadcasts by remembering the sequence numbers that have been seen from each origin
+/// node.
 #[derive(Debug)]
 pub struct DuplicateFilter {
     members: KnownOrigins,
@@ -68,7 +69,7 @@ impl DuplicateFilter {
     }
 }
 
-/// An LRU cache of the seen broadcast numbers per origin.
+/// An LRU cache that maps each origin node to the broadcast sequence numbers that have been seen from it.
 #[derive(Debug)]
 struct KnownOrigins {
     windows: BTreeMap<NodeId, (u64, SeenNumbers)>,

@@ -15,10 +15,11 @@ use crate::wire::relay::BroadcastId;
 /// Maximum number of missing broadcasts to track.
 const MAX: usize = 4096;
 
-/// Maximum number of announcing members to remember per broadcast.
+/// Maximum number of members that are remembered as having a particular missing broadcast.
 const MAX_ANNOUNCERS: usize = 8;
 
-/// Number of requests per announcing member, to tolerate packet loss.
+/// How many times a missing broadcast is requested from each member that announced it. Requests are repeated
+/// because packets can be lost.
 const REQUESTS_PER_ANNOUNCER: usize = 3;
 
 /// The broadcasts that were announced to this node but have not arrived.
@@ -48,7 +49,7 @@ impl MissingBroadcasts {
             if self.missing.len() >= MAX {
                 return;
             }
-            // The delay gives an unacknowledged relay time to be retried first.
+            // Wait before requesting the broadcast, because its sender may be about to retry the relay.
             self.due.set(id.clone(), now + self.timeout);
         }
         let Missing { announcers, .. } = self.missing.entry(id).or_default();
@@ -57,7 +58,7 @@ impl MissingBroadcasts {
         }
     }
 
-    /// Returns the time of the next request.
+    /// Returns the time at which the next request for a missing broadcast is due.
     pub fn next_due(&self) -> Option<Instant> {
         self.due.next_due()
     }

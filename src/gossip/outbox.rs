@@ -11,17 +11,18 @@ use crate::wire::native;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-/// A node's address, and its instance number if known.
+/// The destination of a packet: a node's address and its instance ID, if known.
 pub(super) type Receiver = (SocketAddr, u64);
 
 /// The pending messages for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// Sequence numbers of the peer's relays to acknowledge.
+    /// Sequence numbers of the relay messages that were received from the peer and still need an ack.
     pub(super) acks: Vec<u32>,
-    /// Relays to send, as sequence number, segment and broadcast ID.
+    /// Relay messages to send. Each entry holds a sequence number, the ring segment that the peer should
+    /// forward to, and the broadcast ID.
     pub(super) relays: Vec<(u32, Segment, BroadcastId)>,
-    /// Total size of the relays that the peer has requested, in bytes.
+    /// Total size of the broadcasts that the peer has requested in this batch, in bytes.
     pub(super) answered: usize,
     /// Broadcasts to announce to the peer.
     pub(super) has: Vec<BroadcastId>,

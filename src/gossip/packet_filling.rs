@@ -8,14 +8,14 @@ use crate::config::Config;
 use crate::gossip::queue::{BroadcastBody, BroadcastOrigin, BroadcastOutcome, BroadcastQueue};
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
-/// Application broadcasts are guaranteed the packet space divided by this number. Forwarded broadcasts are
-/// guaranteed the same fraction of that share.
+/// Application broadcasts are guaranteed `1 / SHARE_DIVISOR` of the space in a packet. Within that space,
+/// broadcasts forwarded for peers are guaranteed the same fraction again.
 const SHARE_DIVISOR: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct GossipQueues<T> {
-    /// Membership updates, keyed by a hash of the member instance. The ticket is the queue time, in ticks
-    /// after `since`.
+    /// Membership updates, keyed by a hash of the member's ID. Each entry also stores the time at which it
+    /// was queued, in ticks after `since`.
     ///
     /// With 1,000 queued updates, the probability of a hash collision is about 1 in 10,000. A collision
     /// affects only this node, because each node has its own hash key.
@@ -23,14 +23,16 @@ pub(super) struct GossipQueues<T> {
     /// Time at which the update queue last became non-empty.
     pub(super) since: Instant,
     pub(super) users: BroadcastQueue<Option<T>>,
-    /// Shares for membership updates, own broadcasts and forwarded broadcasts, in that order.
+    /// Starvation tracking for membership updates, this node's broadcasts and forwarded broadcasts, in that
+    /// order.
     shares: [FairShare; 3],
 }
 
 /// Prevents starvation of one kind of broadcast.
 ///
-/// The first entry in a queue may be larger than the queue's share, and would then never fit into a busy
-/// packet. After the entry has been skipped often enough to make up for its size, space is reserved for it.
+/// The entry at the head of a queue may be larger than that queue's share of a packet, in which case it would
+/// never fit while the other queues are busy. Once the entry has been skipped in several consecutive packets,
+/// space is reserved for it.
 #[derive(Debug)]
 struct FairShare {
     source: BroadcastOrigin,
@@ -50,8 +52,9 @@ impl<T> GossipQueues<T> {
         }
     }
 
-    /// Fills the shares from smallest to largest. Each kind also gets the space that earlier kinds left
-    /// unused, and any space reserved for its first entry.
+    /// Fills a packet with forwarded broadcasts, then this node's broadcasts, then membership updates. Each
+    /// kind gets its guaranteed share of the packet, plus any space that the earlier kinds left unused. If
+    /// the entry at the head of a queue is starving, extra space is reserved for it.
     pub(super) fn fill(
         &mut self,
         packer: &mut Packer<'_>,
@@ -88,7 +91,8 @@ impl FairShare {
         Self { source, first: None, skipped: 0 }
     }
 
-    /// Returns how many of the `room` available bytes to reserve for the queue's first entry.
+    /// Returns the number of bytes to reserve for the entry at the head of `queue`. The result is zero unless
+    /// the entry has been skipped repeatedly and fits into the `room` available bytes.
     fn due<T, K: Ord + Clone, B: BroadcastBody>(
         &mut self,
         queue: &BroadcastQueue<T, K, B>,
@@ -103,16 +107,17 @@ impl FairShare {
         }
     }
 
-    /// Counts the consecutive packets in which the first entry was skipped. A larger entry that takes the
-    /// first position between packets does not reset the count.
+    /// Updates the count of consecutive packets that had no space for the entry at the head of `queue`. The
+    /// count is not reset if a larger entry moves to the head between two packets.
     fn note<T, K: Ord + Clone, B: BroadcastBody>(&mut self, queue: &BroadcastQueue<T, K, B>) {
         let stays = self.first.is_some() && queue.first(self.source) == self.first;
         self.skipped = if stays { self.skipped + 1 } else { 0 };
     }
 }
 
-/// Returns the bytes of `room` for one kind of broadcast. This is the space that `others` leaves, but at
-/// least the guaranteed share and at least `due`.
+/// Returns how many of the `room` available bytes one kind of broadcast may use. It may use whatever remains
+/// after the `others` bytes that competing messages need, but never gets less than its guaranteed share or
+/// its `due` reserved bytes.
 fn share(room: usize, others: usize, due: usize) -> usize {
     room.saturating_sub(others).max(room / SHARE_DIVISOR).max(due)
 }

@@ -15,15 +15,15 @@ old_names!(gossip::queue);
 
 /// The unique sort key of a queue entry.
 ///
-/// Own entries sort first. Ties go to the entry with fewer transmissions, then to the longer entry (which is
-/// harder to fit), then to the newer entry. The key is packed into 8 bytes, because it is stored twice per
-/// entry and the queue holds an entry for every member while a cluster forms.
+/// This node's own broadcasts sort first. Ties go to the entry with fewer transmissions, then to the longer
+/// entry (which is harder to fit), then to the newer entry. The key is packed into 8 bytes to save memory: it
+/// is stored twice per entry, and while a cluster forms, the queue holds an entry for every member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SendOrder(u64);
 
 impl SendOrder {
-    /// Width of the entry number in bits. The number wraps after 270 billion entries, and no entry stays
-    /// queued that long.
+    /// Width of an entry's insertion counter, in bits. The counter wraps after 270 billion entries, which is
+    /// harmless because no entry stays queued that long.
     const NUMBER: u32 = 38;
     const LEN: u32 = 16;
     const SENT: u32 = 9;
@@ -68,9 +68,10 @@ const LEN_SENTINEL: u16 = u16::MAX;
 /// The origin of a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BroadcastOrigin {
-    /// The local node. Its broadcasts are sent first, because no other node has them yet.
+    /// The broadcast originates from the local node. Such broadcasts are sent first, because no other node
+    /// has them yet.
     Own,
-    /// A peer, whose broadcast this node forwards.
+    /// The broadcast originates from a peer, and this node is forwarding it.
     Forwarded,
 }
 
@@ -118,9 +119,10 @@ pub struct TooLarge {
 
 crate::debug_as_display!(TooLarge);
 
-/// A transmit-limited queue, bounded by both entry count and total size.
+/// A queue of broadcasts, each of which is sent a limited number of times. Both the number of entries and
+/// their total size are bounded.
 ///
-/// `T` is the ticket type, which identifies an entry to the caller when the entry is removed. `K` is the type
+/// `T` is a caller-supplied value (the ticket) that is handed back when an entry is removed. `K` is the type
 /// of entry names, and `B` is the body type.
 #[derive(Debug)]
 pub struct BroadcastQueue<T, K = Arc<str>, B = Box<[u8]>> {
@@ -262,7 +264,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         }
     }
 
-    /// Completes all entries as sent. Call this when the node has no peers.
+    /// Empties the queue and reports every entry as sent. Call this when the node has no peers to send to.
     pub fn finish(&mut self, mut ended: impl FnMut(T, BroadcastOutcome)) {
         (self.bytes, self.room, self.names) = (0, [0; 2], BTreeMap::new());
         for (_, entry) in std::mem::take(&mut self.entries) {
@@ -289,7 +291,8 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         Some(entry)
     }
 
-    /// Returns the transmission count, length and number of the first entry from `source`.
+    /// Returns the transmission count, length in bytes and insertion counter of the entry from `source` that
+    /// would be sent next.
     pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
         let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LEN_SENTINEL)..).next()?;
         (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))

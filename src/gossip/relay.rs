@@ -33,17 +33,19 @@ use crate::wire::native::RELAY_OVERHEAD;
 use crate::wire::packet::packing::PART_OVERHEAD;
 use crate::wire::relay::BroadcastId;
 
-/// Maximum number of broadcasts that a node relays per second. Further broadcasts fall back to gossip, which
-/// spreads them over time.
+/// Maximum number of broadcasts that a node relays per second. Broadcasts above this rate are queued for
+/// ordinary gossip instead, which sends them more gradually.
 pub const MAX_PER_SECOND: usize = 2000;
 
-/// Number of random members that receive the initial announcement of a broadcast.
+/// Number of random members that are told about a broadcast shortly after this node receives it.
 const ANNOUNCE_FANOUT: usize = 2;
 
-/// Maximum size of an announcement batch. Exceeding this size sends the batch immediately.
+/// Maximum number of broadcast IDs to collect before announcing them. If more accumulate, they are announced
+/// immediately.
 const MAX_ANNOUNCE_BATCH: usize = 64;
 
-/// Maximum number of adopted broadcasts waiting for a relay. Further broadcasts are not adopted.
+/// Maximum number of broadcasts that this node tracks because they arrived outside the relay tree and may
+/// need relaying. Beyond this limit, such broadcasts are not tracked.
 const MAX_ADOPTED: usize = 1024;
 
 /// Maximum number of retries of an unacknowledged relay.
@@ -66,11 +68,12 @@ pub struct Surroundings<'a, R: ?Sized> {
     pub rtt: &'a dyn Fn(&NodeId) -> Option<Duration>,
 }
 
-/// The state of the broadcasts that a node is relaying or is missing. `T` is the caller's ticket type for
-/// this node's own broadcasts.
+/// Tracks the broadcasts that this node is relaying, and those that it has heard of but not received. `T` is
+/// a caller-supplied value that identifies one of this node's own broadcasts when its outcome is reported.
 #[derive(Debug)]
 pub struct Relays<T> {
-    /// Ack timeout for a relay. Extended if the path is known to be slower.
+    /// How long to wait for the ack to a relay message. The wait is longer if the receiver's round-trip time
+    /// is known to be high.
     ack_timeout: Duration,
     ring: Ring,
     open: BTreeMap<BroadcastId, OpenRelay<T>>,
@@ -82,9 +85,10 @@ pub struct Relays<T> {
     /// Broadcasts for the next [`Self::send`] to relay. Broadcasts for the same segment go to the same
     /// members and share packets.
     fresh: BTreeMap<Segment, Vec<BroadcastId>>,
-    /// Broadcasts that arrived without a relay, each with the deadline for a relay to arrive.
+    /// Broadcasts that arrived outside the relay tree. If no relay message for one of them arrives by its
+    /// deadline, this node relays that broadcast itself.
     adopted: TimerQueue<BroadcastId>,
-    /// Broadcasts waiting for their initial announcement.
+    /// Broadcasts that this node has but has not yet announced to any member.
     unannounced: Vec<BroadcastId>,
     announce_at: Option<Instant>,
     /// The broadcasts that were announced to this node but have not arrived.
@@ -100,7 +104,8 @@ struct OpenRelay<T> {
     repeated: u32,
 }
 
-/// A part of a segment, and the member that relays the broadcast within it.
+/// A subrange of the ring, together with the member that was asked to relay a broadcast to everyone in that
+/// subrange.
 #[derive(Debug)]
 struct Part {
     seq: u32,
@@ -129,16 +134,16 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Updates the ring ahead of time in a large cluster, so that a broadcast does not wait for the update at
-    /// every hop.
+    /// Brings the ring up to date with `view` if the cluster is large. Doing this in advance avoids delaying
+    /// a broadcast at every hop while each node updates its ring.
     pub fn keep_ready(&mut self, view: &View, config: &Config) {
         if view.members().is_large() {
             self.ring.follow(view, config.wire);
         }
     }
 
-    /// Returns `true` if this node's broadcasts can be relayed. This requires that all members support
-    /// relays, and that gossip and probes are enabled to repair losses.
+    /// Returns `true` if this node's broadcasts can be sent along the relay tree. All members must support
+    /// relaying. Gossip and probes must also be enabled, because their packets are used to repair losses.
     pub fn are_on(&mut self, view: &View, config: &Config) -> bool {
         let intervals = [config.gossip_interval, config.probe_interval];
         if config.gossip_nodes == 0 || intervals.contains(&Duration::ZERO) {
@@ -148,7 +153,8 @@ impl<T> Relays<T> {
         self.ring.is_complete()
     }
 
-    /// Takes one broadcast from the rate limit. Returns `false` if [`MAX_PER_SECOND`] has been reached.
+    /// Consumes one token from the relay rate limiter. Returns `false` if the limit of [`MAX_PER_SECOND`]
+    /// broadcasts has been reached.
     pub fn has_room(&mut self, now: Instant) -> bool {
         self.rate_limit.take(now)
     }
@@ -159,7 +165,7 @@ impl<T> Relays<T> {
         self.open_relay(Segment::all_but(self.ring.own()), id, Some(ticket));
     }
 
-    /// Returns the number of this node's broadcasts that have unacknowledged relays.
+    /// Returns the number of this node's own broadcasts that are still waiting for relay acks.
     pub fn own(&self) -> usize {
         self.own
     }
@@ -174,10 +180,12 @@ impl<T> Relays<T> {
         self.open_relay(segment, id, None);
     }
 
-    /// Records a broadcast that arrived without a relay, either over a stream or in response to a request.
+    /// Records a broadcast that arrived outside the relay tree, either over a stream or in response to a
+    /// request.
     ///
-    /// If no relay follows soon, the relays have missed this part of the ring, and this node relays the
-    /// broadcast itself. The delay is random, because other members may be in the same situation.
+    /// If no relay message for the broadcast follows soon, the tree has missed this part of the ring, and
+    /// this node relays the broadcast itself. The wait is randomized, so that other members in the same
+    /// situation do not all start relaying at the same time.
     pub fn adopt<R: Rng + ?Sized>(&mut self, id: BroadcastId, now: Instant, rng: &mut R) {
         if self.adopted.len() < MAX_ADOPTED {
             self.adopted.set(id, now + self.ack_timeout.mul_f64(1.0 + rng.random::<f64>()));
@@ -185,14 +193,15 @@ impl<T> Relays<T> {
     }
 
     fn open_relay(&mut self, segment: Segment, id: BroadcastId, ticket: Option<T>) {
-        // The entry already exists if a late relay arrives for an adopted broadcast.
+        // The entry already exists if this node began relaying on its own initiative and a relay message
+        // arrived afterwards.
         let new = OpenRelay { ticket, parts: Vec::new(), repeated: 0 };
         self.open.entry(id.clone()).or_insert(new);
         self.fresh.entry(segment).or_default().push(id);
     }
 
-    /// Schedules an announcement that this node has the broadcast `id`. The short delay lets most members
-    /// receive the broadcast first, and lets announcements share packets.
+    /// Schedules an announcement that this node has the broadcast `id`. The announcement is delayed briefly,
+    /// so that most members receive the broadcast first and several announcements can share a packet.
     #[doc(alias = "announce")]
     pub fn tell(&mut self, id: BroadcastId, now: Instant) {
         self.unannounced.push(id);
@@ -200,8 +209,8 @@ impl<T> Relays<T> {
         self.announce_at = Some(self.announce_at.map_or(due, |before| before.min(due)));
     }
 
-    /// Queues an ack for a relay, to be sent by the next [`Self::send`]. `sender` is the address and instance
-    /// that the relay came from.
+    /// Queues an ack for a relay message, to be sent by the next [`Self::send`]. `sender` is the address and
+    /// instance ID of the node that sent the relay message.
     pub fn acknowledge(&mut self, seq: u32, sender: (SocketAddr, u64)) {
         if seq != 0 {
             self.outbox.to(sender).acks.push(seq);
@@ -213,8 +222,8 @@ impl<T> Relays<T> {
         self.expected.contains_key(&seq)
     }
 
-    /// Handles the ack for a relay. Returns the ticket if this was the last outstanding ack for one of this
-    /// node's broadcasts.
+    /// Handles the ack for a relay message. If this was the last outstanding ack for one of this node's own
+    /// broadcasts, returns the ticket that the caller supplied for that broadcast.
     pub fn acknowledged(&mut self, seq: u32) -> Option<T> {
         let id = self.expected.remove(&seq)?;
         let open = self.open.get_mut(&id)?;
@@ -240,10 +249,10 @@ impl<T> Relays<T> {
         open.ticket
     }
 
-    /// Queues the requested broadcasts that this node still has for `asker`.
+    /// Handles a request from `asker` for the broadcasts `ids`, and queues those that this node still has.
     ///
-    /// The responses to one member are limited to one packet of `size` bytes per [`Self::send`], because the
-    /// request's source address can be forged.
+    /// Each call to [`Self::send`] sends a member at most one packet of `size` bytes in response to its
+    /// requests. This limits amplification, because the source address of a request can be forged.
     pub fn answer<R: ?Sized>(
         &mut self,
         asker: &Member,
@@ -309,7 +318,8 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Relays each adopted broadcast to all peers if no relay for it arrived in time.
+    /// Relays to all peers each broadcast that arrived outside the relay tree, unless a relay message for it
+    /// has arrived before its deadline.
     fn relay_adopted<R: ?Sized>(&mut self, context: &Surroundings<'_, R>) {
         while let Some(id) = self.adopted.pop_due(context.now) {
             let is_alone = context.recent.get(&id).is_some() && !context.recent.has_segment(&id);
@@ -319,7 +329,8 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Sends each newly queued broadcast to one member in each part of its segment.
+    /// Splits the ring segment of each newly queued broadcast into parts, and sends the broadcast to one
+    /// member in each part.
     fn relay<R: Rng + ?Sized>(
         &mut self,
         context: &mut Surroundings<'_, R>,
@@ -403,8 +414,8 @@ impl<T> Relays<T> {
     }
 }
 
-/// Maximum size of an encoded broadcast in bytes, excluding its names and payload. Covers the kind, instance,
-/// number and three length fields.
+/// Maximum encoding overhead of a broadcast in bytes, excluding its names and payload. The terms are the
+/// message type, the origin's instance ID, the sequence number and three length fields.
 const BROADCAST_OVERHEAD: usize = 1 + 8 + 9 + 1 + 1 + 3;
 
 #[cfg(test)]

@@ -19,16 +19,18 @@ mod places;
 
 pub(crate) use places::Places;
 
-/// Number of parts that a node splits its segment into. One member in each part relays to the rest of that
-/// part.
+/// Number of parts into which a node splits the ring segment that it must deliver a broadcast to. The node
+/// sends the broadcast to one member in each part, and that member relays it to the rest of the part.
 const PARTS: usize = 4;
 
-/// A long segment gets one part per this many members, up to [`MAX_PARTS`], which saves hops. Only the first
-/// few nodes on a broadcast's path have such long segments.
+/// Target number of members per part when a very large ring segment is split, up to [`MAX_PARTS`] parts.
+/// Using more parts reduces the number of hops. Only the first few nodes on a broadcast's path have such
+/// large segments.
 const MEMBERS_PER_PART: usize = 256;
 const MAX_PARTS: usize = 16;
 
-/// Number of random candidates per part. The candidate with the lowest round-trip time is chosen.
+/// Number of random members that are considered when choosing who relays a broadcast within a part of the
+/// ring. The member with the lowest round-trip time is chosen.
 const CANDIDATES: usize = 3;
 
 /// Returns a member's position on the ring. All nodes compute the same position.
@@ -55,7 +57,8 @@ impl Segment {
         Self { first: place.wrapping_add(1), last: place.wrapping_sub(1) }
     }
 
-    /// Returns the segment that covers only `place`. The member at that position does not relay further.
+    /// Returns the segment that covers only the position `place`. A member that is assigned this segment does
+    /// not relay the broadcast any further.
     pub fn only(place: u64) -> Self {
         Self { first: place, last: place }
     }
@@ -99,8 +102,8 @@ impl Ring {
         self.own
     }
 
-    /// Splits a segment into parts that exclude the local node. On each side of the local node, the parts
-    /// differ in size by at most one member.
+    /// Splits a segment into parts, none of which contains the local node. The parts on the same side of the
+    /// local node differ in size by at most one member.
     pub fn split(&self, segment: Segment) -> Vec<Segment> {
         let is_inside = segment.contains(self.own);
         let (before, behind) = if is_inside {
@@ -159,8 +162,8 @@ impl Ring {
         nearest(alive, &rtt).or_else(|| nearest(members(), &rtt))
     }
 
-    /// Returns the replacement for the unresponsive member `silent`. This is the next member in the segment,
-    /// so repeated calls cycle through all members.
+    /// Chooses another member to relay within `segment`, because the member `silent` did not respond. The
+    /// next member in ring order is chosen, so repeated calls cycle through the whole segment.
     pub fn substitute(&self, segment: Segment, silent: &NodeId) -> Option<&Arc<Member>> {
         let behind = Segment { first: place(silent).wrapping_add(1), ..segment };
         let is_last = !segment.contains(behind.first) || self.count(behind) == 0;

@@ -1,14 +1,14 @@
 //! Delivers broadcasts over streams to members that cannot be reached over UDP in one or both directions.
 //!
-//! Gossip misses such a member. In a large cluster, each node probes the member only rarely, so no single
-//! node can be responsible for it. If every node that ever detected the problem kept serving the member, the
-//! member would receive hundreds of copies of each broadcast.
+//! Gossip does not reach such a member. In a large cluster, each node probes the member only rarely, so no
+//! single node can be responsible for it. However, if every node that ever detected the problem kept
+//! streaming broadcasts to the member, the member would receive hundreds of copies of each.
 //!
-//! Instead, a node that detects the problem, on either side of a probe, serves the member for [`SPAN`] probe
-//! intervals. The node also sends the broadcasts of the preceding [`SPAN`] intervals. On average, the member
-//! probes one node and is probed by one node per interval. It is therefore always served, and receives about
-//! 4 × [`SPAN`] copies of each broadcast regardless of cluster size. The fallback expires automatically once
-//! UDP works again.
+//! Instead, a node that detects the problem, whether it sent or received the probe, streams broadcasts to the
+//! member for [`SPAN`] probe intervals. The node also sends the broadcasts of the preceding [`SPAN`]
+//! intervals. On average, the member probes one node and is probed by one node per interval. Some node is
+//! therefore always streaming to it, and it receives about 4 × [`SPAN`] copies of each broadcast regardless
+//! of cluster size. The fallback expires automatically once UDP works again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,14 +18,15 @@ use crate::config::Config;
 use crate::membership::NodeId;
 use crate::wire::relay::BroadcastId;
 
-/// Number of probe intervals for which a broadcast is retained and a member is served.
+/// How long a broadcast is retained, in probe intervals. A node also streams broadcasts to a member for this
+/// long after detecting a UDP failure.
 ///
-/// Gossip reaches nearly all members within one or two intervals, and another node starts serving the member
-/// within the following interval.
+/// The value suffices because gossip reaches nearly all members within one or two intervals, and another node
+/// detects the UDP failure within the following interval.
 pub const SPAN: u32 = 4;
 
-/// Maximum number of members that a node serves concurrently. A node adds about two per probe interval at
-/// most: one that it probes, and one that probes it.
+/// Maximum number of members that a node streams broadcasts to concurrently. A node typically adds no more
+/// than two such members per probe interval: the member that it probes, and the member that probes it.
 const MAX_MEMBERS: usize = 64;
 
 /// Tracks the members that receive broadcasts over streams, and retains recent broadcasts. Peers may also
@@ -47,12 +48,12 @@ pub struct StreamFallback<T> {
 #[derive(Debug)]
 struct RecentBroadcast<T> {
     id: BroadcastId,
-    /// Whether this node has been assigned a ring segment for the broadcast.
+    /// Whether this node is already responsible for relaying the broadcast to a segment of the ring.
     relayed: bool,
     until: Instant,
     len: usize,
     name: Option<Arc<str>>,
-    /// `None` if a newer broadcast has replaced this broadcast.
+    /// The broadcast itself, or `None` if a newer broadcast has replaced it.
     broadcast: Option<T>,
 }
 
@@ -64,8 +65,8 @@ struct FallbackMember {
 }
 
 impl<T> StreamFallback<T> {
-    /// Creates an empty fallback. If probing is disabled, the fallback retains no broadcasts and serves no
-    /// members.
+    /// Creates an empty stream fallback. If probing is disabled, the fallback is inactive: it neither retains
+    /// broadcasts nor streams them to any member.
     pub fn new(config: &Config) -> Self {
         Self {
             span: config.probe_interval * SPAN,
@@ -98,17 +99,17 @@ impl<T> StreamFallback<T> {
         self.recent.get(at as usize)?.broadcast.as_ref()
     }
 
-    /// Returns `true` if this node has been assigned a ring segment for the broadcast `id`.
+    /// Returns `true` if this node is responsible for relaying the broadcast `id` to a segment of the ring.
     pub fn has_segment(&self, id: &BroadcastId) -> bool {
         let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
         at.and_then(|at| self.recent.get(at as usize)).is_some_and(|recent| recent.relayed)
     }
 
-    /// Records that this node relays the broadcast `id` within a ring segment. Returns `false` if the node
-    /// already has a segment or the broadcast is not retained.
+    /// Makes this node responsible for relaying the broadcast `id` to a segment of the ring. Returns `false`
+    /// if the node is already responsible for a segment, or if the broadcast is not retained.
     ///
-    /// A node accepts only one segment per broadcast, because a duplicate relay would be duplicated again by
-    /// every member further down the tree.
+    /// A node accepts only one segment per broadcast, because every member further down the tree would repeat
+    /// a duplicate relay.
     pub fn take_on(&mut self, id: &BroadcastId) -> bool {
         let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
         let recent = at.and_then(|at| self.recent.get_mut(at as usize));
@@ -132,8 +133,8 @@ impl<T> StreamFallback<T> {
         replaced
     }
 
-    /// Serves `member` over streams for [`SPAN`] probe intervals, because UDP to or from the member is
-    /// failing.
+    /// Starts sending broadcasts to `member` over streams, because UDP to or from that member is failing. The
+    /// fallback lasts for [`SPAN`] probe intervals.
     pub fn add_member(&mut self, member: NodeId, now: Instant) {
         self.expire(now);
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&member) {
@@ -143,7 +144,8 @@ impl<T> StreamFallback<T> {
         self.members.entry(member).or_insert(FallbackMember { until: now, next: 0 }).until = now + self.span;
     }
 
-    /// Calls `to` for each served member and each retained broadcast that the member has not been sent yet.
+    /// Calls `to` with each member that needs the stream fallback and each retained broadcast that has not
+    /// yet been sent to that member.
     pub fn send_missing(&mut self, now: Instant, mut to: impl FnMut(&NodeId, &T)) {
         self.expire(now);
         let next = self.first + self.recent.len() as u64;
@@ -155,13 +157,14 @@ impl<T> StreamFallback<T> {
         }
     }
 
-    /// Returns the time at which the next broadcast or member expires.
+    /// Returns the next time at which a retained broadcast or a member's stream fallback expires.
     pub fn next_due(&self) -> Option<Instant> {
         let members = self.members.values().map(|served| served.until);
         members.chain(self.recent.front().map(|recent| recent.until)).min()
     }
 
-    /// Removes expired broadcasts and members.
+    /// Discards the broadcasts that have expired, and stops streaming to members whose fallback period has
+    /// ended.
     pub fn expire(&mut self, now: Instant) {
         while self.recent.front().is_some_and(|recent| recent.until <= now) {
             self.forget_first();

@@ -6,16 +6,16 @@ use std::collections::VecDeque;
 use super::{ConnectionId, Hello, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
-/// Maximum number of refusals retained per lane until the sender has learned of them. Beyond this limit the
-/// oldest refusals are dropped, and the outcome of messages up to that point is unknown if the connection
-/// breaks.
+/// Maximum number of rejected messages that each lane remembers, so that it can report them again after a
+/// reconnect. Beyond this limit the oldest rejections are forgotten. If the connection then breaks, the
+/// outcome of the messages up to the last forgotten rejection is unknown.
 const MAX_REFUSED: usize = if cfg!(any(test, fuzzing)) { 8 } else { 8192 };
 
-/// The highest message number that a hello may contain. A well-behaved link never reaches this number, and a
-/// higher number could overflow.
+/// The highest message sequence number that a handshake may contain. A well-behaved peer never reaches this
+/// limit, and a higher value could cause an overflow.
 const MAX_NUMBER: u64 = 1 << 60;
 
-/// Whether a received message is new or a duplicate, according to its number.
+/// Whether a received message is new or a duplicate, according to its sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Received {
     /// The message is the next in sequence.
@@ -30,32 +30,33 @@ pub enum StaleConnection {
     /// A newer connection has replaced this connection.
     #[error("a newer connection has replaced this connection")]
     Replaced,
-    /// There is a gap in the message numbers.
+    /// The message sequence numbers have a gap, so earlier messages are missing.
     #[error("earlier messages are missing on this connection")]
     Gap,
 }
 
 crate::debug_as_display!(StaleConnection);
 
-/// A cumulative acknowledgement. All messages on the lane with numbers below `next` have arrived, and all
-/// except those in `refused` were accepted.
+/// A cumulative acknowledgement. All messages on the lane with sequence numbers below `next` have arrived.
+/// The receiver accepted all of them except those listed in `refused`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkAck {
     /// The lane being acknowledged.
     pub lane: Lane,
-    /// The next expected message number.
+    /// The sequence number of the next message that the receiver expects.
     pub next: u64,
-    /// The messages refused since the previous acknowledgement, in ascending order.
+    /// The sequence numbers of the messages that the receiver has rejected since the previous
+    /// acknowledgement, in ascending order, each with the reason.
     pub refused: Vec<(u64, Receipt)>,
 }
 
 #[derive(Debug, Default)]
 struct ReceiveLane {
     next: u64,
-    /// All messages below this number have been acknowledged on the current connection.
+    /// All messages with a lower sequence number have been acknowledged on the current connection.
     acked: u64,
     refused: VecDeque<(u64, Receipt)>,
-    /// Refusals of messages below this number have been dropped.
+    /// The receiver has forgotten which messages below this sequence number it rejected.
     forgotten: u64,
 }
 
@@ -64,20 +65,20 @@ struct ReceiveLane {
 pub struct LinkReceiver {
     link: u64,
     tracks: [ReceiveLane; 3],
-    /// Number of the most recent connection for each carrier.
+    /// Serial number of the most recent connection of each kind (main and bulk).
     connections: [Option<u64>; 2],
 }
 
 impl LinkReceiver {
-    /// Returns the number of the current link.
+    /// Returns the serial number that the sender assigned to the current link.
     pub fn link(&self) -> u64 {
         self.link
     }
 
-    /// Accepts a new connection, which replaces the previous connection of its carrier. Returns the received
-    /// range for each lane of the carrier.
+    /// Accepts a new connection, which replaces the previous connection of the same kind (main or bulk).
+    /// Returns, for each lane that uses the connection, which messages have already been received.
     ///
-    /// The first connection of a newer link resets all state.
+    /// If the connection belongs to a newer link, all state of the previous link is discarded.
     ///
     /// # Errors
     /// Returns [`StaleConnection::Replaced`] if a newer connection already exists, or
@@ -103,8 +104,8 @@ impl LinkReceiver {
         {
             return Err(StaleConnection::Gap);
         }
-        // State that predates the sender's last welcomed connection does not cover the messages sent on that
-        // connection.
+        // If the sender completed a handshake on a connection that this receiver does not know, the receiver
+        // has no record of the messages sent on that connection.
         let remembers = known.is_some_and(|known| known >= hello.welcomed);
         // Modify state only after the hello has been validated.
         if hello.link > self.link {
@@ -133,7 +134,8 @@ impl LinkReceiver {
         Ok(lanes.iter().zip(&hello.lanes).map(received).collect())
     }
 
-    /// Checks the number of a message that arrived on the connection `at`.
+    /// Checks the sequence number of a message that arrived on the connection `at`, and returns whether the
+    /// message is new or a duplicate.
     ///
     /// # Errors
     /// Returns [`StaleConnection`] if the message must be discarded and the connection closed.
@@ -154,7 +156,8 @@ impl LinkReceiver {
         self.link == at.link && self.connections[at.carrier as usize] == Some(at.connection)
     }
 
-    /// Records the outcome of the next message on `lane`.
+    /// Records whether the next message on `lane` was accepted or rejected, and advances the expected
+    /// sequence number.
     pub fn settle(&mut self, lane: Lane, receipt: Receipt) {
         let track = &mut self.tracks[lane as usize];
         if receipt != Receipt::Taken {
@@ -166,8 +169,9 @@ impl LinkReceiver {
         track.next += 1;
     }
 
-    /// Returns `true` if an acknowledgement must be sent before the next message is handled. Another refusal
-    /// would otherwise evict a refusal that has not been reported yet.
+    /// Returns `true` if an acknowledgement must be sent before the next message is handled. This happens
+    /// when the list of rejected messages is full, so that one more rejection would evict an entry that the
+    /// sender has not been told about.
     #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
         let track = &self.tracks[lane as usize];

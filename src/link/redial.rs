@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt};
 
-/// Upper bound of the delay after the first failure. The bound doubles with each further failure.
+/// Maximum reconnect delay after the first failure. This maximum doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Maximum delay.
+/// Maximum delay between reconnection attempts.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// A connection that lasts this long resets the backoff.
+/// The backoff is reset if a connection stayed up for at least this long before it failed.
 const RESET_AFTER: Duration = Duration::from_secs(10);
 
 /// Exponential backoff with full jitter for reconnects. The jitter prevents senders that lost the same peer
@@ -27,8 +27,8 @@ impl RedialBackoff {
         self.due
     }
 
-    /// Starts a backoff after a failed attempt or a lost connection. `up` is the time at which the lost
-    /// connection was established.
+    /// Starts a backoff after a connection attempt failed or a connection was lost. `up` is the time at which
+    /// the lost connection had been established, or `None` for a failed attempt.
     pub fn failed(&mut self, up: Option<Instant>, now: Instant, rng: &mut impl Rng) {
         if up.is_some_and(|up| now.saturating_duration_since(up) >= RESET_AFTER) {
             self.failures = 0;
@@ -38,7 +38,8 @@ impl RedialBackoff {
         self.due = Some(now + bound.mul_f64(rng.random::<f64>()));
     }
 
-    /// Ends and resets the backoff. Call this when the peer is known to be reachable again.
+    /// Resets the backoff and makes any pending reconnection attempt due immediately. Call this when the peer
+    /// is known to be reachable again.
     #[doc(alias = "reset")]
     pub fn hurry(&mut self, now: Instant) {
         self.failures = 0;

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use super::{Carrier, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
-/// The send buffer is full (backpressure). Retry after earlier messages have been settled.
+/// The send buffer is full (backpressure). Retry after the peer has acknowledged earlier messages.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the send buffer for this peer is full; retry later")]
 pub struct SendBufferFull;
 
 crate::debug_as_display!(SendBufferFull);
 
-/// The peer acknowledged a message that was never sent or that is already settled.
+/// The peer acknowledged a message that was never sent, or whose outcome is already known.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the peer has acknowledged messages that were not sent")]
 pub struct InvalidAck;
@@ -30,17 +30,18 @@ pub enum DeliveryOutcome {
     Unsent,
 }
 
-/// The queue of one lane. Sent but unsettled messages come first, followed by unsent messages.
+/// The send queue of one lane (priority class). Messages that were sent but not yet acknowledged come first,
+/// followed by unsent messages.
 #[derive(Debug)]
 struct SendLane<T> {
     waiting: VecDeque<(T, usize)>,
-    /// Number of the first message in `waiting`.
+    /// Sequence number of the first message in `waiting`.
     first: u64,
     /// How many messages in `waiting` have been sent on any connection.
     sent: usize,
     /// How many messages in `waiting` have been sent on the current connection.
     sent_on_connection: usize,
-    /// Unsent messages that are paused.
+    /// Messages that are held back until the caller resumes them.
     paused: VecDeque<(T, usize)>,
 }
 
@@ -50,8 +51,8 @@ impl<T> Default for SendLane<T> {
     }
 }
 
-/// The sending end of a link, which holds the unsettled messages for one peer. `T` is a message together with
-/// the state needed to report its outcome.
+/// The sending end of a link, which buffers the messages for one peer until they are acknowledged. `T` is a
+/// message together with the state needed to report its outcome.
 #[derive(Debug)]
 pub struct LinkSender<T> {
     lanes: [SendLane<T>; 3],
@@ -69,8 +70,8 @@ impl<T> LinkSender<T> {
         Self { lanes: Default::default(), count: 0, bytes: 0, max, max_bytes }
     }
 
-    /// Sets the number of the first message on `lane`. Does nothing if the lane has sent messages that are
-    /// unsettled.
+    /// Sets the sequence number that the next message on `lane` receives. Does nothing if messages already
+    /// sent on the lane are still unacknowledged.
     pub fn begin_at(&mut self, lane: Lane, number: u64) {
         let track = &mut self.lanes[lane as usize];
         if track.sent == 0 {
@@ -78,23 +79,25 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Returns the number of unsettled messages and their total size in bytes.
+    /// Returns the number of buffered messages and their total size in bytes. Both unsent and unacknowledged
+    /// messages are included.
     pub fn held(&self) -> (usize, usize) {
         (self.count, self.bytes)
     }
 
-    /// Returns `true` if no messages are buffered for `carrier`.
+    /// Returns `true` if no messages are buffered for the given kind of connection.
     pub fn is_empty(&self, carrier: Carrier) -> bool {
         let is_empty = |track: &SendLane<T>| track.waiting.is_empty() && track.paused.is_empty();
         carrier.lanes().iter().all(|lane| is_empty(&self.lanes[*lane as usize]))
     }
 
-    /// Returns `true` if all messages sent over `carrier` are settled.
+    /// Returns `true` if no message that was sent over the given kind of connection is still waiting for an
+    /// acknowledgement.
     pub fn is_settled(&self, carrier: Carrier) -> bool {
         carrier.lanes().iter().all(|lane| self.lanes[*lane as usize].sent == 0)
     }
 
-    /// Returns `true` if the message with this number has been sent.
+    /// Returns `true` if the message with the sequence number `number` on `lane` has been sent.
     pub fn was_sent(&self, lane: Lane, number: u64) -> bool {
         let track = &self.lanes[lane as usize];
         number < track.first + track.sent as u64
@@ -152,7 +155,8 @@ impl<T> LinkSender<T> {
         Ok(())
     }
 
-    /// Pauses the unsent messages for which `should_pause` returns `true`. Other messages overtake them.
+    /// Holds back the unsent messages for which `should_pause` returns `true`. Other messages continue to be
+    /// sent, and may overtake the paused messages.
     pub fn pause(&mut self, mut should_pause: impl FnMut(&mut T) -> bool) {
         for track in &mut self.lanes {
             for (mut message, bytes) in track.waiting.split_off(track.sent) {
@@ -172,8 +176,8 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Returns the next message to send on the current connection, with its lane and number, and marks the
-    /// message as sent.
+    /// Returns the next message to send on the current connection, with its lane and sequence number, and
+    /// marks the message as sent.
     pub fn next(&mut self, carrier: Carrier) -> Option<(Lane, u64, &mut T)> {
         let lane = self.next_lane(carrier)?;
         let track = &mut self.lanes[lane as usize];
@@ -184,14 +188,14 @@ impl<T> LinkSender<T> {
         Some((lane, number, message))
     }
 
-    /// Handles an acknowledgement of all messages on `lane` with numbers below `next`.
+    /// Handles an acknowledgement of all messages on `lane` with sequence numbers below `next`.
     ///
-    /// `refused` lists the messages that the receiver refused, in ascending order. Calls `report` for each
-    /// message that is settled.
+    /// `refused` lists the messages that the receiver rejected, in ascending order. Each acknowledged message
+    /// is removed from the buffer and passed to `report` with its outcome.
     ///
     /// # Errors
     /// Returns [`InvalidAck`] if `next` is outside the range sent on the current connection. No messages are
-    /// settled in that case.
+    /// removed in that case.
     pub fn acked(
         &mut self,
         lane: Lane,
@@ -224,7 +228,8 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Returns the ranges of unsettled messages for the [`Hello`](super::Hello) of a new connection.
+    /// Returns, for each lane of `carrier`, the range of sequence numbers that were sent but not yet
+    /// acknowledged. The ranges are sent in the [`Hello`](super::Hello) of a new connection.
     pub fn sent(&self, carrier: Carrier) -> Vec<SentRange> {
         let of = |lane: &Lane| {
             let track = &self.lanes[*lane as usize];
@@ -233,14 +238,15 @@ impl<T> LinkSender<T> {
         carrier.lanes().iter().map(of).collect()
     }
 
-    /// Handles the receiver's welcome on a new connection.
+    /// Handles the receiver's handshake response on a new connection.
     ///
-    /// Messages that the receiver already has are settled, and the rest will be resent. If the receiver has
-    /// lost its state, all sent messages are reported as [`DeliveryOutcome::InDoubt`].
+    /// Messages that the receiver already has are removed from the buffer and passed to `report`. The
+    /// remaining messages will be resent. If the receiver has lost its state, all sent messages are reported
+    /// as [`DeliveryOutcome::InDoubt`].
     ///
     /// # Errors
-    /// Returns [`InvalidAck`] if the receiver claims to have unsent messages, or to be missing messages that
-    /// it has acknowledged.
+    /// Returns [`InvalidAck`] if the receiver claims to have messages that were never sent, or to be missing
+    /// messages that it has already acknowledged.
     pub fn welcomed(
         &mut self,
         carrier: Carrier,
@@ -264,7 +270,7 @@ impl<T> LinkSender<T> {
         Ok(())
     }
 
-    /// Abandons the sent but unsettled messages of `carrier`, and reports them as
+    /// Abandons the messages that were sent over `carrier` but not acknowledged, and reports them as
     /// [`DeliveryOutcome::InDoubt`].
     #[doc(alias = "abandon")]
     pub fn give_up(&mut self, carrier: Carrier, mut report: impl FnMut(T, (Lane, u64), DeliveryOutcome)) {
@@ -323,7 +329,7 @@ impl<T> LinkSender<T> {
         (self.count, self.bytes) = (0, 0);
     }
 
-    /// Removes the first message of a lane, and returns it with its number.
+    /// Removes the first message of a lane, and returns it with its sequence number.
     fn pop(&mut self, lane: Lane) -> Option<(T, u64)> {
         let track = &mut self.lanes[lane as usize];
         let (message, bytes) = track.waiting.pop_front()?;

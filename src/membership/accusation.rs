@@ -19,14 +19,15 @@ pub enum Evidence {
         direct: bool,
         /// The number of peers that were asked to ping the member indirectly.
         helpers: u8,
-        /// The number of those peers that also reported no response.
+        /// How many of the peers that were asked to ping the member reported that they got no response
+        /// either.
         nacks: u8,
         /// Whether the reporting node was healthy, meaning that its recent probes had succeeded.
         healthy: bool,
     },
     /// The member's host refused a connection because nothing is listening on the port.
     Refused,
-    /// A peer's push/pull state listed the member as suspect or dead.
+    /// A peer listed the member as suspect or dead during a full state exchange (push/pull).
     PushPull,
     /// The report arrived by gossip and carried no evidence.
     Hearsay,
@@ -39,7 +40,7 @@ pub enum Evidence {
     /// The local node appears to be unreachable. Peers keep declaring it dead, and it has received no probe
     /// for some time.
     Unreachable {
-        /// The address that peers probe.
+        /// The address at which peers try to probe the local node.
         at: SocketAddr,
         /// Whether `at` belongs to this node's host, as far as the node can determine.
         here: bool,
@@ -78,8 +79,9 @@ impl Evidence {
 
     /// Returns `true` if a suspicion with this evidence should be broadcast.
     ///
-    /// Returns `false` if several helpers were asked and none responded. The reporting node has then probably
-    /// lost its own incoming traffic, and its reports would only disrupt healthy members.
+    /// Returns `false` if several peers were asked to ping the member and none of them replied. In that case
+    /// the reporting node is probably not receiving packets itself, and its reports would only disrupt
+    /// healthy members.
     #[doc(alias = "should_broadcast")]
     pub fn is_heard(self) -> bool {
         !matches!(self, Self::NoAnswer { helpers: 2.., nacks: 0, .. })
@@ -88,8 +90,8 @@ impl Evidence {
     /// Returns `true` if the evidence shows that the member is at fault, rather than the reporting node or
     /// its network.
     ///
-    /// This is the case if the member's host refused a connection, or if the reporting node was healthy and
-    /// all its helpers confirmed the failure.
+    /// This is the case if the member's host refused a connection. It is also the case if the reporting node
+    /// was healthy and every peer that it asked to ping the member confirmed the failure.
     #[doc(alias = "is_conclusive")]
     pub fn is_full(self) -> bool {
         match self {
@@ -102,8 +104,8 @@ impl Evidence {
         }
     }
 
-    /// Returns this evidence without the result of the connection attempt, which turns `Silent` into
-    /// `NoAnswer`.
+    /// Returns the evidence that the pings alone would have produced, ignoring the connection attempt.
+    /// `Silent` becomes `NoAnswer`, and other variants are unchanged.
     pub(crate) fn without_dial(self) -> Self {
         match self {
             Self::Silent { helpers } => {
@@ -151,7 +153,8 @@ pub enum AccusationOutcome {
 /// The recent accusations against one member, oldest first.
 #[derive(Clone, Debug)]
 pub struct MemberAccusations {
-    /// The most recently accused instance of the member.
+    /// The ID of the member. If the member has restarted, this identifies the instance that was accused most
+    /// recently.
     pub member: NodeId,
     /// The accusations with their outcomes.
     pub accusations: Vec<(Accusation, AccusationOutcome)>,
@@ -177,7 +180,8 @@ impl AccusationHistory {
         self.members.get(name)
     }
 
-    /// Records a new accusation, or updates the outcome of the open accusation.
+    /// Records an accusation against `member`. If the same accusation is already recorded and unresolved,
+    /// updates its outcome instead.
     pub fn note(&mut self, member: &NodeId, accusation: &Accusation, outcome: AccusationOutcome) {
         let history = self.entry(member);
         if let Some((last, state @ AccusationOutcome::Open)) = history.accusations.last_mut() {
@@ -200,7 +204,7 @@ impl AccusationHistory {
         history.accusations.push((accusation.clone(), outcome));
     }
 
-    /// Records that `member` refuted its open accusation.
+    /// Records that `member` has refuted the unresolved accusation against it, if there is one.
     pub fn refuted(&mut self, member: &NodeId, now: Instant) {
         let history = self.members.get_mut(member.name());
         if let Some((_, state @ AccusationOutcome::Open)) =

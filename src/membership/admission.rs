@@ -17,7 +17,7 @@ const REJECTION_TTL: Duration = Duration::from_secs(60);
 /// The result of requesting admission for a joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The caller should ask the application, using this request number.
+    /// The caller should ask the application for a decision. The value identifies the request.
     Ask(u64),
     /// A request for this node name is already pending.
     Asked,
@@ -42,7 +42,8 @@ pub struct PendingNewcomer {
 pub struct AdmissionControl {
     waiting: BTreeMap<Name, PendingNewcomer>,
     timeouts: TimerQueue<Name>,
-    /// The rejected incarnation of each node, until its entry in `expiries` fires.
+    /// The incarnation at which each node was rejected. An entry is removed when its timer in `expiries`
+    /// fires.
     refused: BTreeMap<NodeId, u32>,
     expiries: TimerQueue<NodeId>,
     max: usize,
@@ -90,8 +91,8 @@ impl AdmissionControl {
         self.request(news, quiet, until, now)
     }
 
-    /// Handles the application's decision on the request `number`. Returns the pending node, or `None` if the
-    /// request is not pending any more.
+    /// Handles the application's decision on the admission request with the ID `number`. Returns the node
+    /// that was waiting, or `None` if the request is not pending any more.
     pub fn answer(
         &mut self,
         name: &str,

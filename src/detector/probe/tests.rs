@@ -12,7 +12,7 @@ use crate::wire::message::{Alive, IndirectPing};
 mod neighbour;
 mod silence;
 
-/// The instance that encrypts the acks.
+/// The instance ID that the tests pass as the sender of each encrypted ack.
 const ANSWERED_BY: u64 = 7;
 
 /// A detector with a simulated clock and the peers `m1` to `mN`.

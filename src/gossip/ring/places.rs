@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::place;
 use crate::membership::{Member, MemberMap, View};
 
-/// Maximum number of changes to apply incrementally. Each change shifts half of the list on average, so a
-/// rebuild is faster beyond this limit.
+/// Maximum number of membership changes to apply incrementally. Beyond this limit it is faster to rebuild the
+/// list, because each change moves half of its entries on average.
 const MAX_CHANGES: usize = 128;
 
 /// A subset of a view's peers, sorted by ring position.
@@ -23,8 +23,8 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// Updates the list to the peers in `view` that satisfy `wanted`. The predicate must be the same on every
-    /// call.
+    /// Updates the list so that it contains the peers in `view` that satisfy `wanted`. The caller must pass
+    /// the same predicate on every call.
     pub(crate) fn follow(&mut self, view: &View, wanted: impl Fn(&Member) -> bool) {
         let is_listed = |member: &&Arc<Member>| member.name() != view.local().name() && wanted(member);
         let (old, new) = (self.of.take(), view.members());
@@ -41,7 +41,7 @@ impl Places {
         self.of = new.is_large().then(|| new.clone());
     }
 
-    /// Frees the list if it is cheap to rebuild.
+    /// Frees the list's memory if the cluster is small enough that the list is cheap to rebuild.
     pub(crate) fn free_if_small(&mut self) {
         if self.of.is_none() {
             self.list = Vec::new();

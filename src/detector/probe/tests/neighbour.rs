@@ -7,7 +7,7 @@ fn watcher(members: usize) -> Fixture {
     fixture
 }
 
-/// Runs the next probe successfully and returns the target's number.
+/// Runs the next probe, acknowledges it and returns the index of the probed member.
 fn next(fixture: &mut Fixture) -> usize {
     fixture.probe()[1..].parse().unwrap()
 }
