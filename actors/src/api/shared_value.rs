@@ -54,11 +54,12 @@ use crate::supervisor::{catch, lock};
 /// }
 /// ```
 pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The name of the value on the wire, 1 to 64 bytes long. It must be the same on all nodes, and must
-    /// differ from the [`KIND`](PeerMessage::KIND) of every message.
+    /// The name that identifies the value on the wire, 1 to 64 bytes long. The name must be the same on all
+    /// nodes, and must differ from the [`KIND`](PeerMessage::KIND) of every message.
     ///
-    /// Nodes refuse values whose type has incompatible fields, so a changed type needs a new name. To add
-    /// fields under the same name, keep them in a [`Json`](crate::Json).
+    /// A node rejects a peer's value if the fields of the two types are incompatible, so choose a new name
+    /// when you change the type. To be able to add fields without changing the name, wrap the data in a
+    /// [`Json`](crate::Json).
     const KEY: &'static str;
 
     /// Merges a peer's copy, or a single change, into this value.
@@ -81,7 +82,7 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
 #[doc(alias = "CRDT")]
 pub struct Shared<T: SharedValue>(Arc<SharedValueState<T>>);
 
-/// The node that replicates a value, and the value's actor on that node.
+/// The node to which a `Shared` value is attached, and the address of the actor that replicates the value.
 type SharingNode<T> = (Arc<HandleNode>, WeakAddr<SharedValueActor<T>>);
 
 struct SharedValueState<T: SharedValue> {
@@ -100,15 +101,16 @@ struct UnsentChanges {
     is_send_scheduled: bool,
 }
 
-/// Maximum size of the unsent changes, in bytes. An application that writes more within one gossip interval
-/// gets backpressure.
+/// Maximum total size of the changes waiting to be broadcast, in bytes. If the application writes more than
+/// this within one gossip interval, further writes fail with `SendError::Full`.
 const MAX_UNSENT: usize = 8 << 20;
 
 /// An upper bound on the encoded size of a value.
 #[derive(Clone, Copy, Debug)]
 struct SizeEstimate {
     bytes: usize,
-    /// True if nothing was merged since the value was measured.
+    /// Whether `bytes` is the exact size, which is the case if nothing has been merged since the value was
+    /// last encoded.
     exact: bool,
 }
 
@@ -131,7 +133,8 @@ impl<T: SharedValue + Default> Default for Shared<T> {
 }
 
 thread_local! {
-    /// The address of the value that this thread is reading.
+    /// The memory address of the `Shared` value that this thread is currently reading, or 0 if there is none.
+    /// Used to detect a write from inside `read`, which would deadlock.
     static READING: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -163,7 +166,7 @@ impl<T: SharedValue> Shared<T> {
         look(&value)
     }
 
-    /// Returns the address that identifies this value.
+    /// Returns the memory address of the value's state, which is the same for all clones of this handle.
     fn address(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
@@ -216,8 +219,9 @@ impl<T: SharedValue> Shared<T> {
         Ok(())
     }
 
-    /// Checks that the value plus `more` bytes fits into `max` bytes. A merged value is at most as large as
-    /// the sum of its parts, so the value is measured only if that estimate is too large.
+    /// Checks that the encoded value stays within `max` bytes after a change of `more` bytes is merged.
+    /// Merging grows the value by at most the size of the change, so a running estimate is checked first. The
+    /// value is encoded and measured only if the estimate exceeds the limit.
     fn check_capacity(&self, more: usize, max: usize) -> Result<(), ShareError> {
         let size = *lock(&self.0.size);
         let fits = |bytes: usize| bytes.saturating_add(more) <= max;
@@ -243,7 +247,8 @@ impl<T: SharedValue> Shared<T> {
         Ok(bytes.into())
     }
 
-    /// Attaches the value to a node. Replication starts when the caller registers the returned actors.
+    /// Attaches the value to a node, and returns two registrations for the value's actor. Replication starts
+    /// once the caller has registered both with the node.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
         let value = self.export()?;
         readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
@@ -272,10 +277,10 @@ impl<T: SharedValue> Shared<T> {
     }
 }
 
-/// Runs the actor of a value until the node releases it.
+/// Starts the actor that replicates a `Shared` value. The actor runs until the node releases it.
 ///
-/// Merging runs application code, so the actor gets a dedicated thread. If the application chose the node's
-/// arbiter, the actor runs there instead.
+/// The actor gets a dedicated thread, because merging calls application code. If the application has provided
+/// an arbiter for the node, the actor runs on that arbiter instead.
 fn run<T: SharedValue>(
     actor: SharedValueActor<T>,
     receiver: AddressReceiver<SharedValueActor<T>>,
@@ -315,9 +320,11 @@ struct SharedValueActor<T: SharedValue> {
 }
 
 impl<T: SharedValue> SharedValueActor<T> {
-    /// Merges a value from a peer. A panic in the application's `merge` loses only that value.
+    /// Merges a value received from a peer. If the application's `merge` panics, only the received value is
+    /// lost.
     ///
-    /// Concurrent changes on several nodes may exceed the size limit, so up to twice the limit is accepted.
+    /// The result may be up to twice the size limit, because concurrent changes on several nodes can exceed
+    /// the limit in total.
     fn merge_in(&self, other: T, len: usize) {
         let max = self.node.max_share(T::KEY).saturating_mul(2);
         if !matches!(catch(|| self.shared.check_capacity(len, max)), Ok(Ok(()))) {
@@ -380,7 +387,8 @@ impl<T: SharedValue> Actor for SharedValueActor<T> {
 
 impl<T: SharedValue> Supervised for SharedValueActor<T> {
     fn restarting(&mut self, ctx: &mut Context<Self>) {
-        // The restart has cancelled the timer of the next broadcast, which writers rely on.
+        // The restart has cancelled the timer for the next broadcast. Trigger a broadcast now, because
+        // writers assume that one is still scheduled.
         ctx.address().do_send(SendChanges);
     }
 }

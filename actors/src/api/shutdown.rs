@@ -15,18 +15,21 @@ use crate::api::signals::{Signal, Signals};
 use crate::public_types::Stopped;
 use crate::runtime::{Latest, now, thread};
 
-/// Kubernetes and most other platforms kill a process 30 s after SIGTERM.
+/// The default time limit for a graceful shutdown. It leaves a margin of 5 s, because Kubernetes and most
+/// other platforms kill a process 30 s after SIGTERM.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(25);
 
 const DEFAULT_DRAIN_DELAY: Duration = Duration::from_secs(3);
 
-/// A longer deadline could overflow the clock.
+/// The upper limit for a configured shutdown deadline. Without a limit, adding the deadline to an `Instant`
+/// could overflow.
 const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The leave timeout after Ctrl-C has interrupted the shutdown.
+/// The timeout for leaving the cluster if the user presses Ctrl-C during a graceful shutdown.
 const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time that an idle server needs to stop. It is granted even after Ctrl-C or the deadline.
+/// The minimum time that the server is given to stop, which is enough for an idle server. The shutdown waits
+/// this long even after Ctrl-C or after the deadline has passed.
 const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Shuts a service down without failing client requests or losing state during a rolling deploy. It works
@@ -67,7 +70,8 @@ pub struct GracefulShutdown {
     progress: Arc<Latest<Progress>>,
     deadline: Duration,
     drain_delay: Duration,
-    /// Dropping the last clone of this sender stops the signal thread.
+    /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
+    /// dropped.
     _signal_thread: Option<Arc<oneshot::Sender<()>>>,
 }
 
@@ -85,7 +89,7 @@ pub enum ShutdownError {
     /// The signal handlers could not be installed.
     #[error("cannot listen for signals: {0}")]
     Signals(#[source] io::Error),
-    /// The server failed. The node has still left the cluster.
+    /// The application's server returned an error. The node left the cluster regardless.
     #[error("the server failed: {0}")]
     Server(#[source] io::Error),
     /// The node stopped before it could leave, for example after too many panics. The server was stopped too.
@@ -174,8 +178,8 @@ impl GracefulShutdown {
         self.progress.borrow().began.is_some()
     }
 
-    /// Returns the future to give to the server. It completes when the server must stop accepting connections, or when
-    /// the shutdown and all its clones have been dropped.
+    /// Returns a future to pass to the server as its shutdown signal. The future completes when the server
+    /// must stop accepting connections, or when this `GracefulShutdown` and all its clones have been dropped.
     pub fn stop_serving(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         self.until(|progress| progress.should_stop_serving)
     }
@@ -200,7 +204,8 @@ impl GracefulShutdown {
         report.map(|report| LeaveReport { requests_abandoned, ..report }).map_err(|_| ShutdownError::Stopped)
     }
 
-    /// Returns the server's result, or `None` if its requests did not finish in time.
+    /// Runs the server through the drain delay and until it stops. Returns the server's result, or `None` if
+    /// its open requests did not finish in time.
     async fn serve(
         &self,
         mut server: Pin<&mut impl Future<Output = io::Result<()>>>,
@@ -228,7 +233,7 @@ impl GracefulShutdown {
             () = sleep_until((began + drain_delay).into()) => {}
         }
         self.progress.modify(|progress| progress.should_stop_serving = true);
-        // After a signal during the startup, the drain delay may have ended long ago.
+        // If the signal arrived during startup, the drain delay may have ended long ago.
         let requests_timeout = (began + self.deadline).saturating_duration_since(now()) / 2;
         let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
         let timed_out = async {
@@ -247,7 +252,8 @@ impl GracefulShutdown {
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
         let deadline = begin(&self.node, &self.progress) + self.deadline;
         let remaining = || deadline.saturating_duration_since(now());
-        // Even after the deadline, a late leave is better than none.
+        // Allow some time to leave even if the deadline has passed, because leaving late is better than not
+        // leaving.
         let minimum = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
         tokio::select! {
             biased;

@@ -11,7 +11,8 @@ use crate::api::requests::LeaveReport;
 use crate::public_types::Stopped;
 use crate::runtime::{after, now, thread};
 
-/// The fraction of the shutdown timeout that open requests may use. The rest is reserved for the leave.
+/// The fraction of the shutdown timeout that is available for open requests to finish. The rest is reserved
+/// for leaving the cluster.
 const REQUEST_TIME_FRACTION: f64 = 0.75;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,8 +59,8 @@ impl Signals {
     }
 }
 
-/// Reports the first signal through `signal`. Then drops `end` when the request timeout expires or a second
-/// signal arrives.
+/// Waits for a termination signal, and reports it through the `signal` channel. Then waits until the
+/// `requests` timeout expires or a second signal arrives, and notifies the caller by dropping `end`.
 async fn watch(
     mut signal: oneshot::Sender<io::Result<()>>,
     mut end: oneshot::Sender<()>,

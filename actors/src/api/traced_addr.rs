@@ -1,7 +1,7 @@
-//! A second mailbox for an actor, whose messages are handled inside their spans.
+//! Provides an additional mailbox for an actor, so that each message is handled inside its own tracing span.
 //!
 //! actix has no hook between its mailbox and a handler, and a `Recipient` hides the type of its actor. A
-//! future in the actor's context therefore drains this mailbox, and calls the handlers directly.
+//! future in the actor's context therefore drains the additional mailbox, and calls the handlers directly.
 
 use std::fmt;
 use std::pin::Pin;
@@ -53,7 +53,7 @@ impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
     /// Starts an actor on the current arbiter, as `Actor::start` does.
     ///
     /// # Panics
-    /// Outside of an actix system.
+    /// Panics if called outside an actix system.
     pub fn start(actor: A) -> Self {
         let (addr, mailbox) = Self::with_mailbox(CAPACITY);
         A::create(|ctx| {
@@ -63,9 +63,10 @@ impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
         addr
     }
 
-    /// Creates an address and its mailbox, for an actor that is started in another way, such as by a supervisor. The
-    /// actor keeps the mailbox, and [attaches](TracedMailbox::attach) it. `capacity` is a number of messages; actix's
-    /// default is 16.
+    /// Creates an address and its mailbox without starting an actor. Use this if the actor is started in
+    /// another way, such as by a supervisor. The actor must store the mailbox and
+    /// [attach](TracedMailbox::attach) it to its context. `capacity` is the size of the mailbox in messages;
+    /// actix's default is 16.
     pub fn with_mailbox(capacity: usize) -> (Self, TracedMailbox<A>) {
         let (sender, receiver) = channel(capacity);
         (Self(Addr::new(sender)), TracedMailbox(Arc::new(Mutex::new(receiver))))
@@ -107,8 +108,8 @@ impl<A: Actor<Context = Context<A>>> fmt::Debug for TracedAddr<A> {
 pub struct TracedMailbox<A: Actor<Context = Context<A>>>(Arc<Mutex<AddressReceiver<Proxy<A>>>>);
 
 impl<A: Actor<Context = Context<A>>> TracedMailbox<A> {
-    /// Makes the actor handle the messages of this mailbox. Call this in `Actor::started`, because a restart removes
-    /// the mailbox from the context.
+    /// Attaches this mailbox to the actor's context, so that the actor handles its messages. Call this in
+    /// `Actor::started`, because restarting the actor removes the mailbox from the context.
     pub fn attach(&self, ctx: &mut Context<A>) {
         ctx.spawn(Attached { mailbox: Self(self.0.clone()), _addr: ctx.address() });
     }
@@ -120,10 +121,12 @@ impl<A: Actor<Context = Context<A>>> fmt::Debug for TracedMailbox<A> {
     }
 }
 
-/// Calls the handlers until all addresses of the mailbox are dropped.
+/// A future that runs in the actor's context, and passes each message from a `TracedMailbox` to the actor's
+/// handler. The future completes once all addresses of the mailbox have been dropped.
 struct Attached<A: Actor<Context = Context<A>>> {
     mailbox: TracedMailbox<A>,
-    /// Supervisors restart an actor only while it has a plain address.
+    /// Keeps an ordinary `Addr` of the actor alive, because a supervisor restarts an actor only while such an
+    /// address exists.
     _addr: Addr<A>,
 }
 
@@ -132,7 +135,8 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Attached<A> {
 
     fn poll(self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, task: &mut Task<'_>) -> Poll<()> {
         for _ in 0..MAX_MESSAGES_PER_POLL {
-            // The context polls this future again when the wait has ended.
+            // The actor is paused by `Context::wait`. The context polls this future again when the pause
+            // ends.
             if ctx.waiting() {
                 return Poll::Pending;
             }
@@ -150,11 +154,11 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Attached<A> {
     }
 }
 
-/// Handles one message.
+/// A closure that passes one message to the actor's handler.
 type Call<A> = Box<dyn FnOnce(&mut A, &mut Context<A>) + Send>;
 
-/// Stands in for the actor type of the address, so that this module can pack the envelopes. It is never
-/// started.
+/// A placeholder that serves as the actor type of the `Addr` inside a `TracedAddr`, so that this module
+/// controls how messages are packed into envelopes. This actor is never started.
 struct Proxy<A: Actor<Context = Context<A>>>(Option<Call<A>>);
 
 impl<A: Actor<Context = Context<A>>> Actor for Proxy<A> {

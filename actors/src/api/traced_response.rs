@@ -1,4 +1,4 @@
-//! Runs the future that an actor's handler returns inside the span of its message.
+//! Instruments the future returned by an actor's handler with the tracing span of the message being handled.
 
 use std::any::Any;
 use std::future::pending;

@@ -247,7 +247,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Replaces the [`keyring_file`](Self::keyring_file) with an in-memory store, for tests.
+    /// Stores the encryption keys in memory instead of in a [`keyring_file`](Self::keyring_file). Intended
+    /// for tests.
     #[cfg(feature = "testing")]
     pub fn memory_keyring(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.keyring_file = Some(KeyringFile::Memory(s.clone()));
@@ -322,7 +323,8 @@ impl ClusterBuilder {
         self.register(Registration::requests(0, to))
     }
 
-    /// Registers the handler for uploads whose head has type `M`; see [`Cluster::serve_upload`].
+    /// Registers the handler for uploads whose head (the message sent before the body) has type `M`; see
+    /// [`Cluster::serve_upload`].
     pub fn serve_upload<M: PeerMessage>(self, to: Recipient<Upload<M>>) -> Self {
         self.register(Registration::uploads(0, to))
     }
@@ -333,14 +335,16 @@ impl ClusterBuilder {
         self.register(Registration::bytes(to))
     }
 
-    /// Exchanges an actor's state, starting with the push/pull of the join; see [`Cluster::share`]. Prefer a
-    /// [`SharedMap`](crate::SharedMap) or [`share_value`](Self::share_value).
+    /// Shares an actor's state with peers from startup, so that the state is already exchanged when the node
+    /// joins; see [`Cluster::share`]. Prefer a [`SharedMap`](crate::SharedMap) or
+    /// [`share_value`](Self::share_value).
     #[doc(hidden)]
     pub fn share<S: SharedState>(self, to: Addr<S>) -> Self {
         self.register(Registration::share(to))
     }
 
-    /// Replicates a custom CRDT, starting with the push/pull of the join; see [`Cluster::share_value`].
+    /// Replicates a custom CRDT from startup, so that the value is already exchanged when the node joins; see
+    /// [`Cluster::share_value`].
     pub fn share_value<T: SharedValue>(mut self, value: &Shared<T>) -> Self {
         let value = value.clone();
         self.plan.shared_values.push((T::KEY, Box::new(move |node| value.attach(node))));
@@ -419,13 +423,14 @@ impl ClusterBuilder {
         self.store(FileStore::new(p))
     }
 
-    /// Replaces the [`rejoin_file`](Self::rejoin_file) with a custom store.
+    /// Saves the node's rejoin state in a custom store instead of in a [`rejoin_file`](Self::rejoin_file).
     pub fn store<S: Store>(mut self, s: S) -> Self {
         self.plan.store = Some(StorePlace::new(s));
         self
     }
 
-    /// Replaces the [`rejoin_file`](Self::rejoin_file) with an in-memory store, for tests.
+    /// Saves the node's rejoin state in memory instead of in a [`rejoin_file`](Self::rejoin_file). Intended
+    /// for tests.
     #[cfg(feature = "testing")]
     pub fn memory_store(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.store = Some(StorePlace::Memory(s.clone()));
@@ -470,7 +475,8 @@ impl ClusterBuilder {
         self.without_watchdog()
     }
 
-    /// Disables the watchdog for stalled handlers, which does not support virtual time.
+    /// Disables the watchdog that detects stalled handlers. Use this in tests with virtual time, which the
+    /// watchdog does not support.
     #[cfg(feature = "testing")]
     pub fn without_watchdog(mut self) -> Self {
         self.plan.watchdog = false;

@@ -20,8 +20,8 @@ use crate::{delegates, node_state};
 /// How long a stopping node waits for its final events to reach subscribers.
 const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends the leave message directly to a few members. This bypasses the actors, because their failure may be
-/// the reason for the stop.
+/// Sends this node's leave message directly to a few members. The internal actors are bypassed, because the
+/// node may be stopping due to their failure.
 pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
     let Ok(state) = state.try_borrow() else { return };
     let mut buf = vec![0; node.config.udp_buffer_size];
@@ -39,7 +39,8 @@ pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state
     }
 }
 
-/// A guard that closes the queues of callers and subscribers, however the node stops.
+/// A guard that closes the node's queues, so that waiting callers and subscribers are notified regardless of
+/// why the node stops.
 pub(crate) struct CloseGuard {
     node: Arc<HandleNode>,
     delegates: Rc<RefCell<delegates::DelegatesState>>,

@@ -28,16 +28,18 @@ const KEYRING_FILE: &str = "MEMBERLIST_KEYRING_FILE";
 const REJOIN_FILE: &str = "MEMBERLIST_REJOIN_FILE";
 const PRESET: &str = "MEMBERLIST_PRESET";
 
-/// Container runtimes set this to a name that is unique among the replicas.
+/// The environment variable that provides the default node name. Container runtimes set it to a value that is
+/// unique among the replicas.
 const HOSTNAME: &str = "HOSTNAME";
 
 const PREFIX: &str = "MEMBERLIST_";
 
-/// Variables that are not mistakes although this module ignores them: the CLI's connection settings, and the
-/// test seed.
+/// The suffixes of `MEMBERLIST_` variables that this module ignores without a warning, because they are read
+/// elsewhere. These are the CLI's connection settings and the random seed for tests.
 const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
 
-/// A key is shorter than 100 bytes. The limit prevents reading a device or a large unrelated file.
+/// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes, and the limit protects
+/// against a path that points to a device or to a large unrelated file.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 const MAX_SHOWN_PATH_CHARS: usize = 300;
@@ -84,7 +86,8 @@ impl ClusterBuilder {
     }
 }
 
-/// The error of [`ClusterBuilder::from_env`]. Its message has one line for each variable, and never contains a key.
+/// The error returned by [`ClusterBuilder::from_env`]. The message has one line for each missing or invalid
+/// variable, and never contains an encryption key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EnvError {
     problems: Vec<(&'static str, String)>,
@@ -126,7 +129,8 @@ pub(super) fn name_variable(error: ConfigError) -> ConfigError {
     ConfigError::new(error.field, error.value, format!("{} (see {variable})", error.limit))
 }
 
-/// The unread variables, and the problems found so far.
+/// The state of parsing the environment: the variables that have not been read yet, and the errors found so
+/// far.
 struct Variables {
     unread: BTreeMap<String, OsString>,
     problems: Vec<(&'static str, String)>,
@@ -229,12 +233,12 @@ impl Variables {
     }
 
     fn reject<T>(&mut self, variable: &'static str, problem: impl Display) -> Option<T> {
-        // A key may have been pasted into any variable.
+        // Redact the message, because an encryption key may have been pasted into any variable by mistake.
         self.problems.push((variable, without_secrets(&problem.to_string())));
         None
     }
 
-    /// Returns the remaining variables that are probably mistakes.
+    /// Returns the names of unrecognized `MEMBERLIST_` variables, which are probably configuration mistakes.
     fn unknown(&self) -> impl Iterator<Item = &str> {
         self.unread.keys().map(String::as_str).filter(|name| {
             // Kubernetes adds variables for each Service, whose name may also start with "memberlist".
@@ -244,8 +248,9 @@ impl Variables {
     }
 }
 
-/// Names, labels and paths are used literally. A stray character from an env file would split the cluster, or create
-/// a file with a wrong name.
+/// Rejects a value that has leading or trailing whitespace or is enclosed in quotes. Names, labels and paths
+/// are used literally, so a stray character from an env file could split the cluster or create a file with
+/// the wrong name.
 fn check_ends(value: &str) -> Result<(), &'static str> {
     if value.trim() != value {
         Err("begins or ends with a space or a line break; remove it")
@@ -259,7 +264,7 @@ fn check_ends(value: &str) -> Result<(), &'static str> {
 fn check_path(path: &str) -> Result<(), &'static str> {
     if path.is_empty() {
         Err("empty; set the path of a file, or unset it")
-    // Many paths are valid base64, so a value with a slash counts as a path.
+    // Many paths are also valid base64, so never treat a value that contains a slash as a key.
     } else if !path.contains('/') && path.parse::<Key>().is_ok() {
         Err("is a key; set the path of a file, and put the key into MEMBERLIST_KEY")
     } else {

@@ -53,7 +53,7 @@ pub(crate) struct StartPlan {
     pub(crate) store: Option<StorePlace>,
     pub(crate) seed: Option<u64>,
     pub(crate) watchdog: bool,
-    /// The highest wire version that the node advertises in a test.
+    /// Overrides the highest wire protocol version that the node advertises. Used only in tests.
     pub(crate) max_wire_version: Option<u8>,
     pub(crate) hooks: Hooks,
     pub(crate) trace_hook: Option<Box<dyn TraceHook>>,
@@ -63,7 +63,8 @@ pub(crate) struct StartPlan {
     pub(crate) shared_values: Vec<(&'static str, Attach)>,
     /// The error for the first invalid builder argument.
     pub(crate) bad_argument: Option<ConfigError>,
-    /// Whether errors should name environment variables.
+    /// Whether the builder was created by `from_env`, in which case startup errors mention the relevant
+    /// environment variable.
     pub(crate) is_from_env: bool,
 }
 
@@ -133,8 +134,8 @@ impl StartPlan {
         Ok(())
     }
 
-    /// Checks that a node which other hosts can reach requires encryption, unless plaintext was explicitly
-    /// allowed.
+    /// Checks that encryption is required if other hosts can reach this node. The check is skipped if the
+    /// application has explicitly allowed plaintext.
     fn check_encryption(&self, advertised: SocketAddr) -> Result<(), ConfigError> {
         // Other hosts can reach the node if either address is not loopback.
         let open = [advertised, self.bind].into_iter().find(|addr| !canonical(*addr).ip().is_loopback());
@@ -174,7 +175,8 @@ impl StartPlan {
         self
     }
 
-    /// Returns a hint for the case that TLS is configured without a key.
+    /// Returns text to append to the error about a missing key, explaining that TLS does not replace the key.
+    /// The text is empty if TLS is not configured.
     fn tls_hint(&self) -> &'static str {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {

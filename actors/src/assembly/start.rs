@@ -76,7 +76,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Starts a node on this thread. With `own_thread`, the thread ends with the node.
+/// Starts a node on the current thread. `own_thread` indicates that the thread is dedicated to the node, and
+/// exits when the node stops.
 pub(crate) async fn start(
     mut plan: StartPlan,
     advertised: Advertised,
@@ -127,7 +128,7 @@ pub(crate) async fn start(
     #[cfg(feature = "testing")]
     let shared = shared.with_faults(faults);
     let shared = Arc::new(shared);
-    // A port chosen by the operating system is useless as the default port of seeds.
+    // If the operating system chose this node's port, seeds are unlikely to listen on the same port.
     let chosen = bind.port() == 0 && advertised.addr.port() == 0;
     let seed_port = if chosen { DEFAULT_PORT } else { addr.port() };
     let joining = Arc::new(JoiningNode::new(shared.clone(), plan.resolver, seed_port));
@@ -212,8 +213,8 @@ fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     addr
 }
 
-/// Creates the local member record. If there is a snapshot, the incarnation is higher than that of the
-/// previous instance.
+/// Creates this node's own member record. If a snapshot was restored, the record's incarnation number is
+/// higher than the one that the node used before it restarted.
 fn local_member(
     plan: &mut StartPlan,
     addr: SocketAddr,

@@ -43,11 +43,12 @@ pub(super) struct ActorStates {
     pub(super) delegates: Rc<RefCell<DelegatesState>>,
     pub(super) detector: Detector,
     pub(super) handlers: Rc<Handlers>,
-    /// The instance id of this node's previous start, if known.
+    /// The instance ID that this node had before it restarted, if known.
     pub(super) last_run: Option<u64>,
 }
 
-/// Starts the actors. A full restart uses the same order, and a stop uses the reverse order.
+/// Starts the node's actors under a supervisor. The supervisor uses the same order when it restarts all
+/// actors, and stops them in reverse order.
 pub(super) fn start_actors(
     node: &Rc<NodeLocal>,
     ActorStates { handle, membership, delegates, detector, handlers, last_run }: ActorStates,

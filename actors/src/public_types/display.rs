@@ -13,8 +13,8 @@ use crate::public_types::join_state::{JoinState, Joined};
 /// Maximum number of metadata characters to display.
 const MAX_META_CHARS: usize = 80;
 
-/// Maximum number of characters to display for a panic. The limit is generous because the source location
-/// comes last.
+/// Maximum number of characters of a panic message to display. The limit is generous so that the source
+/// location at the end of the message is not cut off.
 const MAX_PANIC_CHARS: usize = 600;
 
 /// Formats the event as one line of text that includes the member's name, such as

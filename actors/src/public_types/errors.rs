@@ -41,7 +41,8 @@ pub enum StartError {
         "the actor for {0} has stopped; start it in an actix system that keeps running, for example with #[actix::main]"
     )]
     ActorStopped(String),
-    /// Two served message types have the same [`KIND`](crate::PeerMessage::KIND) but different fields.
+    /// Handlers were registered for two message types that have the same [`KIND`](crate::PeerMessage::KIND)
+    /// but different fields.
     #[error("{} and {} have the same KIND {kind:?}; give each type a unique KIND", .types[0], .types[1])]
     SameKind {
         /// The duplicate `KIND`.
@@ -56,7 +57,8 @@ pub enum StartError {
 
 memberlist_protocol::debug_as_display!(StartError);
 
-/// An error from joining a single seed, or from the join as a whole.
+/// An error from joining a cluster. It describes either the failure of a single seed or the failure of the
+/// whole operation.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -123,7 +125,7 @@ pub enum JoinError {
 
 memberlist_protocol::debug_as_display!(JoinError);
 
-/// Returns the reason why a seed is invalid, with the correct form if it is known.
+/// Returns an explanation of why a seed address is invalid, including a suggested correction if one is known.
 pub(crate) fn why(seed: &str, reason: &str) -> String {
     match seed.parse::<memberlist_protocol::config::address::Seed>() {
         Err(error) if error.reason == reason => error.why(),
@@ -160,7 +162,8 @@ pub struct Stopped;
 
 memberlist_protocol::debug_as_display!(Stopped);
 
-/// An error from updating this node's record, or from [`Cluster::force_leave`](crate::Cluster::force_leave).
+/// An error from updating this node's tags, metadata or ping payload, or from
+/// [`Cluster::force_leave`](crate::Cluster::force_leave).
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateError {
@@ -289,7 +292,7 @@ pub enum ShareError {
     /// The thread that merges changes could not be started.
     #[error("cannot start the thread of the shared value: {0}")]
     Thread(String),
-    /// The holders of the map have incompatible key or value types.
+    /// Other nodes have the map open with incompatible key or value types.
     #[error(
         "cannot open the shared value {name:?}, because {holder} has incompatible types: {why}; wrap values in \
          `Json` before changing them, or use a new name"
@@ -320,7 +323,7 @@ pub enum ShareError {
     /// The value was [closed](crate::SharedMap::close) on this node.
     #[error("the shared value is closed on this node")]
     Closed,
-    /// The write cannot be given a timestamp, because this node's clock is at the end of its range.
+    /// The write cannot be timestamped, because this node's clock has reached the largest supported value.
     #[error("cannot write to the shared value: this host's clock is out of range")]
     Clock,
     /// The change cannot be sent to peers.
@@ -385,8 +388,8 @@ impl AskError {
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
-    /// The message was definitely not delivered. For a broadcast, this means only that it was not delivered
-    /// to every member.
+    /// The message was definitely not delivered. For a broadcast, this means only that at least one member
+    /// did not receive the message.
     #[error("not sent: {0}")]
     Never(Cause),
     /// The message may or may not have been delivered.
@@ -422,9 +425,9 @@ pub enum Cause {
     Busy,
     /// The peer has no handler for this message type.
     ///
-    /// This is also reported if the handler requires the sender
-    /// ([`Cluster::serve_from`](crate::Cluster::serve_from)), and the peer has not yet verified that this
-    /// node responds at the message's source address.
+    /// This is also reported if the handler needs the sender's identity
+    /// ([`Cluster::serve_from`](crate::Cluster::serve_from)), and the peer has not yet verified that the
+    /// message's source address belongs to this node.
     #[error("the peer has no handler for the message, or none that accepts it from this address")]
     NoHandler,
     /// The peer's handler uses an incompatible type, and cannot decode the message.

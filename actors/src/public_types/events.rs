@@ -12,7 +12,8 @@ use memberlist_protocol::membership::{Accusation, Member, NodeId, View};
 
 use crate::public_types::errors::{Cause, JoinError, Refusal};
 
-/// A change in the membership, including changes to the local node. Events are numbered consecutively.
+/// A change in the cluster's membership, including changes to the local node. Events have consecutive
+/// sequence numbers.
 ///
 /// Subscribe with [`Cluster::events`](crate::Cluster::events) or
 /// [`Cluster::subscribe`](crate::Cluster::subscribe).
@@ -32,7 +33,7 @@ pub enum MemberEvent {
         /// The member.
         member: Arc<Member>,
     },
-    /// A member has changed its metadata, tags or versions.
+    /// A member has changed its metadata, its tags or its protocol versions.
     Updated {
         /// The sequence number of the event.
         rev: u64,
@@ -53,8 +54,8 @@ pub enum MemberEvent {
         /// The node that raised the suspicion, and the evidence.
         why: Accusation,
     },
-    /// A suspected member is unreachable: its host responds to neither pings nor connection attempts, from
-    /// any member that tried.
+    /// A suspected member is unreachable: its host has not responded to pings or connection attempts from any
+    /// of the members that tried to reach it.
     ///
     /// This is detected within about a second. Route requests to other members until
     /// [`Refuted`](Self::Refuted) or [`Dead`](Self::Dead) follows; see [`View::is_unreachable`].
@@ -79,8 +80,8 @@ pub enum MemberEvent {
         rev: u64,
         /// The member.
         member: Arc<Member>,
-        /// The origin of the leave: the member itself, an operator ([`Evidence::ForceLeave`]), or a
-        /// push/pull, which does not record the origin.
+        /// Who initiated the leave: the member itself, or an operator ([`Evidence::ForceLeave`]). The
+        /// initiator is unknown if this node learned of the leave through a push/pull.
         ///
         /// [`Evidence::ForceLeave`]: crate::Evidence::ForceLeave
         why: Accusation,
@@ -94,7 +95,7 @@ pub enum MemberEvent {
         /// The node that raised the suspicion, the nodes that confirmed it, and the evidence.
         why: Accusation,
     },
-    /// A dead or left member was removed from the member list after its retention period.
+    /// A member that had died or left was removed from the member list, because its retention period ended.
     Reaped {
         /// The sequence number of the event.
         rev: u64,
@@ -215,8 +216,8 @@ pub enum NodeEvent {
     },
     /// The node sees no other member. The event is repeated if the reason changes.
     Alone {
-        /// The seeds of the last attempt, each with its error. Empty if the node has no seeds other than
-        /// itself.
+        /// The seeds tried in the most recent join attempt, each with its error. Empty if the node has no
+        /// seeds other than itself.
         failed: Vec<(String, JoinError)>,
     },
     /// Peers repeatedly declare this node dead, and no member has reached it recently. Check the advertised
@@ -232,10 +233,11 @@ pub enum NodeEvent {
         /// The oldest member, or `None` if it is unknown.
         member: Option<Arc<Member>>,
     },
-    /// A shared state is too large for push/pull, so joining nodes will not receive it. The event is not
-    /// repeated unless the state fits again in between.
+    /// A state shared by the application is too large to include in a push/pull, so joining nodes will not
+    /// receive it. The event is emitted again only if the state shrinks enough to fit and then exceeds the
+    /// limit again.
     NotShared {
-        /// The key of the state.
+        /// The key that identifies the shared state.
         key: &'static str,
         /// The size of the state, in bytes.
         len: usize,
@@ -301,7 +303,7 @@ pub enum LinkEvent {
     },
     /// A connection was refused, either by the peer or by this node.
     Refused {
-        /// The identity that the peer claims.
+        /// The ID that the peer presented.
         peer: NodeId,
         /// The peer's address.
         remote: SocketAddr,
@@ -339,7 +341,8 @@ pub struct Pinged {
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub struct BeforeLeave {
-    /// The maximum time that the node waits, measured from the start of the leave.
+    /// The maximum time that the node waits for the actor's response, measured from when the node began to
+    /// leave.
     pub within: Duration,
     /// The time at which the node stops waiting. Use this if the message may have been delayed in a mailbox.
     pub deadline: std::time::Instant,
@@ -364,11 +367,12 @@ pub struct UserBytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Sender {
-    /// A member, identified by the name that it claims. A direct message must also come from that member's
-    /// host. Without encryption, anyone who can send from that host can impersonate the member.
+    /// A cluster member, identified by the name given in the message. For a direct message, this node also
+    /// checks that the message came from that member's host. Without encryption, anyone who can send packets
+    /// from that host can impersonate the member.
     Member(NodeId),
-    /// A node that this node does not list as a member, identified by the name that it claims. Its broadcast
-    /// was relayed by members.
+    /// A node that is not in this node's member list, identified by the name given in the message. The
+    /// message is a broadcast that members have relayed.
     Stranger(NodeId),
     /// A sender that is known only by its address.
     Address(SocketAddr),
@@ -389,8 +393,8 @@ impl Sender {
 pub enum Replay {
     /// Start with one [`MemberEvent::Snapshot`] of the current membership.
     Snapshot,
-    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. All of these events have the
-    /// number of the last event before the subscription.
+    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. These initial events all share
+    /// one sequence number, which is that of the last event before the subscription.
     Events,
     /// Receive only future events.
     None,

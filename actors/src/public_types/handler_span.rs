@@ -14,8 +14,8 @@ thread_local! {
     static OFFERED: RefCell<HandlerSpan> = const { RefCell::new(HandlerSpan::NONE) };
 }
 
-/// An optional span. It occupies one word in the queues, and does not remove `UnwindSafe` from the public
-/// types.
+/// An optional tracing span for a message. This wrapper occupies only one word in message queues, and lets
+/// the public types that contain it remain `UnwindSafe`.
 #[derive(Clone)]
 pub(crate) struct HandlerSpan(Option<Arc<AssertUnwindSafe<Span>>>);
 
@@ -39,14 +39,15 @@ impl HandlerSpan {
         self.get().cloned().unwrap_or_else(Span::none)
     }
 
-    /// Makes this span the result of [`offered`](Self::offered) until the guard is dropped.
+    /// Stores this span in a thread-local, so that [`offered`](Self::offered) returns it until the returned
+    /// guard is dropped.
     #[inline]
     pub(crate) fn offer(&self) -> Option<Offer> {
         self.0.is_some().then(|| Offer(OFFERED.replace(self.clone())))
     }
 }
 
-/// Restores the span that was offered before.
+/// A guard that restores the previous value of the thread-local span when it is dropped.
 pub(crate) struct Offer(HandlerSpan);
 
 impl Drop for Offer {
@@ -61,7 +62,7 @@ impl fmt::Debug for HandlerSpan {
     }
 }
 
-/// Spans do not affect the equality of requests.
+/// All spans compare equal, so that a span does not affect the equality of the request that contains it.
 impl PartialEq for HandlerSpan {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -15,17 +15,16 @@ pub enum JoinState {
     Joining,
     /// The node sees other members, and has either reached a seed or has no seeds.
     Joined,
-    /// The node sees no other member. This also applies if the node has met other members, but has not
-    /// reached any of its seeds.
+    /// The node sees no other member, or it sees other members but has not reached any of its own seeds.
     Alone {
-        /// The seeds of the last attempt, each with its error. Empty if the node has no seeds other than
-        /// itself, which makes it the first node of the cluster.
+        /// The seeds tried in the most recent join attempt, each with its error. Empty if the node has no
+        /// seeds other than itself, in which case it is the first node of the cluster.
         failed: Vec<(String, JoinError)>,
-        /// Whether the node has seen other members before, in which case it is the last member or is
-        /// partitioned.
+        /// Whether the node has seen other members before. If so, the node is either the last remaining
+        /// member or cut off by a network partition.
         ///
         /// With a [rejoin file](crate::ClusterBuilder::rejoin_file), this flag survives a restart, unless
-        /// running peers refuse the node.
+        /// running peers reject the node.
         was_joined: bool,
     },
     /// The node sees other members, but they repeatedly declare it dead because they cannot reach it. The
@@ -54,7 +53,8 @@ impl JoinState {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Joined {
-    /// The nodes whose state was merged, without duplicates. This node is never included.
+    /// The nodes that were reached and whose membership state was merged, without duplicates. The local node
+    /// is never included.
     pub reached: Vec<NodeId>,
     /// Seeds that could not be joined, with their errors.
     pub failed: Vec<(String, JoinError)>,
@@ -72,8 +72,8 @@ pub enum Until {
     },
 }
 
-/// The argument of [`Cluster::ready`](crate::Cluster::ready). It converts from an [`Until`], or from any
-/// predicate on the [`View`].
+/// The condition that [`Cluster::ready`](crate::Cluster::ready) waits for. It can be created from an
+/// [`Until`], or from any predicate on the [`View`].
 pub struct Condition(pub(crate) Awaited);
 
 pub(crate) enum Awaited {

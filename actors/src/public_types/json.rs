@@ -128,8 +128,9 @@ impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for 
     }
 }
 
-/// The first field in a binary format. Without it, the schema of `Json<T>` would match that of a `T` with one string
-/// field, which has the same `KIND` and would receive the JSON text as that string.
+/// A marker that is written before the JSON text in binary formats. Without the marker, `Json<T>` would have
+/// the same schema as a `T` with a single string field. Since both types also have the same `KIND`, a handler
+/// for `T` would receive the JSON text in that field.
 const MARKER: char = 'J';
 
 const FIELDS: &[&str] = &["json_marker", "json_text"];
@@ -149,7 +150,8 @@ impl<T: Serialize> Serialize for Json<T> {
     }
 }
 
-/// Serializes as one byte string, where a plain slice would serialize each byte.
+/// A wrapper that serializes a byte slice as a single byte string. A plain slice would be serialized one byte
+/// at a time.
 struct Text<'a>(&'a [u8]);
 
 impl Serialize for Text<'_> {
@@ -199,7 +201,8 @@ fn checked<T, E: de::Error>(marker: Option<char>, parsed: Option<Parsed<T>>) -> 
     }
 }
 
-/// The result of parsing the text in place, in the buffer of the outer format.
+/// The result of parsing the JSON text directly from the outer deserializer's buffer, without copying the
+/// text.
 struct Parsed<T>(serde_json::Result<T>);
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for Parsed<T> {

@@ -93,7 +93,8 @@ impl MessageType {
         known().as_ref()?.get(&TypeId::of::<M>()).cloned()
     }
 
-    /// Returns a known type with this [tagged KIND](Self::tagged_kind).
+    /// Looks up a previously described type by its [tagged KIND](Self::tagged_kind), which is its `KIND`
+    /// followed by a fingerprint of its fields.
     pub(crate) fn with_tagged_kind(tagged: &[u8]) -> Option<Self> {
         known().as_ref()?.values().find(|of| of.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
     }
@@ -114,8 +115,8 @@ impl MessageType {
         self.0.kind
     }
 
-    /// Returns the reason why a node that serves the type `served` would refuse this type, or `None` if the
-    /// types are compatible.
+    /// Returns the reason why a node whose handler expects the type `served` would reject messages of this
+    /// type, or `None` if the types are compatible.
     ///
     /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
@@ -131,8 +132,8 @@ impl MessageType {
         &self.0.bytes
     }
 
-    /// Checks that values of the type with this [`description`](Self::description) cannot be misread as this
-    /// type.
+    /// Checks that values encoded from another type can be safely decoded as this type. Pass the other type's
+    /// [`description`](Self::description) as the argument.
     ///
     /// Result types are not compared. An empty or unreadable description matches any type, because it may
     /// come from an earlier or a later release.
@@ -152,10 +153,12 @@ impl MessageType {
         self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
     }
 
-    /// Compares two versions of this type. Either `sent` or `served` is the local schema.
+    /// Compares the sender's schema for this type (`sent`) with the receiver's schema (`served`), and returns
+    /// the differences. One of the two arguments must be the local schema.
     pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
         let mut mismatch = sent.against(served);
-        // In an `Option` that is always `None`, a missing last field would never be noticed.
+        // Compare an envelope's payload types separately. They are declared in an `Option` that is always
+        // `None`, so decoding would never reveal a missing last field.
         if self.0.is_envelope
             && let Some((sent, served)) = payloads(sent).zip(payloads(served))
         {
@@ -195,7 +198,8 @@ fn payloads(envelope: &Schema) -> Option<Schema> {
     })
 }
 
-/// Traces the shape of a type, as far as its `Deserialize` reveals it.
+/// Discovers the serialized structure of `T` by running its `Deserialize` implementation on sample values.
+/// Parts that cannot be discovered this way are marked as unknown.
 pub(crate) fn shape<T: DeserializeOwned>() -> Shape {
     let mut tracer = Tracer::default();
     // If the type's `Deserialize` panics, the rest of the shape stays unknown.

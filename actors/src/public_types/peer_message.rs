@@ -64,8 +64,10 @@ pub trait PeerMessage:
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
     const LANE: Lane = Lane::Ordered;
 
-    /// Whether the message and its result only carry encoded payloads. The last field of each is then an `Option` that
-    /// is always `None` and names the payload's type, and links compare those types as if they were sent directly.
+    /// Whether this type is an envelope, meaning that the message and its result only wrap payloads that are
+    /// already encoded. In an envelope, the last field of both the message and the result is an `Option` that
+    /// is always `None` and exists only to declare the payload's type. Peers check the payload types for
+    /// compatibility as if the payloads were sent directly.
     #[doc(hidden)]
     const IS_ENVELOPE: bool = false;
 }
@@ -84,7 +86,8 @@ impl<M: PeerMessage> Message for FromPeer<M> {
     type Result = M::Result;
 }
 
-/// Like [`FromPeer`], but also delivered if the sender's address cannot be verified.
+/// A message with its sender, like [`FromPeer`], except that the message is delivered even if the sender's
+/// address cannot be verified. `from` is `None` in that case.
 pub(crate) struct MaybeFromPeer<M> {
     pub(crate) from: Option<NodeId>,
     pub(crate) msg: M,
@@ -151,7 +154,7 @@ pub(crate) const fn check<M: PeerMessage>() {
     const { assert!(!M::KIND.is_empty() && M::KIND.len() <= MAX_KIND, "KIND must be 1 to 64 bytes long") };
 }
 
-/// Checks at compile time that the `KIND` leaves space for a handler number.
+/// Checks at compile time that the `KIND` is short enough for a handler number to be added to it.
 pub(crate) const fn check_numbered<M: PeerMessage>() {
     const {
         assert!(
@@ -207,7 +210,8 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Takes this thread's encoding buffer. A `Serialize` that itself sends a message gets a new buffer.
+/// Takes this thread's reusable encoding buffer. If the buffer is already in use, because a `Serialize`
+/// implementation is itself sending a message, a new buffer is returned.
 fn take_buffer() -> Vec<u8> {
     let mut bytes = BUFFER.try_with(Cell::take).unwrap_or_default();
     bytes.clear();

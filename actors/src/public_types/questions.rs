@@ -14,19 +14,22 @@ use memberlist_protocol::membership::{Member, NodeId};
 /// [`ClusterBuilder::admit`](crate::ClusterBuilder::admit).
 ///
 /// Respond within [`Config::question_timeout`](crate::Config::question_timeout). A missing or late response
-/// counts as a refusal. The refused node receives the reason, truncated to 200 characters.
+/// is treated as a rejection. The rejected node receives the reason, truncated to 200 characters.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), String>")]
 #[non_exhaustive]
 pub enum Admit {
-    /// A member is new, returns after being dead or left, or has changed its address.
+    /// Asks whether to admit a member that is new, has returned after dying or leaving, or has changed its
+    /// address.
     ///
-    /// Only updates about this member wait for the response. A refusal lasts for one minute, or until the
-    /// member returns with a higher incarnation. It affects only this node's view, because each node asks its
-    /// own application. Later changes to an admitted member, such as new tags, do not require admission.
+    /// While the node waits for the response, only updates about this member are delayed. A rejection lasts
+    /// for one minute, or until the member returns with a higher incarnation number. A rejection affects only
+    /// this node's view, because each node asks its own application. Later changes to an admitted member,
+    /// such as new tags, do not require admission.
     Member(Arc<Member>),
-    /// A join is in progress. Both nodes ask their applications, and a refusal by either node cancels the
-    /// join. This is asked for every join, even if the joining node is already a member.
+    /// Asks whether to allow a join between this node and another node. Both nodes ask their applications,
+    /// and the join is cancelled if either application rejects it. The request is sent for every join, even
+    /// if the joining node is already a member.
     Merge {
         /// The address of the other node.
         from: SocketAddr,
@@ -35,8 +38,8 @@ pub enum Admit {
     },
 }
 
-/// Asks a [`SharedState`] actor for its state, at each push/pull. A missing response counts as an empty
-/// state, which is not sent. Prefer [`Shared`](crate::Shared).
+/// Asks a [`SharedState`] actor for its state, at each push/pull. If the actor does not respond or its state
+/// is empty, the state is not sent to the peer. Prefer [`Shared`](crate::Shared).
 #[derive(Message, Clone, Copy, Debug, PartialEq, Eq)]
 #[rtype(result = "Bytes")]
 #[doc(hidden)]

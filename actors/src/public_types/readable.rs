@@ -1,8 +1,10 @@
-//! Checks on the sender that the receiver will be able to decode a message.
+//! Checks, before a message is sent, that the receiver will be able to decode it.
 //!
-//! bincode can encode types that it cannot decode, namely types whose `Deserialize` requires a
-//! self-describing format. The receiver could report only a type mismatch. The sender therefore decodes the
-//! first message of each type, and the first message of each new sample class, such as another enum variant.
+//! bincode can encode some types that it cannot decode, namely types whose `Deserialize` requires a
+//! self-describing format. The receiver could report such a failure only as a type mismatch. The sender
+//! therefore decodes a sample of its own messages. Messages of each type are grouped into *sample classes* by
+//! their first byte and their length, which tends to separate enum variants, and the first message in each
+//! class is decoded.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -18,15 +20,16 @@ use crate::public_types::AskError;
 use crate::public_types::json::errors::is_decoding_error;
 use crate::supervisor::catch;
 
-/// The number of sample classes per type. Each class is one bit of a `u64`.
+/// The number of classes into which the messages of one type are grouped for sampling. The sender
+/// test-decodes the first message in each class, and tracks each class with one bit of a `u64`.
 const SAMPLE_CLASSES: usize = u64::BITS as usize;
 
-/// Maximum size of a message that is decoded again once its type is known, in bytes. Larger messages are slow
-/// to decode, and reveal no more than small messages.
+/// Maximum size, in bytes, of a message that the sender test-decodes after the first message of its type has
+/// passed the check. Larger messages are slow to decode, and reveal no more problems than small messages.
 const MAX_SAMPLE_BYTES: usize = 4096;
 
-/// A pass-through hasher for `TypeId`, which is already a hash. A lookup then takes 3 ns, whereas a tree or a
-/// general hash function takes as long as encoding a short message.
+/// A pass-through hasher for `TypeId`, which is already a hash. With this hasher a lookup takes 3 ns, whereas
+/// a lookup in a tree or with a general-purpose hasher takes as long as encoding a short message.
 #[derive(Default)]
 struct TypeIdHasher(u64);
 
@@ -45,12 +48,14 @@ impl Hasher for TypeIdHasher {
 }
 
 thread_local! {
-    /// The sample classes that this thread has checked, by type.
+    /// For each type, a bitmask of the sample classes from which this thread has already test-decoded a
+    /// message.
     static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> = RefCell::default();
 }
 
-/// Decodes a message if its sample class has not been checked yet. Returns whether this is the first check of
-/// the type on this thread.
+/// Checks that an encoded message can be decoded, unless this thread has already checked a similar message
+/// (one of the same type and sample class). Returns whether this is the first check of the type on this
+/// thread.
 ///
 /// # Errors
 /// Returns the reason why no node could decode the message.
@@ -76,7 +81,7 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
     Ok(known == Ok(0))
 }
 
-/// Records a type, and returns whether it is new to this thread.
+/// Records that this thread has seen the type `T`, and returns `true` if it had not seen the type before.
 pub(crate) fn is_new<T: 'static>() -> bool {
     let add = |types: &RefCell<HashMap<_, _, _>>| match types.borrow_mut().entry(TypeId::of::<T>()) {
         Entry::Vacant(new) => *new.insert(0) == 0,
@@ -93,7 +98,8 @@ pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, As
     })
 }
 
-/// Explains a decoding failure, if the cause is an unsupported type or a [`Json`](crate::Json) value.
+/// Returns an explanation of why `bytes` cannot be decoded as `T`, if bincode does not support the type or a
+/// [`Json`](crate::Json) value failed to decode. Returns `None` for other causes.
 pub(crate) fn why_not<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
     match catch(|| codec::diagnose::<T>(bytes)).ok()? {
         // Other failures may simply mean that the bytes encode a different type.

@@ -1,4 +1,5 @@
-//! Readiness of a replica, and the checks that must pass after startup.
+//! Types that describe whether this service replica is ready for requests, and the checks that it must pass
+//! after startup.
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,11 +41,11 @@ impl fmt::Display for Readiness {
     }
 }
 
-/// A condition that must be true once before a replica is ready; see
+/// A condition that must have been true at least once before the node reports itself as ready; see
 /// [`Cluster::add_readiness_check`](crate::Cluster::add_readiness_check).
 ///
-/// References to shared maps, sets, cells, counters, keyed actors, the session store and Raft voters all
-/// convert into checks.
+/// You can also create a check from a reference to a shared map, set, cell or counter, a group of keyed
+/// actors, the session store or a Raft voter.
 #[derive(Clone)]
 pub struct ReadinessCheck {
     description: Arc<str>,

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncState {
-    /// The local copy has received all entries from a synced holder.
+    /// The local copy has received all entries from another node whose copy was already synced.
     Synced,
-    /// The node has asked all current members, and none had a synced copy. The value is new, or this node has
-    /// restored it from a file.
+    /// This node has asked all current members, and none of them had a synced copy. Either the value is new,
+    /// or this node has restored it from a file.
     First,
     /// Entries may be missing, because the node has not joined its cluster, a member has not responded, or
-    /// some entries were refused. The node keeps retrying.
+    /// some received entries were rejected. The node keeps trying to sync.
     Unsynced,
 }
 
@@ -30,22 +30,23 @@ impl SyncState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FlushReport {
-    /// The holders that have the writes.
+    /// The other nodes that have confirmed receiving the writes.
     pub confirmed: Vec<NodeId>,
-    /// The reachable holders that have not confirmed the writes, each with the reason. The node keeps
-    /// retrying.
+    /// The reachable nodes that have the value open but have not confirmed the writes, each with the reason.
+    /// This node keeps trying to replicate the writes to them.
     pub missing: Vec<(NodeId, MissingReason)>,
-    /// The holders that were not awaited, because they are [unreachable](crate::View::is_unreachable).
+    /// The nodes that have the value open but are [unreachable](crate::View::is_unreachable). The flush did
+    /// not wait for them.
     pub unreachable: Vec<NodeId>,
     /// The error from saving a persisted value to its file, if any.
     pub save_error: Option<String>,
-    /// The state of this node's copy. An unsynced node may not know all holders. A closed value and a stopped node
-    /// report `Unsynced`.
+    /// The sync state of this node's copy. If the copy is unsynced, this node may not know of every node that
+    /// has the value open. The state is also `Unsynced` if the value is closed or the node has stopped.
     pub sync_state: SyncState,
 }
 
 impl FlushReport {
-    /// Returns a report that confirms nothing.
+    /// Returns a report with the given sync state, no listed nodes and no error.
     pub(crate) fn empty(sync_state: SyncState) -> Self {
         Self {
             confirmed: Vec::new(),
@@ -56,34 +57,36 @@ impl FlushReport {
         }
     }
 
-    /// Returns true if the copy is synced, and every reachable holder and the file have the writes. This is also true
-    /// if there is no other holder: check [`confirmed`](Self::confirmed) if you need a second copy.
+    /// Returns true if the local copy is synced, and the writes have reached every reachable replica and the
+    /// value's file, if any. The result can be true even if no other node has a replica, so check
+    /// [`confirmed`](Self::confirmed) if you need a second copy.
     pub fn is_complete(&self) -> bool {
         self.missing.is_empty() && self.save_error.is_none() && self.sync_state.is_synced()
     }
 }
 
-/// The reason why a holder lacks a write.
+/// The reason why another node's replica of a shared value has not confirmed a write.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum MissingReason {
-    /// The holder has not confirmed the write in time. It may have the write nevertheless.
+    /// The peer did not confirm the write in time, although it may have received the write.
     #[error("no confirmation in time")]
     Timeout,
-    /// The holder's copy has reached its size limit.
+    /// The peer's copy of the shared value has reached its size limit.
     #[error("the receiving copy is full: raise max_bytes or max_shared_state")]
     Full,
-    /// An entry is larger than the holder accepts.
+    /// An entry exceeds the maximum size that the peer accepts.
     #[error("an entry exceeds 1 MiB or the receiver's max_message_size")]
     TooLarge,
-    /// The holder has deferred the write, because its timestamp is more than an hour ahead of the holder's
-    /// clock.
+    /// The peer has postponed applying the write, because the write's timestamp is more than an hour ahead of
+    /// the peer's clock.
     #[error("writes are more than an hour in the future: check the clocks of both hosts")]
     Deferred,
-    /// The write has already expired on the holder, or the clocks of the two nodes differ by more than the TTL.
+    /// The write had already expired when it reached the peer, or the clocks of the two nodes differ by more
+    /// than the TTL.
     #[error("writes expire before they arrive: check the TTL and the clocks of both hosts")]
     Expired,
-    /// The holder has opened the name with incompatible types.
+    /// The peer has opened a shared value of the same name with incompatible key or value types.
     #[error("the key or value types are incompatible")]
     OtherTypes,
 }

@@ -34,7 +34,7 @@ pub struct IncomingTrace<'a> {
     pub relation: SpanRelation,
     /// The [`KIND`](crate::PeerMessage::KIND) of the message.
     pub kind: &'static str,
-    /// The name of the topic or of the registered actor, if the message was sent to one.
+    /// The name of the topic or registered actor to which the message was addressed, if any.
     pub name: Option<&'a str>,
     /// Whether the sender waits for a response.
     pub is_request: bool,
@@ -49,7 +49,8 @@ pub struct IncomingTrace<'a> {
 pub enum SpanRelation {
     /// The span continues the sender's trace.
     Child,
-    /// The span starts a new trace and links to the sender's span. Used for sampled messages of topics. An unsampled
-    /// message of a topic is a `Child`, because a new trace would lose the sampling decision.
+    /// The span starts a new trace, and has a link to the sender's span. This is used for topic messages
+    /// whose trace is sampled. Topic messages whose trace is not sampled use `Child` instead, because
+    /// starting a new trace would discard the sampling decision.
     Link,
 }

@@ -11,7 +11,8 @@ use crate::replicator::Replica;
 use crate::runtime::{LogLine, Subject, log};
 use crate::supervisor::catch;
 
-/// Each `HashMap` has its own order, so a few round trips show a difference with high probability.
+/// How many times a key is decoded and re-encoded to test whether its encoding is stable. Each `HashMap`
+/// iterates in a different order, so a few round trips are very likely to reveal an unstable key.
 const ROUND_TRIPS: usize = 4;
 
 /// A type that can be a key or a value of a [`SharedMap`](crate::SharedMap). It is implemented for every
@@ -28,12 +29,12 @@ pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendEr
     Ok(bytes)
 }
 
-/// Encodes a value, and checks that it can be read back. Values of a recursive type are always read back, because they
-/// can be nested too deeply. For other types, samples are enough.
+/// Encodes a value, and checks that the result can be decoded. Every value of a recursive type is checked,
+/// because any of them could be nested too deeply. For other types, only a sample of the values is checked.
 pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
     let bytes = encode(value)?;
-    // Check the tuple `(T,)` because `T` may also be a message type, whose first check registers it for
-    // links.
+    // Check `(T,)` rather than `T`. If `T` is also a message type, its first check must be left to the send
+    // path, which registers the type for links.
     readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
     if is_recursive
         && matches!(catch(|| native::diagnose::<T>(&bytes)), Ok(Err(why)) if why.contains("nested too deep"))
@@ -63,12 +64,14 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
     decoded
 }
 
-/// Returns whether a type has parts that could not be traced, such as the inside of a recursion.
+/// Returns whether a type may be recursive. That is assumed if its shape contains an unknown part, because
+/// schema tracing cannot follow a recursion.
 pub(super) fn may_be_recursive(shape: &Shape) -> bool {
     has_part(shape, &|part| *part == Shape::Unknown)
 }
 
-/// Returns whether a type may contain a collection without a defined order. Lists of bytes are common, and exempt.
+/// Returns whether a type may contain a collection with no defined iteration order, such as a `HashSet`.
+/// Lists of bytes are assumed to be ordered, because they are so common.
 pub(super) fn may_be_unordered(shape: &Shape) -> bool {
     has_part(shape, &|part| match part {
         Shape::List(element) => **element != Shape::Scalar(Scalar::U8),
@@ -87,13 +90,14 @@ fn has_part(shape: &Shape, is_wanted: &impl Fn(&Shape) -> bool) -> bool {
         }
 }
 
-/// Returns whether the name of `K` mentions a hash collection. The name shows generic arguments, but not
-/// fields.
+/// Returns whether the type name of `K` contains `HashMap` or `HashSet`. This detects such a collection in
+/// generic arguments, but not in the fields of a struct.
 pub(super) fn names_unordered_collection<K>() -> bool {
     ["::HashMap<", "::HashSet<"].iter().any(|collection| std::any::type_name::<K>().contains(collection))
 }
 
-/// Warns if an equal key can have another encoding, and would therefore not be found.
+/// Logs a warning if re-encoding `key` produces different bytes. Keys are compared by their encoding, so
+/// lookups of such a key would miss.
 pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
     let round_trip = || encode(&native::decode_payload::<K>(key).ok()?).ok();
     if (0..ROUND_TRIPS).any(|_| round_trip().is_some_and(|again| again != key)) {

@@ -33,7 +33,7 @@ pub struct SharedMap<K, V> {
     types: PhantomData<fn() -> (K, V)>,
 }
 
-/// The checks that the key and value types require on each insertion.
+/// Records which extra checks each insertion must perform, based on the map's key and value types.
 #[derive(Clone, Copy)]
 struct Checks {
     is_key_recursive: bool,
@@ -60,14 +60,15 @@ impl<K, V> SharedMap<K, V> {
 impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Returns the value of a key. Expired entries are never returned.
     ///
-    /// A value that this release cannot read, such as a new variant of an enum, is logged and returned as `None`.
-    /// [`to_vec`](Self::to_vec) leaves it out too, but `len` and `contains_key` count it.
+    /// If this node cannot decode the value, for example because it is an enum variant added in a newer
+    /// release, the failure is logged and `None` is returned. [`to_vec`](Self::to_vec) also omits such an
+    /// entry, but `len` and `contains_key` include it.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
         let key = encode(key).ok()?;
         decode(&self.replica, self.replica.read(|map| map.get(&key))?.value()?)
     }
 
-    /// Returns whether a key has a value.
+    /// Returns whether the map contains a value for the key.
     pub fn contains_key<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
         let write = encode(key).ok().and_then(|key| self.replica.read(|map| map.get(&key)));
         write.is_some_and(|write| write.value().is_some())
@@ -99,11 +100,11 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
         self.replica.write(&encode(key)?, |_| None)
     }
 
-    /// Removes every key in the local copy from all holders. Each key leaves a tombstone. Keys that this node
-    /// has not seen yet are not removed.
+    /// Removes all keys that are currently in the local copy, and replicates the removals to the other nodes.
+    /// Each removed key leaves a tombstone. Keys that this node has not received yet are not removed.
     ///
     /// # Errors
-    /// The same errors as [`remove`](Self::remove).
+    /// Returns the same errors as [`remove`](Self::remove).
     pub fn clear(&self) -> Result<(), ShareError> {
         self.replica.clear()
     }
@@ -135,8 +136,8 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
         MapEvents::new(self.replica.clone())
     }
 
-    /// Fetches the writes of every reachable holder, for the services crate. In the report, `confirmed` lists the
-    /// holders that were read.
+    /// Fetches the latest writes from every reachable node that has the map open. In the returned report,
+    /// `confirmed` lists the nodes whose writes were fetched. Used by the services crate.
     #[doc(hidden)]
     pub async fn refresh(&self, within: Duration) -> FlushReport {
         self.replica.refresh(within).await

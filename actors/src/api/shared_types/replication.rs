@@ -1,6 +1,7 @@
 //! The methods that maps, sets, cells and counters have in common.
 
-/// Implements the common methods for a handle type that has a `replica` method.
+/// Implements the methods shared by all replicated data types, such as `flush` and `close`. The given handle
+/// type must have a `replica` method.
 macro_rules! replication_methods {
     ($handle:ident $(<$($element:ident),+>)?) => {
         impl$(<$($element),+>)? $handle$(<$($element),+>)? {
@@ -17,27 +18,27 @@ macro_rules! replication_methods {
                 self.replica().synced().await
             }
 
-            /// Waits until this node's earlier writes have reached every reachable holder, and the file if
-            /// the value is persisted.
+            /// Waits until this node's earlier writes have reached every reachable *holder* (another node
+            /// that has the value open). If the value is persisted, also waits until the writes are saved to
+            /// its file.
             ///
             /// After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder sees
             /// these writes or later writes.
             ///
-            /// The flush waits for at most `within`. It does not wait for a holder that is unreachable, or
-            /// whose last request has failed. Writes continue to replicate after an incomplete or cancelled
-            /// flush.
+            /// The timeout is `within`. The flush does not wait for a holder that is unreachable, or to which
+            /// the last request failed. Writes continue to replicate after an incomplete or cancelled flush.
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
                 self.replica().flush(within).await
             }
 
-            /// Flushes and hands off the local copy for at most `within`, and then releases its memory, name
-            /// and file lock.
+            /// Closes the shared value on this node. The local copy is first flushed and handed off to other
+            /// nodes, with the timeout `within`. Its memory, name and file lock are then released.
             ///
-            /// Other holders keep their copies, and the file stays on disk. If this node is the last holder
-            /// and has no file, the entries are lost.
+            /// Other nodes that have the value open keep their copies, and the file stays on disk. If no
+            /// other node has the value open and there is no file, the entries are lost.
             ///
-            /// All clones are closed too: they read as empty, and writes fail with
+            /// All clones of this handle are closed too: reads find no entries, and writes fail with
             /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping the handles does not close a
             /// value.
             pub async fn close(&self, within: std::time::Duration) -> $crate::FlushReport {
@@ -50,7 +51,8 @@ macro_rules! replication_methods {
             }
         }
 
-        /// The check passes when the value is [synced](crate::SyncState::is_synced).
+        /// Creates a readiness check that passes once the shared value is
+        /// [synced](crate::SyncState::is_synced).
         impl$(<$($element),+>)? From<&$handle$(<$($element),+>)?> for $crate::ReadinessCheck {
             fn from(handle: &$handle$(<$($element),+>)?) -> Self {
                 let replica = std::sync::Arc::clone(handle.replica());

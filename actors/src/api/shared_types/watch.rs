@@ -53,7 +53,7 @@ impl fmt::Debug for Watcher {
     }
 }
 
-/// Receives the changes of a shared map or set, with their keys. Created by
+/// A receiver of change events for a shared map or set. Each event contains the changed key. Created by
 /// [`SharedMap::events`](crate::SharedMap::events).
 ///
 /// Events describe the local copy, so several writes to a key on another node may arrive as one event. Up to

@@ -7,7 +7,8 @@ use serde_json::Error;
 
 const DECODING: &str = "cannot decode JSON as ";
 
-/// Messages of serde that contain only names from the reader's type.
+/// Prefixes of serde error messages that are safe to log, because the messages contain only names from the
+/// target type and no input values.
 const WITHOUT_VALUES: [&str; 6] = [
     "missing field `",
     "duplicate field `",
@@ -17,7 +18,8 @@ const WITHOUT_VALUES: [&str; 6] = [
     "i128 is not supported",
 ];
 
-/// Messages of serde that continue with a value, and end with what the reader's type expects.
+/// Prefixes of serde error messages that must be redacted. In these messages, the prefix is followed by an
+/// input value, and then by a description of what the target type expected.
 const WITH_VALUES: [&str; 5] =
     ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
 
@@ -35,7 +37,8 @@ pub(super) fn not_json<T>() -> String {
     format!("{DECODING}{}: the value was not written as `Json`", type_name::<T>())
 }
 
-/// Returns whether the error of a `Deserialize` comes from this module, and is therefore safe to log.
+/// Returns whether a deserialization error message was produced by this module. Such a message quotes no
+/// values, so it is safe to log.
 pub(crate) fn is_decoding_error(message: &str) -> bool {
     message.starts_with(DECODING)
 }

@@ -10,7 +10,7 @@ use super::*;
 use crate::public_types::message_type::shape;
 use crate::public_types::readable;
 
-/// Encodes a value as a sender does, with the read-back check.
+/// Encodes a value the way a sending node does, including the check that the result can be decoded.
 fn encode<T: Serialize + DeserializeOwned + 'static>(value: T) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     encode_payload(&Json(value), &mut bytes)?;
@@ -172,7 +172,8 @@ fn fields_after_a_json_field_are_traced() {
         Last(J),
     }
 
-    /// Has the fields of `Json`, and accepts the tracer's values.
+    /// A struct with the same serialized fields as `Json`. Unlike `Json`, it deserializes successfully from
+    /// the schema tracer's sample values.
     #[derive(Deserialize)]
     struct Traceable {
         json_marker: char,

@@ -1,5 +1,6 @@
-//! A JSON writer that fails where serde_json would write something that cannot be read back: `null` in place of a
-//! float that is not finite, or more levels than its parser accepts.
+//! A JSON writer that returns an error instead of producing output that cannot be read back. serde_json alone
+//! would write `null` for a NaN or infinite float, and would write deeper nesting than its own parser
+//! accepts.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -19,7 +20,8 @@ pub(super) fn to_vec<T: Serialize>(value: &T) -> serde_json::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// The compact formatter, with the current depth.
+/// A compact JSON formatter that tracks the current nesting depth, and fails if the depth would exceed
+/// `MAX_DEPTH`.
 struct DepthLimit(usize);
 
 impl DepthLimit {
@@ -57,7 +59,8 @@ impl Formatter for DepthLimit {
     }
 }
 
-/// A value or a serializer whose floats must be finite. A formatter cannot check this, because it only sees `null`.
+/// Wraps a value or a serializer so that serializing a NaN or infinite float fails. A serde_json formatter
+/// cannot perform this check, because it receives such a float as `null`.
 struct Finite<T>(T);
 
 impl<T: Serialize + ?Sized> Serialize for Finite<&T> {
