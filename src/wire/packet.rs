@@ -14,8 +14,8 @@ old_names!(wire::packet);
 pub mod header;
 pub mod packing;
 
-/// Space reserved for the label in each packet, in bytes. A label set at runtime may be this long, or as long
-/// as the longest initial label.
+/// Minimum space reserved for the cluster label in each packet, in bytes. A label that is set at runtime must
+/// not be longer than this value or the longest label configured at startup, whichever is greater.
 pub const SPARE_LABEL: usize = 32;
 
 /// Maximum number of labels that a node accepts in addition to its own.
@@ -31,7 +31,7 @@ pub struct Labels {
 }
 
 impl Labels {
-    /// Creates a set that sends and accepts only `own`.
+    /// Creates a label configuration that uses `own` for outgoing traffic and accepts no other label.
     pub fn new(own: impl Into<String>) -> Self {
         Self { own: own.into(), accepted: Vec::new() }
     }
@@ -66,7 +66,7 @@ impl Labels {
 /// The content of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unwrapped<'a> {
-    /// The message count and the messages. See [`PacketMessages`](packing::PacketMessages).
+    /// The message count followed by the messages. See [`PacketMessages`](packing::PacketMessages).
     pub body: &'a [u8],
     /// The packet's origin, if the packet was encrypted.
     pub sealed: Option<PacketOrigin>,
@@ -75,12 +75,13 @@ pub struct Unwrapped<'a> {
 /// The first bytes of an outbound stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamPreamble {
-    /// An unencrypted stream. The stream kind follows these bytes.
+    /// The preamble of an unencrypted stream. The stream kind is sent after these bytes.
     Plain(Vec<u8>),
-    /// A stream in the HashiCorp format, where each message has its own kind and encryption.
+    /// A stream in the HashiCorp format. Each message on such a stream has its own kind byte and is encrypted
+    /// separately.
     HashiCorp,
-    /// An encrypted stream. The peer responds with its key share, and the stream kind then follows in the
-    /// first record.
+    /// The preamble of an encrypted stream. The peer responds with its contribution to the stream key, and
+    /// the stream kind is then sent in the first encrypted record.
     Sealed(Vec<u8>, Opening),
 }
 
@@ -100,8 +101,8 @@ pub struct PacketCodec {
 }
 
 impl PacketCodec {
-    /// Creates a codec from a node's settings. `ring` holds the node's keys, and must be `Some` if the node
-    /// will ever have keys.
+    /// Creates a codec from a node's settings. `ring` holds the node's keys. It must be `Some` if the node
+    /// may use keys at any later time, so that packets leave space for the encryption overhead.
     ///
     /// # Errors
     /// Returns the error of [`Labels::check`].

@@ -31,13 +31,13 @@ pub enum Refusal {
     /// The link already has a newer connection, or the initiator's link state is inconsistent.
     #[error("a newer connection has replaced this connection")]
     Overtaken,
-    /// The initiator is not a known member.
+    /// The node that opened the connection is not a known member.
     #[error("the peer does not know this node as a member")]
     Stranger,
     /// The peer has reached its connection limit.
     #[error("the peer is at capacity; retry later")]
     Crowded,
-    /// The application rejected the node, with this reason.
+    /// The application rejected the node. The string gives the reason.
     #[error("vetoed: {0}")]
     Vetoed(String),
 }

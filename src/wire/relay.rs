@@ -32,7 +32,8 @@ pub enum RelayMessage {
     Graft(BroadcastIds),
 }
 
-/// A broadcast, with the segment of the member ring that the receiver must forward it to.
+/// A broadcast, together with the members to which the receiver must forward it. Those members are given as a
+/// segment of the member ring.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Relay {
     /// The sequence number that the receiver's [`Ack`](crate::wire::message::Ack) echoes, or 0 if no ack is

@@ -26,7 +26,8 @@ pub mod trace;
 #[cfg(test)]
 mod tests;
 
-/// Maximum size of an encoded schema, in bytes. For larger types, the deepest parts are encoded as unknown.
+/// Maximum size of an encoded schema, in bytes. If a schema would be larger, its most deeply nested parts are
+/// encoded as unknown.
 pub const MAX_SCHEMA: usize = 8 << 10;
 
 /// Maximum nesting depth of a shape.
@@ -52,7 +53,7 @@ pub struct Schema {
 /// The structure of a type's encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A type that cannot be traced. It is compatible with every shape.
+    /// A type whose structure could not be determined. It is treated as compatible with every shape.
     Unknown,
     /// A primitive value.
     Scalar(Scalar),

@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::WireError;
 
-/// Maximum number of keys per node.
+/// Maximum number of application states, each with its own key, that one node may send.
 pub const MAX_KEYS: usize = 64;
 
 /// Maximum length of a key, in bytes.

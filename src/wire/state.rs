@@ -35,26 +35,30 @@ pub struct State {
     question: Option<Question>,
     wire: Wire,
     members: Bytes,
-    /// The unread ranges of `members`, excluding members that the receiver already knows.
+    /// The parts of `members` that have not been read yet. Records that the receiver already knows are left
+    /// out.
     unread: VecDeque<Bytes>,
-    /// The sender's own record, in formats where it is not the first member.
+    /// The sender's own member record, for wire formats that do not list the sender first.
     sender: Option<Box<Remembered>>,
-    /// The first few members that have the receiver's name.
+    /// The first few listed members whose name equals the receiver's name.
     namesakes: Vec<Remembered>,
 }
 
-/// A request for less than the full state in the response.
+/// A request that the peer respond to a push/pull with less than its full state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Question {
-    /// The members that the sender [knows](crate::sync::push_pull::known). Requests all other members.
+    /// Lists the members that the sender already [knows](crate::sync::push_pull::known), and requests all
+    /// other members.
     Known(Bytes),
-    /// A [summary](crate::sync::differences::summary) of the sender's member table. Requests a comparison.
+    /// Holds a [summary](crate::sync::differences::summary) of the sender's member table, and asks the peer
+    /// to compare it with its own table.
     Summary(Bytes),
     /// The names of the members whose records the sender [wants](crate::sync::differences::wanted).
     Wanted(Bytes),
 }
 
-/// Maximum number of members with the receiver's name that are collected. A valid state has at most one.
+/// Maximum number of records with the receiver's own name that are collected from one received state. A valid
+/// state has at most one such record.
 const MAX_NAMESAKES: usize = 4;
 
 /// A received state that is being validated. Validation is incremental, because a state can be large.
@@ -64,7 +68,8 @@ pub struct Unchecked {
     /// The sender's address, in formats that do not otherwise identify the sender. Port 0 matches any port.
     at: Option<SocketAddr>,
     read: usize,
-    /// The start offset of the current run of members that the receiver does not know.
+    /// The byte offset at which the current sequence of consecutive members that are new to the receiver
+    /// starts.
     unknown: usize,
     left: u32,
 }
@@ -82,8 +87,10 @@ impl Unchecked {
         &self.state.header
     }
 
-    /// Validates up to `n` more members. `own` is the receiver's name. Returns the state when all members are
-    /// validated, and otherwise returns `self` as the inner `Err`.
+    /// Validates up to `n` more members. `own` is the receiver's name.
+    ///
+    /// Returns the state once all members are validated. If members remain, returns `self` as the inner
+    /// `Err`, so that the caller can continue later.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the state is malformed.
@@ -129,7 +136,8 @@ impl Unchecked {
         }
     }
 
-    /// Queues the current run of unknown members, up to `end`, and starts a new run at the read position.
+    /// Queues the current sequence of members that are new to the receiver, up to byte offset `end`. The next
+    /// sequence starts at the read position.
     fn keep_unknown(&mut self, end: usize) {
         if self.unknown < end {
             self.state.unread.push_back(self.state.members.slice(self.unknown..end));
@@ -175,7 +183,8 @@ impl State {
         out.into()
     }
 
-    /// Encodes the header for already encoded members and an application state of `user_len` bytes.
+    /// Encodes only the header of a state. The caller appends the encoded members and an application state of
+    /// `user_len` bytes.
     pub fn head(header: &StateHeader, user_len: usize) -> Vec<u8> {
         let user_len = u32::try_from(user_len).unwrap_or(u32::MAX);
         let mut out = Vec::with_capacity(64);
@@ -183,14 +192,16 @@ impl State {
         out
     }
 
-    /// Encodes the header of a request that contains only the sender's record and a list of
-    /// [known](crate::sync::push_pull::known) members, `known_len` bytes long. The response omits those
-    /// members. Requires a peer that supports [version 2](Wire::has_version_2).
+    /// Encodes the header of a request for the members that the sender does not know yet.
+    ///
+    /// The request contains only the sender's record and a list of [known](crate::sync::push_pull::known)
+    /// members. `known_len` is the size of that list, in bytes. The peer must support [version
+    /// 2](Wire::has_version_2).
     pub fn head_asking_for_rest(header: &StateHeader, known_len: usize) -> Vec<u8> {
         Self::head(&StateHeader { join: false, tentative: true, ..header.clone() }, known_len)
     }
 
-    /// Encodes a state with a [`Question`], as three consecutive parts.
+    /// Encodes a state that includes a [`Question`]. Returns three buffers, which must be sent in order.
     ///
     /// Only [`Question::Wanted`] includes the application state. [`Question::Summary`] and
     /// [`Question::Wanted`] require a peer that supports [version 3](Wire::has_version_3).
@@ -246,7 +257,7 @@ impl State {
         }
     }
 
-    /// Decodes a refusal, or a state without validating its members yet.
+    /// Decodes either a refusal or the header of a state. The state's members are not validated yet.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
@@ -319,7 +330,7 @@ impl State {
         self.question.as_ref()
     }
 
-    /// Returns the members that have the receiver's name.
+    /// Returns the listed members whose name equals the receiver's name.
     pub fn namesakes(&self) -> &[Remembered] {
         &self.namesakes
     }

@@ -12,15 +12,18 @@ use super::packet::header::{Envelope, WIRE};
 
 old_names!(wire::stream);
 
-/// The response to a stream in another version of the wire format. In every version, it is an invalid length
-/// followed by the lowest and highest format byte that the responder supports.
+/// The response to a stream that uses an unsupported version of the wire format. Its layout is the same in
+/// all versions: an invalid length prefix, followed by the lowest and highest format byte that the responder
+/// supports.
 pub const OTHER_WIRE: [u8; 6] = [0xFF, 0xFF, 0xFF, 0xFF, WIRE, WIRE];
 
 /// The prefix of the response to a rejected stream. A [`StreamRejection`] byte follows.
 pub const REFUSED: [u8; 4] = [0xFE, 0xFF, 0xFF, 0xFF];
 
 /// Returns whether the first four bytes of a response could be a TLS alert from a node that accepts only TLS.
-/// The bytes could also be a valid length, but an alert ends three bytes later.
+///
+/// The same bytes could also be a valid length prefix. The two cases differ in that an alert ends after three
+/// more bytes.
 pub fn may_be_alert(answer: [u8; 4]) -> bool {
     matches!(answer, [0x15, 3, _, 0])
 }

@@ -18,7 +18,8 @@ const MARK: u8 = 0x1e;
 /// Length of the mark and the fingerprint, in bytes.
 const TAG: usize = 6;
 
-/// Returns the KIND with the fingerprint of a message's shape, or `None` if the KIND leaves no room for it.
+/// Returns `kind` with a fingerprint of the message's shape appended, or `None` if the result would exceed
+/// the maximum length of a `KIND`.
 pub fn tag(kind: &str, message: &Shape) -> Option<String> {
     if kind.len() + TAG > MAX_KIND {
         return None;
@@ -30,7 +31,7 @@ pub fn tag(kind: &str, message: &Shape) -> Option<String> {
     Some(kind.chars().chain([MARK].into_iter().chain(digits).map(char::from)).collect())
 }
 
-/// Returns the KIND without its fingerprint, if it has one.
+/// Returns `kind` with its fingerprint removed. Returns `kind` unchanged if it has no fingerprint.
 pub fn untag(kind: &str) -> &str {
     match kind.len().checked_sub(TAG) {
         Some(end @ 1..) if kind.as_bytes()[end] == MARK => &kind[..end],

@@ -1,5 +1,5 @@
-//! The codec for relayed broadcasts. Their kind numbers follow the kinds of [`Message`]. A relay message is a
-//! short header followed by the broadcast in its gossip encoding.
+//! The codec for relayed broadcasts. Their wire codes continue after those of [`Message`]. A relay message is
+//! a short header followed by the broadcast in its gossip encoding.
 
 use super::{DoesNotFit, WireId, append, decode, encoded, first};
 use crate::gossip::ring::Segment;
@@ -8,7 +8,7 @@ use crate::wire::WireError;
 use crate::wire::message::{Message, UserBroadcast};
 use crate::wire::relay::{BroadcastId, BroadcastIds, Relay, RelayMessage};
 
-/// The kind numbers on the wire.
+/// The wire codes of the three relay message kinds.
 const RELAY: u8 = 11;
 const I_HAVE: u8 = 12;
 const GRAFT: u8 = 13;
@@ -43,7 +43,8 @@ pub fn encode_graft(from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>
     encode_ids(GRAFT, from, ids, room)
 }
 
-/// Encodes a list of IDs. An empty origin name means "same origin as the previous ID".
+/// Encodes a list of broadcast IDs. If an ID has the same origin as the previous ID, its origin is encoded as
+/// an empty name.
 fn encode_ids(kind: u8, from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>, usize) {
     let (mut out, mut count, mut before) = (vec![kind], 0, None);
     append(WireId::from(from), &mut out);
@@ -87,7 +88,7 @@ fn relay(bytes: &[u8]) -> Result<Relay, WireError> {
     }
 }
 
-/// Minimum size of an encoded ID, in bytes: an empty name and a number.
+/// Minimum size of an encoded broadcast ID, in bytes: an empty origin name and a sequence number.
 const SHORTEST_ID: usize = 1 + 8;
 
 fn ids(bytes: &[u8]) -> Result<BroadcastIds, WireError> {

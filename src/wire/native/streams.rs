@@ -262,15 +262,16 @@ struct WireStateHeader<'a> {
     /// - 0: a regular push/pull.
     /// - 1: a join.
     /// - 2: a tentative join.
-    /// - 3: a list of known members replaces the application state.
-    /// - 4: a summary replaces the application state.
-    /// - 5: the wanted names, with a 4-byte length prefix, precede the application state.
+    /// - 3: the sender lists the members it knows, in place of the application state.
+    /// - 4: the sender includes a summary of its member table, in place of the application state.
+    /// - 5: the sender lists the names of the members it wants, with a 4-byte length prefix, before the
+    ///   application state.
     join: u8,
     members: u32,
     user_len: u32,
 }
 
-/// The step of a [differential sync](crate::sync::differences) that a state belongs to.
+/// Identifies which step of a [differential sync](crate::sync::differences) a push/pull state is sent for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::wire) enum Step {
     Summary = 4,
@@ -315,7 +316,8 @@ pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize
     }
 }
 
-/// A push/pull header or refusal, the sync step, and the number of bytes consumed.
+/// A decoded push/pull header or refusal, its differential sync step if any, and the number of bytes
+/// consumed.
 type ReplyAndStep = (Result<StateHeader, Refusal>, Option<Step>, usize);
 
 /// Like [`decode_reply`], but also accepts and returns a differential sync step.

@@ -53,19 +53,20 @@ pub const LABEL: u8 = 244;
 /// Maximum length of a label, in bytes.
 pub const MAX_LABEL: usize = 255;
 
-/// The highest message kind in memberlist, apart from its label marker (also 244).
+/// The highest message kind byte that HashiCorp's memberlist uses, not counting its label marker (244, as in
+/// the native format).
 const LAST_OF_MEMBERLIST: u8 = 13;
 
 /// Size of a checksum, in bytes.
 pub(in crate::wire) const CRC: usize = 4;
 
-/// Flag: the body is encrypted.
+/// The header flag that indicates an encrypted body.
 pub const SEALED: u8 = 1;
-/// Flag: a CRC-32 checksum precedes the body.
+/// The header flag that indicates a CRC-32 checksum before the body.
 pub const CHECKSUM: u8 = 2;
-/// Flag: the body is compressed, before any encryption.
+/// The header flag that indicates a compressed body. Compression is applied before encryption.
 pub const COMPRESSED: u8 = 4;
-/// Flag: the packet is encrypted for a single receiver.
+/// The header flag that indicates that only one specific receiver can decrypt the packet.
 pub const ADDRESSED: u8 = 8;
 
 /// The header shared by a cluster's packets and streams: the format byte, the label and the flags.

@@ -85,7 +85,7 @@ pub struct Packer<'a> {
     buf: &'a mut [u8],
     count_at: usize,
     len: usize,
-    /// Number of bytes reserved at the end of the buffer.
+    /// Number of bytes at the end of the buffer that must be left free.
     kept: usize,
 }
 
@@ -109,7 +109,7 @@ impl<'a> Packer<'a> {
         Self { wire, ..self }
     }
 
-    /// Reserves `bytes` at the end of the packet, replacing any earlier reservation.
+    /// Keeps the last `bytes` bytes of the packet free, replacing any earlier reservation.
     pub fn keep_free(&mut self, bytes: usize) {
         self.kept = bytes;
     }
@@ -136,9 +136,9 @@ impl<'a> Packer<'a> {
         self.close_part(message.len())
     }
 
-    /// Adds encoded application messages as a [`Direct`](crate::wire::message::Direct), and returns whether
-    /// all of them fit. The HashiCorp format adds them one by one, so some may have been added even if the
-    /// result is `false`.
+    /// Adds encoded application messages as a [`Direct`](crate::wire::message::Direct) message, and returns
+    /// whether all of them fit. With the HashiCorp format the messages are added one by one, so some may have
+    /// been added even if the result is `false`.
     pub fn push_direct(&mut self, from: &NodeId, to: Option<&NodeId>, parts: &[u8]) -> bool {
         if self.wire == Wire::HashiCorp {
             let Ok(bundle) = Bundle::read(parts) else { return false };

@@ -52,8 +52,8 @@ crate::debug_as_display!(Difference);
 /// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The first incompatible difference, which would cause values to be misread or make all values
-    /// undecodable.
+    /// The first incompatible difference, if any. A difference is incompatible if the reader would misread
+    /// values or could not decode any value.
     pub refused: Option<Difference>,
     /// Differences that are harmless, or that only cause the affected values to be rejected during decoding.
     pub harmless: Vec<Difference>,
@@ -69,16 +69,18 @@ impl Comparison {
 /// The differences between a sender's message type and a handler's message type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mismatch {
-    /// The incompatibility in the message, if any. Messages must then be rejected.
+    /// The incompatible difference between the two message types, if any. If there is one, messages must be
+    /// rejected.
     pub message: Option<Difference>,
-    /// The incompatibility in the result, if any. Requests must then be rejected.
+    /// The incompatible difference between the two result types, if any. If there is one, requests must be
+    /// rejected.
     pub result: Option<Difference>,
     /// Differences that are harmless or affect only individual messages.
     pub harmless: Vec<Difference>,
 }
 
 impl Schema {
-    /// Compares this schema, as the sender's, with the handler's schema `served`.
+    /// Compares the sender's schema (`self`) with the schema that the handler accepts (`served`).
     pub fn against(&self, served: &Self) -> Mismatch {
         let Comparison { refused: message, mut harmless } = compare(&self.message, &served.message);
         // For the result, the handler is the writer.
@@ -98,10 +100,10 @@ pub fn compare(written: &Shape, read: &Shape) -> Comparison {
 /// What may follow a value in the encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rest {
-    /// The value always ends the input, so missing or extra bytes are always detected.
+    /// The value is always the last one in the input, so missing or extra bytes are always detected.
     Ends,
-    /// The value ends the input, but occurs only in some messages, such as in one variant or an optional
-    /// field.
+    /// The value is the last one in the input when present, but only some messages contain it, for example
+    /// because it belongs to an enum variant or an optional field.
     MayEnd,
     /// Another value follows, and could be misread as part of this value.
     Follows,
@@ -143,14 +145,16 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// Returns the number of values from `at` onwards that share the first `depth` path segments.
+    /// Returns the number of consecutive values, starting at index `at`, whose paths have the same first
+    /// `depth` segments.
     fn within(&self, at: usize, depth: usize) -> usize {
         let (path, _) = &self.all[at];
         self.all[at..].iter().take_while(|(other, _)| other.get(..depth) == path.get(..depth)).count()
     }
 }
 
-/// Compares two shapes that start at the same byte. `around` is the path of the enclosing field.
+/// Compares a writer's shape and a reader's shape that start at the same offset in the encoding. `around` is
+/// the path of the enclosing field.
 fn level(
     (written, read): (&Shape, &Shape),
     around: &[&str],
@@ -241,7 +245,8 @@ fn names(
 /// A variant of an enum, with its fields.
 type Variant = (Label, Shape);
 
-/// Compares the variants of an enum. A variant that the reader lacks is rejected during decoding.
+/// Compares the writer's and the reader's variants of an enum. A variant that only the writer has is
+/// tolerated, because values of that variant simply fail to decode.
 fn variants(
     (written, read): (&[Variant], &[Variant]),
     around: &[&str],
@@ -271,8 +276,8 @@ fn variants(
 }
 
 impl Scalar {
-    /// Returns the representative of all scalars with the same encoding. Multi-byte integers are varints, so
-    /// their widths are compatible and an out-of-range value fails to decode.
+    /// Maps this scalar to a canonical scalar with the same encoding. Multi-byte integers are encoded as
+    /// varints, so different widths are compatible, and a value that is out of range fails to decode.
     fn encoding(self) -> Self {
         match self {
             Self::U16 | Self::U32 | Self::U64 | Self::U128 => Self::U128,

@@ -14,7 +14,7 @@ use super::*;
 
 mod random;
 
-/// Types that are only traced.
+/// Declares types that the tests only trace and never construct.
 macro_rules! types {
     ($($type:item)*) => { $(#[derive(Deserialize)] #[allow(dead_code, reason = "never constructed")] $type)* };
 }

@@ -19,17 +19,18 @@ use super::{Label, Scalar, Shape};
 
 mod deserializer;
 
-/// The serde name of a struct that wraps a value in another encoding. The tracer records the struct's own fields,
-/// and does not expect the struct to accept them.
+/// The serde name that marks a struct as opaque, meaning that it wraps a value in another encoding. The
+/// tracer records the struct's fields, but does not expect the struct to accept the sample values.
 pub const OPAQUE: &str = "$memberlist::Opaque";
 
-/// Maximum number of deserializer calls per type.
+/// Maximum number of deserializer calls while tracing one type.
 const MAX_CALLS: u32 = 100_000;
 
-/// Maximum number of consecutive passes that the type may reject.
+/// Maximum number of consecutive tracing passes whose sample values the type may reject before the tracer
+/// gives up.
 const MAX_REJECTED_PASSES: u32 = 200;
 
-/// Sample strings for types that parse a string, such as an address, a date or a name.
+/// Sample strings that the tracer offers to types that parse a string, such as an address, a date or a name.
 const TEXTS: [&str; 10] = [
     "",
     "a",
@@ -43,21 +44,23 @@ const TEXTS: [&str; 10] = [
     "http://a/",
 ];
 
-/// Sample lengths for types that require a fixed number of bytes.
+/// Lengths of the sample byte strings that the tracer offers to types that require a fixed number of bytes.
 const LENGTHS: [usize; 9] = [0, 16, 32, 4, 8, 12, 20, 24, 64];
 
 const NUMBERS: [u8; 5] = [0, 1, 2, 10, 100];
 
-/// A position in a type, with the call recorded there and the next sample to return.
+/// One position in the type being traced. Holds the deserializer call that was recorded there and the next
+/// sample value to return.
 #[derive(Default)]
 struct Position {
-    /// The last pass that reached this position.
+    /// The number of the last tracing pass that reached this position.
     visited: u32,
-    /// Whether different passes made different calls at this position.
+    /// Whether different tracing passes made different deserializer calls at this position.
     varies: bool,
-    /// Whether the last pass that read this field stopped inside it, at an opaque value.
+    /// Whether the last tracing pass that read this field ended early at an opaque value inside the field.
     stopped: bool,
-    /// For a struct, the first field that passes still read. Earlier fields are traced, and would stop the pass.
+    /// For a struct, the index of the field at which later tracing passes start. Earlier fields are skipped,
+    /// because they are already traced and include an opaque value that would end the pass.
     resume_at: usize,
     what: Recorded,
 }
@@ -84,10 +87,10 @@ enum Choice {
     Variants,
 }
 
-/// One branch of a choice.
+/// One alternative of an option, list or enum, such as an enum variant.
 struct Branch {
     name: &'static str,
-    /// Whether the type has this branch.
+    /// Whether the traced type is known to have this branch.
     exists: bool,
     state: BranchState,
     then: Position,
@@ -95,9 +98,9 @@ struct Branch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BranchState {
-    /// Not tried yet.
+    /// The branch has not been tried yet.
     Open,
-    /// Reveals nothing new, so it is used only if no other branch works.
+    /// The branch would reveal nothing new about the type, so it is taken only if no other branch works.
     Spare,
     Good,
     Refused,
@@ -166,7 +169,7 @@ impl Shape {
 }
 
 impl Position {
-    /// Records that the samples of this pass were accepted.
+    /// Records that the type accepted the sample values of tracing pass number `pass`.
     fn accept(&mut self, pass: u32) {
         if self.visited != pass {
             return;
@@ -182,8 +185,8 @@ impl Position {
         }
     }
 
-    /// Selects an untried branch. Returns `false` if none is left, in which case accepted branches are
-    /// selected.
+    /// Selects an untried branch for the next tracing pass, and returns whether there was one. If there was
+    /// none, selects branches that the type has already accepted.
     fn explore(&mut self) -> bool {
         match &mut self.what {
             Recorded::Unvisited | Recorded::Scalar(..) | Recorded::Recursion(_) => false,
@@ -212,8 +215,8 @@ impl Position {
         }
     }
 
-    /// After a rejected pass, changes the last sample that has an alternative. Returns `false` if no sample
-    /// has an alternative.
+    /// Prepares a retry after the type rejected a tracing pass, by replacing the last sample value that still
+    /// has an untried alternative. Returns `false` if there is no such sample.
     fn revise(&mut self, pass: u32) -> bool {
         if self.visited != pass {
             return false;
@@ -251,7 +254,8 @@ impl Position {
             Recorded::Unvisited | Recorded::Recursion(_) => Shape::Unknown,
             Recorded::Scalar(scalar, _) => Shape::Scalar(*scalar),
             Recorded::Fields(names, parts) => {
-                // If the list has extra names, such as aliases, the names cannot be matched to fields.
+                // If serde's list of field names has extra entries, such as aliases, the names cannot be
+                // matched to fields.
                 let name = |at: usize| names.get(at).filter(|_| names.len() == parts.len());
                 let name = |at| Label::from(name(at).copied().unwrap_or_default());
                 Shape::Fields(parts.iter().enumerate().map(|(at, part)| (name(at), part.shape())).collect())

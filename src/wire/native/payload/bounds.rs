@@ -18,8 +18,8 @@ use serde::de::{
 /// Maximum nesting depth, as in `serde_json`.
 pub(super) const MAX_DEPTH: u8 = 128;
 
-/// Maximum number of elements that a list preallocates. Serde would otherwise trust a declared length for up
-/// to 1 MiB at each nesting level.
+/// Maximum number of elements for which a list preallocates memory. Without this limit, serde would trust the
+/// declared length and allocate up to 1 MiB at each nesting level.
 const MAX_PREALLOCATED: usize = 64;
 
 /// A `T` decoded within the limits. Its lists and maps may have at most `ELEMENTS` elements in total.
@@ -32,7 +32,7 @@ impl<'de, T: DeserializeOwned, const ELEMENTS: usize> Deserialize<'de> for Bound
     }
 }
 
-/// The remaining nesting levels and elements.
+/// The number of nesting levels and elements that decoding may still use.
 #[derive(Clone, Copy)]
 struct Budget<'a> {
     levels: u8,
@@ -58,8 +58,8 @@ struct Limited<'a, T> {
     budget: Budget<'a>,
 }
 
-/// Wraps a visitor, or the access to a sequence or map. Elements of lists and maps are counted, but fields of
-/// fixed-size types are not.
+/// Wraps a visitor, `SeqAccess` or `MapAccess` to enforce the limits. Elements of lists and maps count
+/// towards the element limit, but fields of structs and tuples do not.
 struct Elements<'a, T> {
     inner: T,
     budget: Budget<'a>,

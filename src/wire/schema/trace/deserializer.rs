@@ -15,14 +15,15 @@ use crate::wire::schema::Scalar;
 /// Maximum nesting depth.
 const MAX_DEPTH: usize = 48;
 
-/// The state shared by all calls in a pass.
+/// The state shared by all deserializer calls in one tracing pass.
 pub(super) struct Pass<'a> {
     pub(super) number: u32,
     /// The number of deserializer calls still allowed.
     pub(super) calls_left: &'a Cell<u32>,
     /// The names of the types being deserialized, outermost first.
     pub(super) types: &'a RefCell<Vec<&'static str>>,
-    /// Whether the pass has ended at an opaque value. Its error is then not a refusal.
+    /// Whether the tracing pass ended at an opaque value. If so, the resulting error does not mean that the
+    /// type rejected a sample.
     pub(super) stopped: Cell<bool>,
 }
 
@@ -35,7 +36,7 @@ pub(super) struct TracingDeserializer<'a> {
     is_recursion: bool,
 }
 
-/// The type rejected a sample, or no sample is available.
+/// The error returned when the traced type rejects a sample value, or when no sample value is available.
 #[derive(Debug)]
 pub(super) struct Refused;
 
@@ -54,8 +55,10 @@ impl Error for Refused {
 }
 
 impl<'a> TracingDeserializer<'a> {
-    /// Records a call, unless a limit is exceeded. `is` checks whether the recorded state matches this call.
-    /// If not, `new` creates the state. Returns the state and the context for nested positions.
+    /// Records a deserializer call at this position, unless the call or depth limit is exceeded.
+    ///
+    /// `is` checks whether the previously recorded call matches this one. If it does not, `new` creates the
+    /// replacement. Returns the recorded call and the context for nested positions.
     fn note(
         self,
         is: impl FnOnce(&Recorded) -> bool,
@@ -95,7 +98,8 @@ impl<'a> TracingDeserializer<'a> {
         }
     }
 
-    /// Reads a struct, or its remaining fields if an earlier field stops the pass.
+    /// Traces the fields of a struct. If a previous pass ended at an opaque value in one field, only the
+    /// fields after that one are traced.
     fn fields<'de, V: Visitor<'de>>(
         self,
         names: &'static [&'static str],
@@ -107,7 +111,8 @@ impl<'a> TracingDeserializer<'a> {
             return visitor.visit_seq(parts);
         }
         let mut remaining = RemainingFields { parts: Parts { at: resume_at, ..parts }, refused: false };
-        // The visitor fails in any case, at the latest because the earlier fields are missing.
+        // The visitor always fails, because the skipped fields are missing even if all remaining fields are
+        // accepted.
         let _ = visitor.visit_map(&mut remaining);
         if !remaining.refused {
             pass.stopped.set(true);
@@ -115,7 +120,8 @@ impl<'a> TracingDeserializer<'a> {
         Err(Refused)
     }
 
-    /// Records a choice, and returns the index and state of the selected branch.
+    /// Records an option, list or enum at this position, and returns the index and state of the branch that
+    /// this pass takes.
     fn choose(
         self,
         choice: Choice,
@@ -169,7 +175,7 @@ impl<'a> TracingDeserializer<'a> {
     }
 }
 
-/// The context for nested positions.
+/// The context that is passed down when tracing the values nested in a position.
 #[derive(Clone, Copy)]
 pub(super) struct Nesting<'a> {
     pub(super) pass: &'a Pass<'a>,
@@ -345,7 +351,8 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     }
 }
 
-/// The last fields of a struct, as a map. The keys are indexes, because the list of names includes aliases.
+/// Presents the fields of a struct that are still to be traced as a map. The keys are field indexes rather
+/// than names, because serde's list of names includes aliases.
 struct RemainingFields<'a> {
     parts: Parts<'a>,
     /// Whether reading the value of a field has failed.
