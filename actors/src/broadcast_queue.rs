@@ -34,24 +34,27 @@ mod large;
 mod relays;
 mod stream_fallback;
 
-/// Number of members that receive the leave message directly, unless the retransmit limit is higher. In a
-/// cluster up to this size, all members receive it.
+/// Number of members to which a leaving node sends its leave message directly. If the retransmit limit is
+/// higher, that limit is used instead. In a cluster of up to this size, every member is sent the message.
 const LEAVE_RECIPIENTS: usize = 128;
 
-/// Packets per target in each gossip round while the node is leaving, when there is no time for many rounds.
+/// Number of packets sent to each gossip target per round while the node is leaving. A leaving node sends
+/// more packets per round because it has time for only a few rounds.
 const PACKETS_PER_FLUSH_ROUND: usize = 16;
 
 /// The state of BroadcastQueue, which survives a restart of the actor.
 pub(crate) struct QueueState {
-    /// The broadcasts that are being sent over streams, with their names.
+    /// The broadcasts that are too large for gossip and are being sent over streams, each with its optional
+    /// name.
     large: Vec<(Option<Arc<str>>, Weak<BroadcastFanout>)>,
-    /// The time of the first round. Later rounds follow at multiples of the gossip interval.
+    /// The time of the first gossip round. Later rounds follow at multiples of the gossip interval.
     first_tick: Instant,
     next_tick: Option<Instant>,
     last_round: Instant,
     /// Whether an update has arrived that should be gossiped before the next regular round.
     fresh: bool,
-    /// The reply for a leave that is waiting until all of this node's broadcasts are sent.
+    /// Set while the node is leaving. The reply is sent once all of this node's own broadcasts have been
+    /// sent.
     flushing: Option<Reply<()>>,
 }
 
@@ -68,7 +71,7 @@ impl QueueState {
         }
     }
 
-    /// Returns the time of the first round after `now`.
+    /// Returns the time of the first scheduled gossip round after `now`.
     fn tick_after(&self, now: Instant, interval: Duration) -> Instant {
         let (passed, tick) = (now.saturating_duration_since(self.first_tick).as_nanos(), interval.as_nanos());
         let left = tick - passed.checked_rem(tick).unwrap_or(0);
@@ -83,16 +86,17 @@ pub(crate) struct QueueNode {
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
     /// Tracks relayed and missing broadcasts. Transport also uses it to check whether an ack is expected.
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
-    /// The handle's reference count. Each of this node's broadcasts holds a reference while it is queued for
-    /// gossip.
+    /// A reference count, shared with the node's handle, that tracks how many of this node's own broadcasts
+    /// are queued for gossip. Each queued broadcast holds one reference.
     pub(crate) own_broadcasts: Weak<()>,
-    /// The members that gossip does not reach, and the recent broadcasts to send them.
+    /// The members that gossip does not reach, together with the recent broadcasts that must be sent to those
+    /// members over streams.
     pub(crate) stream_fallback: RefCell<StreamFallback<UserBroadcast>>,
 }
 
 deref_to!(QueueNode.node: Rc<NodeLocal>);
 
-/// The actor that sends gossip and relays.
+/// The actor that sends gossip packets and relays broadcasts.
 pub(crate) struct BroadcastQueue {
     node: Rc<QueueNode>,
     state: Rc<RefCell<QueueState>>,
@@ -155,7 +159,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Queues an update about an instance of a member.
+    /// Queues a membership update about the node `about` for gossip.
     fn membership_update(&self, about: &NodeId, update: MembershipUpdate) {
         let node = &self.node;
         match node.gossip.borrow_mut().news(about, update, now()) {
@@ -192,7 +196,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Queues another node's broadcast.
+    /// Queues a broadcast that was received from another node, so that this node gossips it further.
     fn forward(&self, message: UserBroadcast) {
         self.user(None, message, |gossip, bytes, ended| {
             if bytes.len() > gossip.max_len() {

@@ -32,8 +32,8 @@ mod admission;
 mod questions;
 mod shared_states;
 
-/// Number of this node's previous instances to remember. Broadcasts from older instances have stopped
-/// circulating.
+/// Number of IDs from this node's previous instances that are remembered, so that the node can recognize its
+/// own earlier broadcasts. Broadcasts from even older instances have stopped circulating.
 const MAX_FORMER_INSTANCES: usize = 16;
 
 /// The state of Delegates, which survives a restart of the actor.
@@ -41,14 +41,16 @@ pub(crate) struct DelegatesState {
     subscribers: Vec<(u64, Arc<SubscriberQueue<MemberEvent>>)>,
     /// The application's actor that admits or refuses joining nodes.
     gate: Option<Recipient<Admit>>,
-    /// A reference count. Each pending admission request holds a clone.
+    /// Counts the pending admission requests. Each request holds a clone of this `Rc`.
     pending_admissions: Rc<()>,
     shares: Vec<SharedStateRegistration>,
-    /// Whether a state was registered after the join, so that this node still lacks its peers' copies.
+    /// Whether the application registered a shared state after the node joined. If so, a push/pull is needed
+    /// to fetch the peers' copies of that state.
     needs_catch_up: bool,
-    /// The view after the last published event.
+    /// The membership view as of the last event that was published to subscribers.
     view: View,
-    /// This node's instances from before a leave and rejoin. Their broadcasts still count as this node's own.
+    /// The IDs that this node had before it left and rejoined the cluster. Broadcasts from these IDs are
+    /// treated as this node's own.
     former_instances: VecDeque<NodeId>,
 }
 
@@ -65,7 +67,7 @@ impl DelegatesState {
         }
     }
 
-    /// Closes all queues. Subscribers still receive the queued events.
+    /// Closes the event queues of all subscribers. Events that are already queued are still delivered.
     pub(crate) fn close(&mut self) {
         for (_, queue) in self.subscribers.drain(..) {
             queue.close();
@@ -73,7 +75,7 @@ impl DelegatesState {
         self.shares.clear();
     }
 
-    /// Records the view that subscribers have been sent.
+    /// Records `view` as the latest membership view that was published to subscribers.
     fn record_view(&mut self, view: View) {
         let before = std::mem::replace(&mut self.view, view);
         if before.local().id != self.view.local().id {
@@ -94,8 +96,8 @@ pub(crate) struct DelegatesNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) handlers: Rc<Handlers>,
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    /// The number of states that the application shares. If it is not zero, a leave starts with a final
-    /// push/pull.
+    /// The number of shared states that the application has registered. If there are any, the node performs a
+    /// final push/pull before it leaves.
     pub(crate) shares: Arc<AtomicUsize>,
 }
 
@@ -155,7 +157,7 @@ impl Delegates {
         }
     }
 
-    /// Queues the events of one turn for each subscriber.
+    /// Queues a batch of membership changes as events for each subscriber.
     fn publish(&self, changes: &[(u64, Change)], view: View) {
         let (node, mut state) = (&self.node, self.state.borrow_mut());
         // Subscribers have already received a snapshot that includes these changes.
@@ -213,7 +215,8 @@ impl Delegates {
         }
     }
 
-    /// Returns false for duplicates and for this node's own broadcasts.
+    /// Returns whether a broadcast is new, meaning that it is neither a duplicate nor one of this node's own
+    /// broadcasts.
     fn is_new(&self, message: &UserBroadcast) -> bool {
         let is_own = self.state.borrow().is_own(&message.origin);
         let is_new = !is_own && self.node.seen_broadcasts.is_new(&self.node, message);
@@ -223,8 +226,9 @@ impl Delegates {
         is_new
     }
 
-    /// Delivers a broadcast to its handlers. The reported sender is the origin, even if other nodes forwarded
-    /// the broadcast. `reply` is set only for a broadcast that arrived over a link.
+    /// Delivers a broadcast to its handlers. The handlers see the node that created the broadcast as its
+    /// sender, even if other nodes forwarded it. `reply` is set only for a broadcast that arrived over a
+    /// link.
     fn broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
         let origin = message.origin.clone();
         let member = self.node.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);

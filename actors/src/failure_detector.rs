@@ -32,7 +32,8 @@ pub(crate) struct DetectorNode {
     /// The probe state machine. Transport uses it to check whether an ack is expected, and BroadcastQueue
     /// reads round-trip times from it.
     pub(crate) detector: Rc<RefCell<Detector>>,
-    /// The follow-up actions for pings outside the probe rounds, by sequence number.
+    /// The action to take when each on-demand ping completes, keyed by the ping's sequence number. On-demand
+    /// pings are those sent outside the regular probe rounds.
     pub(crate) pings: RefCell<BTreeMap<u32, AfterPing>>,
 }
 
@@ -42,9 +43,10 @@ deref_to!(DetectorNode.node: Rc<NodeLocal>);
 pub(crate) struct FailureDetector {
     node: Rc<DetectorNode>,
     timer: Timer,
-    /// The number of this node's stalls that the health score already reflects.
+    /// The number of local stalls (process pauses) that have already been applied to this node's health
+    /// score.
     stalls: u64,
-    /// The start time of the probe round that was running at the end of the last turn.
+    /// The start time of the probe round that was in progress when the actor last ran, if any.
     probing: Option<Instant>,
     /// The send time of the last answered ping that was reported to
     /// [`Core::contact`](crate::runtime::Core::contact).
@@ -117,7 +119,8 @@ impl FailureDetector {
         }
     }
 
-    /// Performs the action that the detector returned, or counts the message that it rejected.
+    /// Performs the action that the detector returned. If the detector rejected the message instead,
+    /// increments the drop counter.
     fn apply(&self, result: Result<Option<Action>, ProbeDropReason>) {
         match result {
             Ok(Some(action)) => self.carry_out(action),
@@ -160,7 +163,8 @@ impl FailureDetector {
         }
     }
 
-    /// Publishes an answered probe, if there are subscribers.
+    /// Publishes the round-trip time and ack payload of a successful probe to the ping subscribers, if there
+    /// are any.
     fn publish_rtt(&self, id: &NodeId, rtt: Duration, payload: Bytes) {
         let node = &self.node;
         if !node.core.pings.has_subscribers() {
@@ -189,8 +193,8 @@ impl FailureDetector {
         );
     }
 
-    /// Pings a member by datagram again, after a ping in either direction succeeded only over a stream. A
-    /// single lost datagram does not prove that UDP is blocked.
+    /// Sends another UDP ping to a member to check whether UDP is blocked. Called after a ping to or from the
+    /// member succeeded only over a stream, which could also be caused by a single lost datagram.
     fn check_datagrams(&self, member: &NodeId) {
         if let Some(present) = self.node.present(member) {
             self.ping(member.clone(), present.addr, AfterPing::FallBackToStreams(member.clone()));
@@ -220,8 +224,8 @@ impl FailureDetector {
         }
     }
 
-    /// Performs a ping's follow-up action. A successful `answer` holds the round-trip time and the instance
-    /// that answered.
+    /// Performs the follow-up action of a completed ping. On success, `answer` contains the round-trip time
+    /// and the instance number of the node that answered.
     fn follow_up(&self, then: AfterPing, answer: Result<(Duration, u64), AskError>) {
         match then {
             AfterPing::Report(reply) => drop(reply.send(answer.map(|(rtt, _)| rtt))),

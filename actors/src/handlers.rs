@@ -98,13 +98,14 @@ pub(crate) struct IncomingMessage<'a> {
     pub(crate) bytes: Payload<'a>,
     /// Whether the message arrived over a stream.
     pub(crate) reliable: bool,
-    /// The pending answer, if the message is a request.
+    /// The handle for sending the response, if the message is a request.
     pub(crate) answer: Option<Answer>,
     /// The request's deadline.
     pub(crate) until: Option<Instant>,
-    /// The kinds that the sender must pause. `None` if the sender does not support flow control.
+    /// The message kinds that the sending peer has been asked to pause. `None` if the peer does not support
+    /// flow control.
     pub(crate) paused: Option<&'a PausedKinds>,
-    /// The types that the sender has described.
+    /// The schemas that the sending peer has provided for its message types.
     pub(crate) types: Option<&'a ReceivedTypes>,
     pub(crate) trace: Option<TraceContext>,
 }
@@ -137,21 +138,21 @@ impl<'a> IncomingMessage<'a> {
 #[derive(Default)]
 pub(crate) struct Handlers {
     table: RefCell<HandlerTable>,
-    /// The total number of registrations so far.
+    /// The total number of handler registrations since the node started.
     registrations: Cell<u64>,
     /// The type mismatches that have already been logged.
     mismatches: LoggedMismatches,
     pub(crate) remote_types: RemoteTypes,
-    /// The bytes by which all handler queues together exceed their normal limits.
+    /// Tracks the total number of bytes that the handler queues hold beyond their normal size limits.
     excess: OnceCell<Rc<ExcessBytes>>,
 }
 
 #[derive(Default)]
 struct HandlerTable {
-    /// The typed handlers, by KIND and number. The keys come only from the local application, never from a
-    /// peer.
+    /// The typed handlers, keyed by message KIND and handler number. The keys come only from the local
+    /// application, never from a peer.
     typed: BTreeMap<HandlerName<'static>, Rc<Route>>,
-    /// The names of the typed handlers, by subscription number.
+    /// The name of each typed handler, keyed by the ID of its subscription.
     names: BTreeMap<u64, HandlerName<'static>>,
     bytes: Vec<(u64, Rc<HandlerQueue<UserBytes>>)>,
     uploads: BTreeMap<HandlerName<'static>, Rc<UploadRoute>>,
@@ -211,8 +212,8 @@ impl Handlers {
         true
     }
 
-    /// Returns whether all queues for this name are at most half full. If not, `waker` is woken when that may
-    /// have changed.
+    /// Returns whether the queues of all handlers with this name are at most half full. If not, `waker` is
+    /// woken when the caller should check again.
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         self.table.borrow().queues(name).all(|queue| queue.is_half_free(waker))
     }
@@ -221,8 +222,8 @@ impl Handlers {
         self.table.borrow().uploads.contains_key(&name)
     }
 
-    /// Passes a new upload to its handler, which answers later. Nodes without version 4 of the wire protocol
-    /// send no schema.
+    /// Passes a new upload to its handler, which responds asynchronously. `schema` is `None` if the sender
+    /// does not support version 4 of the wire protocol.
     pub(crate) fn begin_upload(
         &self,
         node: &Core,
@@ -248,7 +249,8 @@ impl Handlers {
         begun
     }
 
-    /// Queues a typed message on its route, or refuses the message if it has no route or the wrong type.
+    /// Queues a typed message for the handler that `route` leads to. Rejects the message if there is no
+    /// route, or if the message type is incompatible with the handler's type.
     pub(crate) fn deliver_typed(
         &self,
         node: &Core,
@@ -276,7 +278,8 @@ impl Handlers {
         self.table.borrow().find(name).filter(|route| route.is_open()).cloned()
     }
 
-    /// Returns whether the type that the sender described is compatible with the served type.
+    /// Returns whether the sender's schema for the message is compatible with `served`, the type that the
+    /// local handler expects.
     fn fits(&self, node: &Core, arrived: &IncomingMessage<'_>, served: &MessageType) -> bool {
         let Some(types) = arrived.types else { return true };
         let (logged, registrations) = (&self.mismatches, self.registrations.get());
@@ -284,21 +287,24 @@ impl Handlers {
         types.fit(node, logged, registrations, message, served, arrived.answer.is_some())
     }
 
-    /// Removes stopped handlers for untyped bytes, and returns whether any remain.
+    /// Returns whether any handler for untyped messages is still running. Handlers that have stopped are
+    /// removed.
     pub(crate) fn has_bytes_handler(&self) -> bool {
         let mut table = self.table.borrow_mut();
         table.bytes.retain(|(_, queue)| queue.is_open());
         !table.bytes.is_empty()
     }
 
-    /// Returns whether the handlers for `kind` have capacity for `more` messages, or are too slow to wait
-    /// for. If not, `waker` is woken when they may have capacity.
+    /// Returns whether the caller can deliver `more` messages of this `kind` without waiting. That is the
+    /// case if each handler either has enough queue capacity or has been marked as too slow to wait for.
+    /// Otherwise, `waker` is woken when capacity may be available.
     pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
         self.table.borrow().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
     }
 
-    /// Stops waiting for the handlers for `kind` that lack capacity for `more` messages. Waiting resumes
-    /// after such a handler has processed half a queue.
+    /// Marks each handler for `kind` that cannot queue `more` messages as too slow, so that callers stop
+    /// waiting for its capacity. The mark is cleared once the handler has processed half a queue's worth of
+    /// messages.
     pub(crate) fn stop_waiting(&self, kind: &str, more: usize) {
         let table = self.table.borrow();
         let full =
@@ -306,7 +312,7 @@ impl Handlers {
         full.for_each(MessageQueue::stop_waiting);
     }
 
-    /// Queues untyped bytes for every handler of untyped bytes.
+    /// Queues an untyped message for every handler that accepts untyped messages.
     pub(crate) fn deliver_bytes(&self, core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
         let table = self.table.borrow();
         // Requests must be typed.
@@ -348,7 +354,7 @@ impl Handlers {
         }
     }
 
-    /// Removes all handlers. They still receive their queued messages.
+    /// Removes all handlers. Messages that are already queued are still delivered.
     pub(crate) fn close(&self) {
         let table = self.table.take();
         table.typed.values().filter_map(|route| route.queue.as_ref()).for_each(|queue| queue.close());

@@ -24,15 +24,15 @@ impl BroadcastQueue {
         self.can_relay(message) && self.has_room()
     }
 
-    /// Returns whether a broadcast can be relayed, which requires that all members support relays and that it
-    /// fits into a packet.
+    /// Returns whether a broadcast can be relayed. All members must support relaying, and the broadcast must
+    /// fit into one packet.
     fn can_relay(&self, message: &UserBroadcast) -> bool {
         let (node, max) = (&self.node, self.node.gossip.borrow().max_len().saturating_sub(RELAY_OVERHEAD));
         node.relays.borrow_mut().are_on(&node.view(), &node.config)
             && node.config.wire.encoded(&Message::User(message.clone()), max).is_ok()
     }
 
-    /// Returns whether the per-second rate limit allows another relay.
+    /// Returns whether this node can relay another broadcast without exceeding its per-second rate limit.
     fn has_room(&self) -> bool {
         let has_room = self.node.relays.borrow_mut().has_room(now());
         if !has_room {
@@ -50,7 +50,8 @@ impl BroadcastQueue {
         self.announce(id);
     }
 
-    /// Relays a received broadcast to the ring segment in its header. `is_new` is false for a duplicate.
+    /// Relays a received broadcast to the members in the ring segment that `relay_header` specifies. `is_new`
+    /// is false if this node has received the broadcast before.
     pub(super) fn on_relay(&self, broadcast: UserBroadcast, relay_header: RelayHeader, is_new: bool) {
         let (node, id, RelayHeader { seq, segment, sender }) =
             (&self.node, BroadcastId::of(&broadcast), relay_header);
@@ -72,8 +73,8 @@ impl BroadcastQueue {
         }
     }
 
-    /// Spreads a broadcast that arrived over a stream, because its origin may be unable to reach any member
-    /// by datagram.
+    /// Spreads a broadcast that arrived over a stream to other members. This is necessary because the node
+    /// that created the broadcast may be unable to reach any member by datagram.
     pub(super) fn adopt(&self, broadcast: UserBroadcast) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         let is_relayed = self.can_relay(&broadcast);
@@ -115,7 +116,8 @@ impl BroadcastQueue {
         self.node.with_surroundings(|around| self.node.relays.borrow_mut().answer(asker, ids, size, around));
     }
 
-    /// Sends the relays, acknowledgements, announcements and requests that were queued in this turn.
+    /// Sends the relay traffic that was queued while the actor processed its inbox: relayed broadcasts,
+    /// acknowledgements, announcements and requests for missing broadcasts.
     pub(super) fn send_relays(&self) {
         let (node, size) = (&self.node, self.packet_size());
         node.with_surroundings(|around| {

@@ -14,7 +14,7 @@ use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage, losses};
 use crate::user_messages::broadcasts::addressed;
 
-/// Adds a member that datagrams do not reach.
+/// Records that datagrams do not reach `member`, and sends it the recent broadcasts over its link.
 pub(super) fn add_member(node: &QueueNode, member: NodeId) {
     node.stream_fallback.borrow_mut().add_member(member, now());
     send_missing(node);
@@ -28,13 +28,15 @@ pub(super) fn keep(node: &QueueNode, name: Option<Arc<str>>, message: UserBroadc
     send_missing(node);
 }
 
-/// Sends each fallback member the broadcasts that it has not received yet.
+/// Sends stored broadcasts over the link to each member that gossip does not reach, skipping those already
+/// sent to that member.
 fn send_missing(node: &QueueNode) {
     node.stream_fallback.borrow_mut().send_missing(now(), |to, message| {
         if message.origin == *to {
             return;
         }
-        // Only log a failure, because the broadcast's sender receives the outcome of gossip.
+        // A failure is only logged, because the outcome that is reported to the application is that of
+        // gossip.
         let outbound = OutboundMessage::new(MessageKind::Broadcast, addressed(message), DeliveryReport::Log);
         let link = node.link_to(to);
         let sent = link.and_then(|link| link.send(node, Lane::Bulk, outbound).map_err(|(error, _)| error));

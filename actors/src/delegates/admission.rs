@@ -1,4 +1,5 @@
-//! Admission control. The application decides about new members and joins, without blocking the node.
+//! Admission control. Asks the application whether to accept new members and join requests, without blocking
+//! the node.
 
 use std::rc::Rc;
 
@@ -15,8 +16,8 @@ use crate::runtime::logs;
 const MAX_REASON: usize = 200;
 
 impl Delegates {
-    /// Asks the application to admit a node. Without an admission handler, every node is admitted. A missing
-    /// answer counts as a refusal.
+    /// Asks the application whether to admit a node. If no admission handler is registered, every node is
+    /// admitted. If the handler does not answer, the node is rejected.
     pub(super) fn admit(&self, question: Admit, asker: AdmissionOrigin) {
         let Some(gate) = self.state.borrow().gate.clone() else { return answer(&self.node, asker, Ok(())) };
         let pending_admissions = self.state.borrow().pending_admissions.clone();

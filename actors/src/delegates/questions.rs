@@ -6,8 +6,8 @@ use tokio::time::timeout;
 use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, log};
 
-/// Sends a request to an application actor. Returns `None` if the actor fails or times out, which is counted
-/// and logged with `what`.
+/// Sends a request to an application actor and returns the response. If the actor fails or times out, this
+/// counts the failure, logs it with the description `what`, and returns `None`.
 pub(super) async fn ask<M>(
     core: &Core,
     what: impl std::fmt::Display,

@@ -14,7 +14,8 @@ use crate::node_context::NodeShared;
 use crate::public_types::{Export, Merge, NodeEvent};
 use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
 
-/// The key of an extra state that maps the key of each typed state to its schema.
+/// The reserved key under which schemas are sent along with the shared states. Its value maps the key of each
+/// typed state to that state's schema.
 const SCHEMAS: &str = "memberlist.schemas/1";
 
 impl Delegates {
@@ -105,7 +106,8 @@ impl Delegates {
         }
     }
 
-    /// Returns whether a state with this schema can be merged. A mismatch is counted and logged.
+    /// Returns whether a peer's state with the given `schema` is compatible with the locally registered type.
+    /// A mismatch is counted and logged.
     fn accepts_type(&self, share: &SharedStateRegistration, from: &NodeId, schema: &[u8]) -> bool {
         let Some(Err(why)) = share.of.as_ref().map(|of| of.check_written_as(schema)) else { return true };
         self.node.counters.drop(DropReason::Undecodable);
@@ -121,7 +123,7 @@ impl Delegates {
         false
     }
 
-    /// Queues a state for the actor that merges it.
+    /// Queues a shared state received from a peer for the application actor that merges it.
     fn queue_merge(&self, share: &SharedStateRegistration, from: &NodeId, joining: bool, state: Bytes) {
         let len = state.len();
         if !share.merges.push(Merge { from: from.clone(), joining, state }, len) {
@@ -145,8 +147,8 @@ impl Delegates {
         self.run(pump);
     }
 
-    /// Starts a single push/pull for all states that were registered in this turn, if the node had already
-    /// joined.
+    /// Starts a push/pull if shared states were registered after the node joined, in order to fetch the
+    /// peers' copies. One push/pull covers all states registered since the last call.
     pub(super) fn catch_up_on_shares(&self) {
         if std::mem::take(&mut self.state.borrow_mut().needs_catch_up) {
             let node = self.node.shared.clone();
@@ -155,8 +157,8 @@ impl Delegates {
     }
 }
 
-/// Appends the schemas of the typed states. The schemas do not count towards `max_shared_state`, so they
-/// never displace a state.
+/// Appends the schemas of the typed states to the encoded `states`. The schemas do not count towards
+/// `max_shared_state`, so they never cause a state to be left out.
 fn with_schemas(node: &NodeShared, states: Bytes, shares: &[SharedStateRegistration]) -> Bytes {
     let schema = |share: &SharedStateRegistration| {
         Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())))

@@ -16,8 +16,8 @@ use crate::runtime::{Core, LogLine};
 /// How long a thread may be blocked before a warning is logged. This is also the interval between checks.
 const BLOCKED_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// The threshold is measured with this many consecutive timers, so that a suspension of the host expires at
-/// most one timer.
+/// Number of consecutive timers into which `BLOCKED_THRESHOLD` is divided. Suspending the host expires at
+/// most one of these timers, so a suspension is not mistaken for a blocked thread.
 const SLICES: u32 = 10;
 
 /// Logs a warning each time the handler's thread becomes blocked while requests are in flight. Runs on the

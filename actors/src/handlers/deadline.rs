@@ -19,7 +19,8 @@ thread_local! {
 pub(crate) struct Deadline(Instant);
 
 impl Deadline {
-    /// Takes the deadline of the request that this thread is putting into a mailbox, if there is one.
+    /// Removes and returns the deadline of the request that the current thread is sending to an actor's
+    /// mailbox, if there is one.
     pub(crate) fn take() -> Option<Self> {
         SENDING.take()
     }
@@ -35,7 +36,8 @@ pub(super) fn announce(until: Option<Instant>) -> DeadlineGuard {
     DeadlineGuard
 }
 
-/// A guard that clears an unclaimed deadline, so that no other message inherits it.
+/// A guard that clears the thread-local deadline when dropped, so that the deadline is not applied to a later
+/// message.
 pub(super) struct DeadlineGuard;
 
 impl Drop for DeadlineGuard {

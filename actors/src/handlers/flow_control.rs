@@ -11,18 +11,19 @@ use memberlist_protocol::wire::message::MAX_KIND;
 use crate::handlers::Handlers;
 use crate::runtime::inbox::keep_waker;
 
-/// The message kinds that one peer must pause.
+/// The message kinds that one peer must stop sending until the local handlers have caught up.
 #[derive(Default)]
 pub(crate) struct PausedKinds {
-    /// The paused kinds, each with a flag that is set once the pause has been sent over the current
-    /// connection.
+    /// The paused message kinds. The flag of each entry is true once the pause frame has been sent over the
+    /// current connection.
     paused: RefCell<Vec<(HandlerName<'static>, bool)>>,
     /// Wakes the main connection's task, which sends the pause and resume frames.
     task: RefCell<Option<Waker>>,
 }
 
 impl PausedKinds {
-    /// Pauses a kind whose handler's queue is full.
+    /// Schedules a pause frame that asks the peer to stop sending `kind`. Called when the handler's queue is
+    /// full.
     pub(crate) fn add(&self, kind: HandlerName<'static>) {
         let mut paused = self.paused.borrow_mut();
         if paused.iter().all(|(known, _)| *known != kind) {
@@ -32,12 +33,13 @@ impl PausedKinds {
         }
     }
 
-    /// Marks all pauses as unsent, because earlier pauses ended with the previous main connection.
+    /// Marks all pause frames as unsent. Called when a new main connection starts, because a pause applies
+    /// only to the connection on which it was sent.
     pub(crate) fn begin(&self) {
         self.paused.borrow_mut().iter_mut().for_each(|(_, sent)| *sent = false);
     }
 
-    /// Returns the kinds whose pause has not been sent yet, and marks them as sent.
+    /// Returns the message kinds for which no pause frame has been sent yet, and marks their frames as sent.
     pub(crate) fn unsent(&self) -> Vec<HandlerName<'static>> {
         let mut paused = self.paused.borrow_mut();
         paused

@@ -32,7 +32,7 @@ use crate::supervisor::catch;
 /// Identifies a handler in log lines.
 #[derive(Clone)]
 pub(super) struct HandlerLabel {
-    /// The KIND of the handler's messages.
+    /// The `KIND` constant of the message type that the handler receives.
     pub(super) kind: &'static str,
     pub(super) name: Option<Arc<str>>,
 }
@@ -66,15 +66,16 @@ struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     window: RequestWindow<T, Request>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
-    /// Whether the actor has panicked and not handled a message since. A panic fails all requests in the
-    /// mailbox.
+    /// Whether the actor has panicked and has not handled a message since. One panic fails all requests in
+    /// the mailbox, so this flag prevents repeated warnings.
     panicked: bool,
 }
 
-/// Runs the pump for a handler.
+/// Runs the pump, the task that moves messages from a handler's queue into its mailbox.
 ///
-/// The pump starts on the node's thread, and moves to the handler's thread once that is known. A request to
-/// an actor on the same thread costs about a third as much.
+/// The pump starts on the node's thread, and moves to the handler's thread once that thread is known. It
+/// moves because a request to an actor on the same thread costs about a third as much as a request across
+/// threads.
 pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Rc<HandlerQueue<T>>, core: Arc<Core>) {
     let mut pump = HandlerPump::new(about.clone(), &queue.to, queue.clone(), core.clone());
     let mut expiry_task = pin!(pump.expiry_task());
@@ -123,7 +124,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         })
     }
 
-    /// Takes the next message, if the window has capacity for another request.
+    /// Returns the next queued message, unless the maximum number of requests is already in flight.
     fn next(&mut self) -> Option<HandlerItem<T>> {
         let free = self.window.free();
         if self.taken.is_empty() && free > 0 {
@@ -203,7 +204,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
 }
 
 impl<T: Handled, S: Deref<Target: PumpSource<T>>> Drop for HandlerPump<T, S> {
-    /// Fails the queued messages, however the pump ends.
+    /// Fails the queued messages, regardless of why the pump ended.
     fn drop(&mut self) {
         self.abandon();
     }

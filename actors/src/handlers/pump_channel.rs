@@ -17,9 +17,9 @@ const MAX_BATCH: usize = 256;
 struct PumpChannelState<T> {
     items: VecDeque<HandlerItem<T>>,
     bytes: usize,
-    /// Whether the feeder has closed the channel.
+    /// Whether the sending end, `Feeder`, has closed the channel.
     closed: bool,
-    /// Whether the pump has ended.
+    /// Whether the pump task, which is the receiving end of the channel, has ended.
     gone: bool,
     pump: Option<Waker>,
     feeder: Option<Waker>,

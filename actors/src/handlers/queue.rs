@@ -16,19 +16,20 @@ use crate::runtime::inbox::keep_waker;
 use crate::send_queues::answers::Answer;
 use crate::supervisor::catch;
 
-/// Number of queued messages at which senders must pause. Messages from senders that cannot pause are
-/// refused.
+/// Number of messages in a handler's queue at which peers are asked to pause sending. Beyond this number,
+/// messages from peers that do not support flow control are rejected.
 const PAUSE_DEPTH: usize = 1024;
 
-/// Number of queued bytes at which senders must pause. This is also the limit for the bytes in the handler's
-/// mailbox. A single message may be larger.
+/// Number of bytes in a handler's queue at which peers are asked to pause sending. The same limit applies
+/// separately to the bytes in the handler's mailbox. A single message may exceed the limit.
 pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
 /// Hard limit on the queued messages per handler. The margin above [`PAUSE_DEPTH`] absorbs messages that were in
 /// flight when their senders were asked to pause.
 const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
 
-/// The total number of bytes by which a node's handler queues exceed [`PAUSE_BYTES`], and the limit on that total.
+/// Tracks the total number of bytes that a node's handler queues hold beyond [`PAUSE_BYTES`] each, and
+/// enforces a limit on that total.
 pub(super) struct ExcessBytes {
     used: Cell<usize>,
     max: usize,
@@ -69,11 +70,13 @@ pub(super) trait MessageQueue {
     /// changes.
     fn is_half_free(&self, waker: &Waker) -> bool;
 
-    /// Returns whether the queue has capacity for `more` messages, or the handler is too slow to wait for. If
-    /// not, `waker` is woken when the queue is at most half full or is closed.
+    /// Returns whether the caller can queue `more` messages without waiting, either because the queue has
+    /// capacity or because the handler has been marked as too slow to wait for. Otherwise, `waker` is woken
+    /// when the queue is at most half full or is closed.
     fn takes(&self, more: usize, waker: &Waker) -> bool;
 
-    /// Stops receivers from waiting for capacity until the handler has processed half a queue.
+    /// Marks the handler as too slow, so that receiving tasks no longer wait for capacity in its queue. The
+    /// mark is cleared once the handler has processed half a queue's worth of messages.
     fn stop_waiting(&self);
 
     /// Closes the queue. The handler still receives the queued messages.
@@ -85,16 +88,17 @@ pub(super) trait MessageQueue {
 
 /// A queue from which a pump takes messages for a handler.
 pub(super) trait PumpSource<T: Handled> {
-    /// Moves up to `max` messages to `taken`, while at most [`PAUSE_BYTES`] bytes are in flight. A single message
-    /// may exceed that limit.
+    /// Moves up to `max` messages to `taken`, stopping before the bytes in flight would exceed
+    /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size.
     ///
-    /// `bytes` is the number of bytes already in flight. Returns the new number.
+    /// `bytes` is the number of bytes already in flight. Returns the updated number of bytes in flight.
     fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, bytes: usize) -> usize;
 
-    /// Returns whether the queue is closed and empty. Otherwise, the pump is woken when a message is
+    /// Returns whether the queue is closed and empty. If not, the calling task is woken when a message is
     /// available.
     ///
-    /// The pump must have capacity for another request. `bytes` is the number of bytes in flight.
+    /// Call this only when the pump has capacity for another request. `bytes` is the number of bytes in
+    /// flight.
     fn is_done(&self, bytes: usize, cx: &Context<'_>) -> bool;
 
     /// Closes the queue immediately, and returns the number of dropped messages. Senders of requests get an
@@ -119,8 +123,8 @@ struct HandlerQueueState<T> {
     pump: Option<Waker>,
     /// Wakes the receivers that are waiting for capacity.
     capacity_wakers: Vec<Waker>,
-    /// Number of messages that the handler must process before receivers wait for capacity again. Set when a
-    /// receiver has waited too long.
+    /// Number of messages that the handler must still process before receiving tasks resume waiting for
+    /// capacity in this queue. Set when a receiving task has waited too long.
     no_wait: usize,
 }
 
@@ -155,15 +159,16 @@ impl<T: Handled> HandlerQueue<T> {
         Rc::new(Self { to, waiting: RefCell::new(waiting), excess })
     }
 
-    /// Returns whether the queue can accept a message of `len` bytes. A sender that can pause gets a higher
-    /// limit, because it has messages in flight when the pause arrives.
+    /// Returns whether the queue can accept a message of `len` bytes. If the sender supports flow control
+    /// (`can_pause`), a higher limit applies, because the sender still has messages in flight when it is
+    /// asked to pause.
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
         let items = &self.waiting.borrow().items;
         let has_more = || items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len);
         items.has_room(len) || can_pause && has_more()
     }
 
-    /// Returns whether senders must pause.
+    /// Returns whether the queue is full, in which case peers must be asked to pause sending.
     pub(super) fn is_full(&self) -> bool {
         !self.waiting.borrow().items.has_room(1)
     }
@@ -263,7 +268,8 @@ impl<T: Handled> PumpSource<T> for HandlerQueue<T> {
     }
 }
 
-/// Drops messages and returns their number. Their `Drop` is application code, so panics are caught.
+/// Drops the messages and returns how many there were. Panics are caught, because dropping a message runs
+/// application code.
 pub(super) fn drop_all<T>(items: impl ExactSizeIterator<Item = T>) -> usize {
     let count = items.len();
     for item in items {

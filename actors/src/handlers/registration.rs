@@ -24,11 +24,13 @@ use crate::runtime::trace_hook::SpanLabel;
 /// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration(Box<Register>);
 
-/// Adds a handler, and returns the pump task, if any.
+/// A closure that adds a handler to the handler table. It returns the task that feeds messages to the
+/// handler, if one is needed.
 type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
 
-/// Creates a function that wraps a message with its sender and deadline, for example in [`FromPeer`]. Returns
-/// `None` if the wrapper requires a sender name and the sender has none.
+/// A function that takes a message's sender and deadline, and returns a closure that wraps the message, for
+/// example in [`FromPeer`]. It returns `None` if the wrapper requires the sender's name and that name is
+/// unknown.
 pub(super) type Wrap<W> = fn(&Sender, Option<Instant>) -> Option<W>;
 
 impl HandlerRegistration {
@@ -42,8 +44,8 @@ impl HandlerRegistration {
         }))
     }
 
-    /// Creates a registration for messages of type `M` that are addressed to handler number `at`. Number 0 is
-    /// the default handler.
+    /// Creates a registration for a handler of messages of type `M`. `at` distinguishes several handlers of
+    /// the same type, and is 0 for the default handler.
     pub(crate) fn typed<M: PeerMessage>(
         number: u64,
         at: u64,
@@ -97,8 +99,8 @@ impl HandlerRegistration {
         }))
     }
 
-    /// Creates a registration for a function that is called directly with messages of type `M` for handler
-    /// number `at`.
+    /// Creates a registration that passes messages of type `M` directly to the function `call`, without a
+    /// queue. `at` distinguishes several handlers of the same type.
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
         number: u64,
         at: u64,

@@ -17,17 +17,18 @@ const MAX_LOOKUPS: usize = 256;
 
 const MAX_SCHEMAS: usize = 256;
 
-/// Once this many bytes are held, further messages are refused. The last message may exceed the limit, so
-/// that a broadcast of any size can be held.
+/// Limit on the total size of the messages that are waiting for a schema, in bytes. Once it is reached,
+/// further messages are rejected. The last accepted message may exceed the limit, so that a broadcast of any
+/// size can wait.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
-/// Bytes counted for each held message in addition to its payload.
+/// Estimated memory overhead of each message that is waiting for a schema, in bytes.
 const HELD_OVERHEAD: usize = 128;
 
-/// The sender and the tagged KIND.
+/// Identifies a schema lookup by the sending node and the message's KIND, tagged with its type fingerprint.
 type LookupKey = (NodeId, Box<str>);
 
-/// A datagram or a broadcast.
+/// A message that arrived as a datagram or as a broadcast, and therefore without its schema.
 pub(crate) struct UnlinkedMessage {
     pub(crate) bytes: Bytes,
     /// Whether the message arrived over a stream.
@@ -42,10 +43,11 @@ impl UnlinkedMessage {
     }
 }
 
-/// The schemas that correspond to peers' fingerprints.
+/// A cache of the schemas of peers' message types, looked up by type fingerprint.
 #[derive(Default)]
 pub(crate) struct RemoteTypes {
-    /// Schemas by tagged KIND. All senders with the same fingerprint share an entry.
+    /// The cached schemas, keyed by message KIND and type fingerprint. Senders that use the same fingerprint
+    /// share an entry.
     schemas: RefCell<BTreeMap<Box<str>, RemoteType>>,
     /// The messages that are waiting for a schema. Each entry has one lookup in flight.
     held: RefCell<BTreeMap<LookupKey, Vec<UnlinkedMessage>>>,
@@ -54,12 +56,13 @@ pub(crate) struct RemoteTypes {
 
 struct RemoteType {
     schema: Bytes,
-    /// The served type of the last comparison, and the result.
+    /// The local type with which this schema was last compared, and the result of that comparison.
     compared: Option<(TypeId, Result<(), Rc<str>>)>,
 }
 
 impl RemoteTypes {
-    /// Compares the sender's type with the served type. Returns `None` if the sender's schema is unknown.
+    /// Checks whether the sender's message type is compatible with `served`, the type that the local handler
+    /// expects. Returns `None` if the sender's schema is not cached.
     pub(crate) fn compare(&self, tagged: &str, served: &MessageType) -> Option<Result<(), Rc<str>>> {
         if served.tagged_kind() == Some(tagged) {
             return Some(Ok(()));
@@ -81,8 +84,8 @@ impl RemoteTypes {
         schemas.insert(tagged.into(), RemoteType { schema, compared: None });
     }
 
-    /// Holds a message, and returns whether it is the first for its key. If there is no capacity, returns the
-    /// message as the error.
+    /// Stores a message until its schema is known, and returns whether it is the first message stored under
+    /// `key`. If there is no capacity, returns the message as the error.
     pub(crate) fn hold(
         &self,
         key: &LookupKey,

@@ -26,11 +26,12 @@ use crate::supervisor::catch;
 
 /// The route to the handler for a message type.
 pub(crate) struct Route {
-    /// The number of the subscription.
+    /// The ID of the subscription that registered the handler.
     pub(super) number: u64,
     pub(super) name: HandlerName<'static>,
     pub(crate) of: MessageType,
-    /// The handler's queue. `None` for a library function, which is called directly.
+    /// The handler's queue. `None` if the handler is a function inside this library, which is called
+    /// directly.
     pub(super) queue: Option<Rc<dyn MessageQueue>>,
     pub(crate) deliver: Box<Deliver>,
 }
@@ -127,7 +128,8 @@ pub(crate) fn read<M: PeerMessage, R>(
     None
 }
 
-/// Returns a sender's name for a log subject, and its description for a log field.
+/// Returns the sender's name, for use as a log subject, and a description of the sender, for use as a log
+/// field.
 pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     match from {
         Sender::Member(id) | Sender::Stranger(id) => (id.shared_name().clone(), logs::node(id).to_string()),
@@ -135,7 +137,8 @@ pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     }
 }
 
-/// Returns whether `first` is absent or has the same fields as `of`. Otherwise, logs both types.
+/// Returns whether the type `of` may be registered, which is the case if no type is registered yet (`first`
+/// is `None`) or both types have the same fields. Otherwise, logs an error that names both types.
 pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &MessageType) -> bool {
     let Some(first) = first.filter(|first| !first.is_like(of)) else { return true };
     tracing::error!(
@@ -168,7 +171,7 @@ pub(crate) fn busy(core: &Core) {
     log!(core, LogLine::HandlerBusy, warn, "message dropped: handler queue is full");
 }
 
-/// Refuses a message. The sender of a request receives only the receipt.
+/// Rejects a message by returning `receipt`. If the message is a request, no separate response is sent.
 pub(crate) fn refused(answer: Option<Answer>, receipt: Receipt) -> Receipt {
     if let Some(answer) = answer {
         answer.discard();

@@ -40,7 +40,7 @@ pub(crate) fn simulate<F: Future>(test: F) -> F::Output {
     actix_rt::System::with_tokio_rt(runtime).block_on(test)
 }
 
-/// A node without actors, with its handlers.
+/// A node that has a handler table but runs no actors.
 pub(crate) struct TestNode {
     node: Rc<NodeLocal>,
     handlers: Handlers,
@@ -151,7 +151,7 @@ impl PeerMessage for After {
     const KIND: &'static str = "after/1";
 }
 
-/// A message that fails or panics at the step that it names.
+/// A message whose variant selects the processing step that fails or panics.
 #[derive(Message, Debug, Clone, Copy, PartialEq)]
 #[rtype(result = "Outcome")]
 enum Trouble {

@@ -20,12 +20,13 @@ use crate::send_queues::answers::HandlerResult;
 /// Maximum number of concurrent uploads per handler.
 const MAX_CONCURRENT_UPLOADS: usize = 64;
 
-/// The answer channel and the task of a started upload, or the receipt that explains the refusal.
+/// The result of starting an upload: either the channel for the handler's response and the task to spawn, or
+/// a receipt that states why the upload was rejected.
 pub(crate) type StartedUpload = Result<(oneshot::Receiver<HandlerResult>, LocalTask), Receipt>;
 
 /// The route to the handler for an upload type.
 pub(crate) struct UploadRoute {
-    /// The number of the subscription.
+    /// The ID of the subscription that registered the handler.
     pub(crate) number: u64,
     /// The type of the upload's head.
     pub(crate) of: MessageType,

@@ -29,24 +29,27 @@ use crate::runtime::inbox::keep_waker;
 use crate::runtime::now;
 use crate::supervisor::catch;
 
-/// Maximum number of requests in flight, which is the number of bits in the slot masks.
+/// Maximum number of requests in flight to one actor. It is 64 because each request is tracked by one bit of
+/// a `u64`.
 const WINDOW_SIZE: usize = u64::BITS as usize;
 
-/// The timer resolution. Requests are cancelled this much before their deadline, so that cancellation is
-/// never late.
+/// The resolution of the timer. A request is cancelled this long before its deadline, so that the
+/// cancellation is never late.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// Interval at which the slots of cancelled requests are released, one at a time. The handler may still be
-/// running these requests.
+/// Interval at which one cancelled request stops counting towards the in-flight limit. Cancelled requests are
+/// released gradually, because the handler may still be running them.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
-    /// Whether the handler that is waking requests on this thread may run on a different thread next time.
+    /// Whether the current thread is running a handler that is not tied to a thread, and so may run elsewhere
+    /// next time.
     static IS_THREAD_UNBOUND: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs code that wakes requests for a handler that is not tied to a thread. The handler's pump must not move
-/// to this thread's arbiter, which may stop before the handler does.
+/// Runs `wake`, which completes requests on behalf of a handler that is not tied to a thread. While it runs,
+/// the handler's pump task is prevented from moving to the current thread's arbiter, because that arbiter may
+/// stop before the handler does.
 pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
     struct RestoreGuard(bool);
     impl Drop for RestoreGuard {
@@ -106,7 +109,7 @@ impl Wake for RequestWaker {
     }
 }
 
-/// The state of a slot.
+/// The state of a `RequestSlot`, which tracks one in-flight request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SlotState {
     Free,
@@ -118,10 +121,11 @@ enum SlotState {
     Releasable,
 }
 
-/// The slot for a request.
+/// Storage for one in-flight request. It is reused after the request completes.
 struct RequestSlot<T: Handled, C> {
-    /// This slot's own sender. A full mailbox still accepts one message from each sender that has none
-    /// queued. A sender shared by all slots would have to be cloned for most messages.
+    /// A dedicated `Recipient` for this slot. A full actix mailbox still accepts one message from each
+    /// `Recipient` that has no message queued, so a single shared `Recipient` would have to be cloned for
+    /// most messages.
     to: Recipient<T>,
     state: SlotState,
     request: Pin<Box<Option<RecipientRequest<T>>>>,
@@ -155,24 +159,27 @@ impl<T: Handled, C> RequestSlot<T, C> {
     }
 }
 
-/// The slots of a window.
+/// The storage for all in-flight requests to one actor.
 pub(super) struct Slots<T: Handled, C> {
     all: Vec<RequestSlot<T, C>>,
-    /// The number of the next request.
+    /// The sequence number that the next request will get.
     next: u64,
-    /// The handler has started all requests below this number, because the last of them has completed.
+    /// One more than the highest sequence number among the completed requests. The handler is known to have
+    /// started every request with a lower sequence number.
     started_below: u64,
     /// Whether the handler has been seen to process requests concurrently.
     is_concurrent: bool,
     /// The time of the next check for expired requests and releasable slots.
     next_check: Option<Instant>,
-    /// The time at which the next cancelled slot is released, if any.
+    /// The time at which the slot of the next cancelled request becomes reusable. `None` if no release is
+    /// scheduled.
     release: Option<Instant>,
 }
 
 impl<T: Handled, C> Slots<T, C> {
-    /// Records that the handler has started all requests below number `started_below`. If the handler is sequential,
-    /// the cancelled requests among them have finished. Returns the releasable slots as a bit set.
+    /// Records that the handler has started all requests with a sequence number below `started_below`. If the
+    /// handler processes requests sequentially, any cancelled requests among them must have finished, so
+    /// their slots can be reused. Returns the reusable slots as a bit set.
     fn mark_started(&mut self, started_below: u64) -> u64 {
         self.started_below = self.started_below.max(started_below);
         if self.release.is_none() {
@@ -189,7 +196,8 @@ impl<T: Handled, C> Slots<T, C> {
         self.releasable()
     }
 
-    /// Releases the oldest cancelled slot, or all cancelled slots if the actor has stopped.
+    /// Makes the slot of the oldest cancelled request reusable. If the actor has stopped, does so for all
+    /// cancelled requests.
     fn release(&mut self) {
         let cancelled = self.all.iter_mut().filter(|slot| slot.state == SlotState::Cancelled);
         if let Some(first) = cancelled.min_by_key(|slot| slot.number) {
@@ -210,7 +218,7 @@ impl<T: Handled, C> Slots<T, C> {
     }
 }
 
-/// The state that a window shares with its expiry task.
+/// The state that is shared between a `RequestWindow` and the task that cancels its expired requests.
 pub(super) struct WindowShared<T: Handled, C> {
     slots: Mutex<Slots<T, C>>,
     woken: Arc<Woken>,
@@ -265,7 +273,8 @@ pub(super) fn is_late(until: Instant, at: Instant) -> bool {
     until <= at + TIMER_RESOLUTION
 }
 
-/// The in-flight requests of one pump, each with the context `C` that the pump needs on completion.
+/// The requests that are in flight to one actor. Each request is stored with a context of type `C`, which is
+/// returned when the request completes.
 pub(super) struct RequestWindow<T: Handled, C> {
     shared: Arc<WindowShared<T, C>>,
     busy: u64,
@@ -294,12 +303,12 @@ impl<T: Handled, C> RequestWindow<T, C> {
         Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
 
-    /// Returns the shared state, whose slots are needed for [`push`](Self::push).
+    /// Returns the shared state. Lock it to obtain the `slots` argument for [`push`](Self::push).
     pub(super) fn shared(&self) -> Arc<WindowShared<T, C>> {
         self.shared.clone()
     }
 
-    /// Returns the number of free slots.
+    /// Returns how many more requests can be sent before the in-flight limit is reached.
     pub(super) fn free(&self) -> usize {
         self.busy.count_zeros() as usize
     }
@@ -309,7 +318,7 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.state != SlotState::Pending)
     }
 
-    /// Returns whether any request may need to be expired.
+    /// Returns whether any request so far has had a deadline, in which case the expiry task must be polled.
     pub(super) fn has_deadlines(&self) -> bool {
         self.has_deadlines
     }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use crate::network::Endpoint;
 use crate::runtime::inbox::keep_waker;
 
-/// Maximum number of queued packets. This covers a few rounds, after which packets are out of date.
+/// Maximum number of packets in the retry queue. This is enough for a few rounds of gossip and probing, and
+/// older packets would be out of date anyway.
 const MAX_HELD: usize = 64;
 
 /// An encoded packet that is waiting for a retry. `report` is the sequence number of the ping in the packet,
@@ -62,7 +63,7 @@ impl HeldPackets {
         if self.blocked { None } else { self.held.pop_front() }
     }
 
-    /// Returns a packet that could not be sent to the front of the queue.
+    /// Puts a packet back at the front of the queue after it could not be sent.
     pub(crate) fn put_back(&mut self, held: HeldPacket) {
         self.held.push_front(held);
     }

@@ -22,13 +22,15 @@ use crate::security::keyring::CurrentCredentials;
 use crate::send_queues::delivery::QueuedBroadcast;
 use crate::supervisor::Supervisor;
 
-/// Memory budget for reading from all streams together, as a multiple of the maximum frame size.
+/// The total memory budget for frames that are being read from streams, as a multiple of the maximum frame
+/// size.
 const STREAM_BODIES: usize = 4;
 
 /// The state of one node that is confined to the node's thread.
 pub(crate) struct NodeLocal {
     pub(crate) shared: Arc<NodeShared>,
-    /// The packet codec, with the version of [`NodeShared::credentials`] that it reflects.
+    /// The packet codec, paired with the change counter of [`NodeShared::credentials`] at the time the codec
+    /// was last updated.
     codec: RefCell<(u64, PacketCodec)>,
     pub(crate) endpoint: Arc<dyn Endpoint>,
     /// Packets waiting for a retry because the socket would block.
@@ -39,7 +41,7 @@ pub(crate) struct NodeLocal {
     pub(crate) pumps: Rc<Latest<usize>>,
     /// The gossip queue that BroadcastQueue manages. Outgoing packets piggyback messages from this queue.
     pub(crate) gossip: RefCell<Gossip<QueuedBroadcast>>,
-    /// Memory for frames that are being read from streams, in KiB.
+    /// Limits the memory used by frames that are being read from streams. Each permit represents 1 KiB.
     pub(crate) stream_memory: Semaphore,
 }
 
@@ -89,10 +91,10 @@ impl NodeLocal {
         RefMut::map(codec, |(_, codec)| codec)
     }
 
-    /// Records a ping as evidence that this node is reachable.
+    /// Records a received ping as evidence that peers can reach this node.
     ///
-    /// Only a ping that names this instance counts. Its sender took the instance from the membership table,
-    /// and therefore used this node's advertised address.
+    /// The ping is ignored unless `target` is the current instance of this node. A sender that knows the
+    /// instance got it from its membership table, and therefore used this node's advertised address.
     pub(crate) fn note_probe(&self, target: &NodeId) {
         if target.run() == self.run() {
             self.contact.probed();

@@ -31,8 +31,8 @@ thread_local! {
 impl NodeLocal {
     /// Sends messages to one node, with piggybacked gossip.
     ///
-    /// `run` is the target instance, if known. `report` is the sequence number of the ping in the packet,
-    /// which is reported to FailureDetector if the send fails.
+    /// `run` is the instance number of the target node, if known. If the packet contains a ping, `report` is
+    /// the ping's sequence number, so that FailureDetector can be notified if the send fails.
     pub(crate) fn send_messages(
         &self,
         to: SocketAddr,
@@ -70,8 +70,8 @@ impl NodeLocal {
         log!(self, LogLine::NoRoom, warn, "message dropped: too large for a packet; check udp_buffer_size");
     }
 
-    /// Sends `body` in a packet for the instance `run`, if known. If the socket would block, the packet is
-    /// held for a retry, unless the retry queue is full.
+    /// Sends `body` in a packet. `run` is the instance number of the target node, if known. If the socket
+    /// would block, the packet is queued for a retry, unless the retry queue is full.
     pub(crate) fn send(&self, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
         OUT.with_borrow_mut(|out| {
             if !self.wrap(run, body, out) {
