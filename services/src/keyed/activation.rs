@@ -1,8 +1,9 @@
-//! An activation: one run of a key's actor or job, in its own task.
+//! Runs one instance of a keyed actor or job, from start to stop, in its own task. Such an instance is called
+//! an activation.
 //!
-//! The task owns the actor's context, and polls it only while the host has a permit. An actor therefore never
-//! runs after its lease has expired, even after a process pause. An actor that does not stop in time is
-//! dropped.
+//! The task owns the actor's context, and polls it only while the host is permitted to run actors. An actor
+//! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
+//! in time is dropped.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -26,7 +27,8 @@ use super::turns;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The delay after a failed start, which prevents a flood of requests from causing a flood of starts.
+/// How long to wait after an actor fails to start before its key can start another. The delay prevents a
+/// flood of requests from causing a flood of start attempts.
 const FAILED_START_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The default timeout for an actor to stop.
@@ -35,15 +37,17 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The default limit on the time that a stopping actor may spend on requests whose callers are still waiting.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 
-/// The number of polls that an actor gets after its stop deadline, in case the thread was too busy to poll it
-/// in time. One poll runs the handlers, one collects their results, and one saves the state.
+/// How many more times an actor is polled after its stop deadline, in case the thread was too busy to poll it
+/// in time. Three polls are needed: one to run the handlers, one to collect their results, and one to save
+/// the state.
 const FINAL_POLLS: u8 = 3;
 
 /// The timeouts of an actor.
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
     pub(super) idle: Duration,
-    /// `None` selects the default, which depends on the requests in flight.
+    /// How long the actor may take to stop. If `None`, the timeout is derived from the deadlines of the
+    /// requests in flight.
     pub(super) stop_within: Option<Duration>,
 }
 
@@ -56,7 +60,7 @@ pub(super) enum Ending {
     Stopped,
     /// The actor was dropped because it did not stop in time.
     Late,
-    /// The actor ended before its first request, for the given reason.
+    /// The actor failed to start, or stopped before it handled its first request. Contains the reason.
     Failed(String),
     Panicked(String),
 }
@@ -67,34 +71,36 @@ pub(super) struct Activation {
     pub(super) term: Option<Term>,
     pub(super) queue: Rc<Queue>,
     pub(super) permit: Rc<Permit>,
-    /// The state received from the predecessor, until it is restored. When the actor stops, this holds its
-    /// saved state.
+    /// The actor's state while it is being handed off. Before the actor starts, this is the state received
+    /// from the key's previous actor. After the actor stops, this is the state that it saved.
     pub(super) state: RefCell<Option<HandedState>>,
-    /// Whether a state exists, in `state` or inside the actor, whose loss must be counted.
+    /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
+    /// so, dropping that state is reported as a loss.
     has_state: Cell<bool>,
-    /// The number of activations on this host that have a state.
+    /// A counter, shared by all activations on this host, of the activations that have actor state.
     host_states: Rc<Cell<usize>>,
     /// The reason why the state cannot be handed off, if known before the actor ends.
     loss: RefCell<Option<(Loss, String)>>,
-    /// Whether a move started the actor, rather than a request.
+    /// Whether the actor was started because its key moved to this host, rather than by an incoming request.
     pub(super) is_resumed: Cell<bool>,
-    /// Whether the key's slot is open.
+    /// Whether the key's slot (shard) is open on this host, meaning that its actors may handle requests.
     pub(super) is_open: Cell<bool>,
-    /// Whether the actor has been created, and whether it has begun handling a request.
+    /// Whether the actor has been created. The next field records whether it has begun handling a request.
     pub(super) is_started: Cell<bool>,
     pub(super) has_begun: Cell<bool>,
     /// The number of requests that the actor has begun but not answered.
     pub(super) unanswered: Cell<usize>,
-    /// The total size of the unanswered requests in bytes, and their latest deadline.
+    /// The total size of the unanswered requests, in bytes. The next field is the latest of their deadlines.
     pub(super) unanswered_bytes: Cell<usize>,
     pub(super) latest_deadline: Cell<Option<Instant>>,
-    /// The start of the current poll.
+    /// The time at which the current poll of the actor began.
     pub(super) poll_began: Cell<Instant>,
     /// When the actor last began or answered a request.
     pub(super) last_active: Cell<Instant>,
     /// The actor's panic message, kept while its other requests are still being answered.
     pub(super) panic: RefCell<Option<String>>,
-    /// The expiry of the lease that was current when the stop was requested.
+    /// When the host's lease was due to expire at the moment the actor was asked to stop. The actor is
+    /// dropped at that time at the latest.
     lease_end: Cell<Option<Instant>>,
     late_polls: Cell<u8>,
     limits: Limits,
@@ -162,7 +168,8 @@ impl Activation {
         }
     }
 
-    /// Sets the deadline for a stopping actor, whose requests may continue until then.
+    /// Sets the deadline by which a stopping actor must finish. Requests in progress may continue until that
+    /// deadline.
     pub(super) fn limit_end(&self) {
         let limit = self.limits.stop_within.unwrap_or_else(|| {
             let awaited =
@@ -179,7 +186,8 @@ impl Activation {
         self.stop_by.get().is_some()
     }
 
-    /// Prevents the handoff of the state. Only the first reason is recorded.
+    /// Marks the actor's state as lost, so that it is not handed off. If this is called several times, the
+    /// first reason is kept.
     pub(super) fn invalidate_state(&self, loss: Loss, details: String) {
         self.loss.borrow_mut().get_or_insert((loss, details));
     }
@@ -197,7 +205,8 @@ impl Activation {
         self.loss.borrow().is_some()
     }
 
-    /// Takes the state of an activation that has ended. An error is the reason for its loss.
+    /// Takes the saved state from an activation that has ended. If the state was lost, returns the reason as
+    /// an error.
     pub(super) fn take_state(&self, ending: &Ending) -> Result<Option<HandedState>, (Loss, String)> {
         let had_state = self.has_state();
         self.set_has_state(false);
@@ -215,7 +224,8 @@ impl Activation {
         self.is_open.get() && self.stop_by.get().is_none() && self.permit.may_begin()
     }
 
-    /// Returns the time of the next check, or the ending if the actor must not be polled again.
+    /// Checks the actor's lease and timeouts. Returns the time at which to check again or, if the actor must
+    /// not be polled any more, an error that says how it ended.
     fn check(&self, now: Instant) -> Result<Instant, Ending> {
         if !self.permit.may_run() {
             self.stop(StopReason::Lost);

@@ -36,7 +36,8 @@ use crate::state::now;
 /// The maximum number of requests that an actor begins before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;
 
-/// Network latency makes a deadline inexact. After this margin, the caller has certainly timed out.
+/// Extra time to wait for a handler after its request's deadline, because network latency makes the deadline
+/// inexact. After this time the caller has certainly timed out.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Creates the actor for a key.
@@ -47,10 +48,10 @@ pub(super) type Start<A> =
 pub(super) type Begin<A> =
     fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> LocalBoxFuture<'static, Outcome>;
 
-/// Extracts an actor's state for its successor.
+/// A callback that extracts an actor's state, so that it can be handed to the key's next actor.
 type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
 
-/// Restores the predecessor's state into an actor.
+/// A callback that loads the state saved by the key's previous actor into a new actor.
 type Restore<A> = Box<dyn Fn(&mut A, Box<dyn Any>)>;
 
 /// The hooks that transfer the state of an actor to its successor.
@@ -59,7 +60,8 @@ pub(super) struct HandOver<A> {
     pub(super) restore: Restore<A>,
 }
 
-/// The application's callbacks for the actors of one name.
+/// The application's callbacks for starting keyed actors, handling their messages and handing off their
+/// state.
 pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) start: Start<A>,
     pub(super) handlers: Vec<Begin<A>>,
@@ -67,7 +69,8 @@ pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) state_types: Rc<StateTypes>,
 }
 
-/// The [`Begin`] function for messages of type `M`.
+/// Decodes a message of type `M`, passes it to the actor's handler, and returns a future for the outcome.
+/// This is the [`Begin`] function for `M`.
 pub(super) fn begin<A, M>(
     actor: &mut A,
     ctx: &mut Context<A>,
@@ -166,7 +169,8 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
                     actor.poll(cx)
                 };
                 if let Poll::Ready(ended) = polled {
-                    // An actor that stops itself discards its state, which does not count as lost.
+                    // An actor that stops itself discards its state on purpose, so the state is not reported
+                    // as lost.
                     if ended.is_ok() && !activation.has_lost_state() {
                         activation.set_has_state(activation.state.borrow().is_some());
                     }

@@ -25,18 +25,19 @@ use crate::entry::check_name;
 use crate::inner::Inner;
 use crate::services::Services;
 
-/// The minimum and maximum backoff before a retry. Within these bounds, the backoff is a quarter of the
-/// elapsed time.
+/// The minimum and maximum delay before a request is retried. Within these bounds, the delay is a quarter of
+/// the time since the request was first sent.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 
-/// How long to retry when a host has no handler, in case the host has just stopped. After this time, the host
-/// is assumed not to handle the message type.
+/// How long to keep retrying a request while the host reports that it has no handler, which also happens when
+/// the host has just stopped. After this time, the host is assumed not to support the message type.
 const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval at which a pending request checks that the host is still a member.
+/// How often a caller that is waiting for a result checks that the host's node is still a cluster member.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A handle to the keyed actors (virtual actors) of one name, on whichever nodes they run.
+/// A handle for sending requests to a named group of keyed actors (virtual actors), wherever in the cluster
+/// they run.
 ///
 /// Clones refer to the same actors and can be used from any thread. Use [`Services::keyed`] on a node that
 /// hosts the actors, or [`Services::keys`] on a node that only sends requests.
@@ -56,14 +57,14 @@ pub struct KeyedActor {
     key: Arc<str>,
 }
 
-/// Routes requests to the hosts of a name.
+/// Routes each request for a named group of keyed actors to the host that owns the request's key.
 struct Route {
     inner: Arc<Inner>,
     name: Arc<str>,
     /// The cached hosts, and a receiver that signals when the cache is stale.
     hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
     invalid_name: Option<&'static str>,
-    /// When a missing handler was last logged, by KIND.
+    /// For each message `KIND`, the last time that a warning about a missing handler was logged.
     warned: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
@@ -82,7 +83,8 @@ impl fmt::Debug for KeyedActor {
 impl Services {
     /// Returns a handle for sending requests to the keyed actors of `name`, without hosting any on this node.
     ///
-    /// The handle needs no register, even if the hosts use fenced placement.
+    /// The handle does not need access to the register (the compare-and-swap store), even if the hosts use
+    /// fenced placement.
     pub fn keys(&self, name: &str) -> Keyed {
         Keyed::new(&self.inner, name.into(), None)
     }
@@ -111,7 +113,8 @@ impl Keyed {
         KeyedActor { route: self.route.clone(), key: key.into() }
     }
 
-    /// Returns the statistics of this node's host, or `None` for a handle from [`Services::keys`].
+    /// Returns statistics for the keyed actors hosted on this node. Returns `None` if the handle came from
+    /// [`Services::keys`], because such a handle hosts no actors.
     pub fn stats(&self) -> Option<KeyedStats> {
         self.host.as_ref().map(HostHandle::stats)
     }
@@ -128,8 +131,9 @@ impl Keyed {
     }
 }
 
-/// On a host, the check passes when the node has taken over its share of the keys. For a handle of [`Services::keys`],
-/// it passes when a host is known.
+/// Creates a readiness check for keyed actors. If this node hosts the actors, the check passes once the node
+/// has taken over its share of the keys. If the handle came from [`Services::keys`], the check passes once at
+/// least one host is known.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
         let keyed = keyed.clone();
@@ -182,7 +186,7 @@ impl KeyedActor {
     }
 }
 
-/// The reason why one attempt failed.
+/// The reason why one attempt to deliver a request failed.
 enum Failed {
     /// The request was not handled, and the host redirected it to another host.
     Redirected(HostId),
@@ -281,7 +285,8 @@ impl Route {
         }
     }
 
-    /// Logs a missing handler, once a minute for each KIND, and returns the error.
+    /// Returns the error for a host that has no handler for `kind`. Also logs a warning, at most once a
+    /// minute per message `KIND`.
     fn no_handler(&self, kind: &'static str, host: &HostId) -> NotHandled {
         let error = NotHandled::NoHandler { kind, node: host.node() };
         let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
@@ -328,7 +333,8 @@ impl Route {
         }
     }
 
-    /// Returns the peer handle for a host, unless an attempt would be pointless.
+    /// Returns the peer handle for sending to `host`. Fails if there is no host, the host is gone or
+    /// unreachable, or this node has stopped.
     fn peer(&self, host: Option<&HostId>) -> Result<Peer, Failed> {
         let node = self
             .inner

@@ -18,7 +18,8 @@ struct Tickets {
     by_ticket: HashMap<u64, oneshot::Sender<Outcome>>,
 }
 
-/// The table of pending requests. All names on a node share one table.
+/// The table of requests from this node that are waiting for an answer. All keyed-actor handles on a node
+/// share one table.
 pub(crate) struct Answers {
     waiting: Arc<Mutex<Tickets>>,
     served: Once,
@@ -51,8 +52,8 @@ impl Answers {
         });
     }
 
-    /// Reserves a table entry for the answer to one request. The answer may arrive before the response that
-    /// announces it.
+    /// Reserves a table entry for the answer to one request. Call this before sending the request, because
+    /// the answer can arrive before the host's initial response.
     pub(super) fn ticket(&self) -> Ticket<'_> {
         let (sender, answer) = oneshot::channel();
         let mut waiting = lock(&self.waiting);

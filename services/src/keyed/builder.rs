@@ -118,7 +118,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         }
     }
 
-    /// Adds a message type that the actors accept. The type's KIND must be at most 46 bytes long.
+    /// Adds a message type that the actors accept. The type's `KIND` must be at most 46 bytes long.
     pub fn handles<M: PeerMessage>(mut self) -> Self
     where
         A: Handler<M>,
@@ -187,12 +187,13 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Accepts states that another release of the application saves as `Old`, and converts them before they
-    /// are restored. `Old` must have the same KIND and fields as in that release.
+    /// Registers a migration for actor state that another release of the application saved as the type `Old`.
+    /// `convert` is applied to such a state before it is restored. `Old` must have the same `KIND` and fields
+    /// as in that release.
     ///
-    /// `New` is the state type of [`hand_over`](Self::hand_over), or the `Old` of another migration, so
-    /// conversions can form a chain. A rollback keeps the states only if the earlier release can read the new
-    /// type too.
+    /// `New` is the state type of [`hand_over`](Self::hand_over), or the `Old` type of another migration, so
+    /// conversions can form a chain. If you roll back, the states survive only if the earlier release can
+    /// also read the new type.
     pub fn migrate_from<Old: PeerMessage, New: 'static>(
         mut self,
         convert: impl Fn(Old) -> New + 'static,
@@ -201,12 +202,13 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Starts the successor of a moved actor immediately, instead of on its next request, so that timers and
-    /// subscriptions continue. Set them up in [`Actor::started`], which runs after the state is restored.
+    /// Restarts an actor on its new node as soon as its key has moved, instead of on its next request, so
+    /// that timers and subscriptions keep running. Set them up in [`Actor::started`], which runs after the
+    /// state is restored.
     ///
-    /// A host runs at most 64 such starts concurrently, and retries a failed start every five seconds.
-    /// Without [`hand_over`](Self::hand_over), only the keys move. Nothing resumes after a crash, because the
-    /// keys are lost too.
+    /// A host starts at most 64 moved actors concurrently, and retries a failed start every five seconds.
+    /// Without [`hand_over`](Self::hand_over), the actors are restarted without their state. No actor is
+    /// restarted after a crash, because the list of active keys is lost with the node.
     pub fn resume_after_move(mut self) -> Self {
         self.resumes_after_move = true;
         self

@@ -1,4 +1,5 @@
-//! Requests on a host. Each request has exactly one outcome, and counts against the host's limits until then.
+//! Queues and tracks the requests on a host. Each request has exactly one outcome, and uses part of the
+//! host's capacity until that outcome is sent.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,13 +13,14 @@ use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 
-/// Returns how long before its deadline a request is refused, given the remaining time `left`. The margin
-/// lets the caller learn in time that the request was not executed.
+/// Returns how long before its deadline a queued request is rejected, given the remaining time `left`.
+/// Rejecting the request early lets the caller learn that it was not executed before the caller times out.
 pub(super) fn margin(left: Duration) -> Duration {
     (left / 8).min(Duration::from_millis(100))
 }
 
-/// The maximum number and total size of the requests on a host. Callers hold back further requests and retry.
+/// The maximum number of pending requests on a host. `MAX_BYTES` limits their total size. The host rejects
+/// requests beyond either limit, and the callers retry them.
 const MAX_REQUESTS: usize = 65_536;
 const MAX_BYTES: usize = 64 << 20;
 
@@ -26,7 +28,8 @@ const MAX_BYTES: usize = 64 << 20;
 pub(super) struct Load {
     pub(super) requests: Cell<usize>,
     bytes: Cell<usize>,
-    /// The number of requests whose response on the link is held open for the outcome.
+    /// The number of requests for which the host delays its response until the outcome is ready, instead of
+    /// sending the outcome as a separate message.
     pub(super) held: Cell<usize>,
     /// The number of requests that have exceeded their deadline since the host last published its statistics.
     pub(super) overdue: Cell<u64>,
@@ -46,8 +49,9 @@ impl Load {
         }
     }
 
-    /// Returns whether the host can accept a request of `bytes`. Requests are refused while many outcomes are
-    /// waiting for link capacity, so that the remaining budget suffices for the accepted requests.
+    /// Returns whether the host can accept another request of the given size. New requests are also rejected
+    /// while many outcomes are waiting to be sent, so that enough buffer space remains for the outcomes of
+    /// requests that were already accepted.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
         self.requests.get() < MAX_REQUESTS && self.bytes.get() + bytes <= MAX_BYTES && answers_leave
@@ -59,11 +63,11 @@ pub(super) struct Envelope {
     /// The index of the handler for the message type.
     pub(super) handler: usize,
     pub(super) body: Bytes,
-    /// The time after which the request must not begin.
+    /// The time after which the request is rejected instead of being passed to the actor.
     pub(super) expires: Instant,
     pub(super) deadline: Instant,
     pub(super) caller: Caller,
-    /// Boxed, so that queues stay small when tracing is off.
+    /// The request's tracing span. It is boxed so that queues stay small when tracing is off.
     pub(super) span: Option<Box<Span>>,
 }
 
@@ -119,8 +123,8 @@ impl Queue {
     }
 }
 
-/// The reply channel of a request. If it is dropped without an outcome, the caller is notified whether the
-/// request had begun.
+/// The reply channel of a request. If it is dropped before an outcome is sent, it tells the caller whether
+/// the actor had started handling the request.
 pub(super) struct Caller {
     send: Option<Box<dyn FnOnce(Outcome)>>,
     pub(super) has_begun: bool,
@@ -141,7 +145,8 @@ impl Caller {
         }
     }
 
-    /// Frees the host's budget for a request whose caller no longer waits.
+    /// Gives up on a request whose caller has timed out. This frees the host capacity that the request was
+    /// using, and counts the request as overdue.
     pub(super) fn abandon(self) {
         self.load.overdue.update(|count| count + 1);
     }

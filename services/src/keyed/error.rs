@@ -39,7 +39,8 @@ pub enum NotHandled {
     /// The key is moving to another node, and its previous owner has not released it yet.
     #[error("the key is moving to another node; retry later")]
     Moving,
-    /// The key's host has no lease, because it could not read the register in time. Contains the reason.
+    /// The node that hosts the key may not run actors, because it could not renew its lease by reading the
+    /// register in time. Contains the reason.
     #[error("the key's host has no lease: {0}")]
     NoLease(String),
     /// The key's host has lost contact with its peers, which may have taken over the key.
@@ -57,10 +58,11 @@ pub enum NotHandled {
     /// The request did not reach the key's host, or could not be decoded there.
     #[error(transparent)]
     Link(AskError),
-    /// The host of the key does not handle this message type. In a rolling deploy, release the handler before its callers.
+    /// The node that hosts the key has no handler for this message type. In a rolling deploy, deploy the
+    /// handler before the code that sends the message.
     #[error("{node} has no handler for {kind:?}; deploy `handles` for a new message before its callers")]
     NoHandler {
-        /// The KIND of the message.
+        /// The `KIND` of the message.
         kind: &'static str,
         /// The host of the key.
         node: NodeId,

@@ -1,4 +1,4 @@
-//! The actor that hosts the keys of one name on one node.
+//! The actor that runs this node's share of a named group of keyed actors. This actor is called a host.
 //!
 //! After each event the host [advances](Host::advance): it updates the placement from the view or the
 //! register, requests and releases slots, and starts and stops actors. The host runs on the same thread as
@@ -59,7 +59,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLeave {
     HandOver,
-    /// The host keeps its lease until it is stopped explicitly, so that a scheduled job can finish its run.
+    /// The host keeps its lease until it is stopped explicitly, so that a scheduled job that is in progress
+    /// can finish.
     KeepLease,
 }
 
@@ -77,7 +78,8 @@ pub(super) struct HostSettings {
 }
 
 impl HostSettings {
-    /// Checks that this node can host the name.
+    /// Checks that this node can host keyed actors under the configured name. Fails if the name is invalid,
+    /// is already hosted on this node, or is hosted elsewhere with the other placement mode.
     fn check(&self, inner: &Inner) -> Result<(), RegisterError> {
         check_name(&self.name).map_err(|why| RegisterError::text(&self.name, why))?;
         if let Some(other) = self.hosting.with_other_mode(&inner.read(), &self.name) {
@@ -93,7 +95,7 @@ impl HostSettings {
     }
 }
 
-/// The source of a host's placement.
+/// Where a host gets the assignment of slots to hosts from: its own membership view, or the shared register.
 enum Source {
     View(ByView),
     Register(Box<ByRegister>),
@@ -194,7 +196,8 @@ impl Host {
         requests.chain(handoff::serve(node, number, host)).collect()
     }
 
-    /// Performs all work that is due.
+    /// Performs all pending work: updates the placement, hands off slots, starts and stops actors, and
+    /// enforces timeouts.
     fn advance(&mut self, ctx: &mut Context<Self>) {
         let node =
             self.inner.node.upgrade().filter(|node| node.is_running() && !self.permit.presence.is_revoked());
@@ -217,7 +220,7 @@ impl Host {
         self.advance_at(now + TICK_INTERVAL, ctx);
     }
 
-    /// Returns the number of states that would be lost if this host crashed.
+    /// Returns the number of actor states that would be lost if this host crashed.
     fn held_states(&self) -> usize {
         if self.settings.state_types.has_state() {
             self.keys.with_state() + self.slots.held_states()
@@ -226,7 +229,8 @@ impl Host {
         }
     }
 
-    /// Returns whether this host is part of the placement and is not waiting for any previous owner.
+    /// Returns whether this host is included in the placement and has finished taking over all of its slots
+    /// from their previous owners.
     fn is_ready(&self) -> bool {
         let me = &self.slots.me;
         let is_placed = match &self.source {
@@ -255,7 +259,8 @@ impl Host {
         }
     }
 
-    /// Counts the losses of the slots, and updates the statistics and metrics.
+    /// Reports the actor states that were lost since the last call, and updates the host's statistics and
+    /// metrics.
     fn publish(&mut self) {
         let (states, is_ready) = (self.held_states(), self.is_ready());
         let mut reporter = self.reporter.borrow_mut();
@@ -302,13 +307,14 @@ impl Host {
         }
     }
 
-    /// Schedules a single `advance` for all events in the current millisecond.
+    /// Schedules `advance` to run very soon, so that all events in the current millisecond are handled by one
+    /// call.
     fn advance_soon(&mut self, ctx: &mut Context<Self>) {
         self.advance_at(clock::now() + Duration::from_micros(1), ctx);
     }
 
-    /// Gives up all slots if the node has left or has become a new instance. Returns whether the node is a
-    /// member.
+    /// Gives up all slots if this node has left the cluster or has rejoined under a new instance ID. Returns
+    /// whether the node is currently a member.
     fn follow_instance(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) -> bool {
         let local = node.view().local().clone();
         let me = HostId::new(&local.id, self.slots.me.number);
@@ -330,7 +336,8 @@ impl Host {
         is_member
     }
 
-    /// Registers or withdraws this host's offer. A leaving host has no offer.
+    /// Publishes this host's offer, the registry entry that announces that the host is ready to own slots.
+    /// Withdraws the offer if `lease` is `None` or the host is leaving.
     fn set_offer(&mut self, lease: Option<Duration>) {
         let (lease, presence) = (lease.filter(|_| self.leaving.is_none()), self.permit.presence.clone());
         let mut guard = presence.entries();
@@ -385,7 +392,8 @@ impl Host {
         }
     }
 
-    /// Reports the hosts whose nodes have died or restarted, because they cannot count their states themselves.
+    /// Logs and counts the hosts whose nodes have died or restarted, because such hosts cannot report the
+    /// loss of their actor states themselves.
     fn report_lost_hosts(&self, before: &Hosts) {
         let Some(node) = self.inner.node.upgrade().filter(|_| self.settings.state_types.has_state()) else {
             return;
@@ -406,7 +414,7 @@ impl Host {
         self.reporter.borrow_mut().warn(problem, cause);
     }
 
-    /// Reloads the hosts whenever they change in the registry.
+    /// Reloads the list of hosts whenever it changes in the registry.
     fn watch_hosts(&mut self, mut changed: watch::Receiver<()>, ctx: &mut Context<Self>) {
         self.read_hosts();
         self.advance(ctx);

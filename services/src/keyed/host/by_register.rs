@@ -28,16 +28,17 @@ pub(super) struct ByRegister {
     pub(super) lease: Lease,
     row: PlacementRow,
     next_read: Instant,
-    /// The highest register number that peers have reported.
+    /// The highest register version that any peer has reported.
     peers_number: u64,
     is_proposing: bool,
-    /// Whether the last proposal has failed, and the register has not been read since.
+    /// Whether this host's last write to the register failed and the register has not been read since.
     is_behind: bool,
-    /// The number of actors started under the current register number.
+    /// The number of actors that this host has started since the register version last changed.
     starts: u64,
-    /// The reason to report while the host has no lease.
+    /// An explanation of why the host has no lease, used in errors and logs.
     pub(super) problem: String,
-    /// When the host last ran, and the longest gap between two runs since the last lease renewal.
+    /// When the host last checked its lease. The next field is the longest gap between two checks since the
+    /// lease was last renewed.
     last_turn: Instant,
     longest_block: Duration,
     join_gate: JoinGate,
@@ -64,7 +65,8 @@ impl ByRegister {
         self.next_read = self.next_read.min(at);
     }
 
-    /// Schedules an immediate read of the register if a peer reports a higher number.
+    /// Schedules an immediate read of the register if `number`, the register version reported by a peer, is
+    /// newer than any version this host knows of.
     pub(super) fn learn_number(&mut self, number: u64, now: Instant) {
         if number > self.peers_number.max(self.lease.number) {
             self.peers_number = number;
@@ -72,8 +74,9 @@ impl ByRegister {
         }
     }
 
-    /// Returns whether the register makes peers wait for this host, and this host still has the lease to
-    /// record its release.
+    /// Returns whether peers may still be waiting for this host to record in the register that it has
+    /// released its slots. Returns `false` if the host has lost its lease, because it can then no longer
+    /// write that record.
     pub(super) fn may_be_awaited(&self, me: &HostId) -> bool {
         self.lease.end.is_some() && self.lease.placement.waits_for(me)
     }
@@ -85,8 +88,8 @@ impl ByRegister {
     }
 }
 
-/// Summarizes the health of the listed hosts. A host whose node has left or restarted does not count as
-/// unreachable, because it cannot be on the other side of a partition.
+/// Summarizes the health of the hosts listed in the placement. A host whose node has left or restarted is not
+/// treated as unreachable, because it cannot be on the other side of a partition.
 fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_touch: bool) -> PeerView<'a> {
     let (mut unreachable, mut is_abandoned) = (0, true);
     for node in placement.listed().map(|offer| offer.host.node()) {
@@ -100,8 +103,8 @@ fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_
 }
 
 impl Host {
-    /// Expires the lease, opens the slots that no other host can own, and calls the register when a call is
-    /// due.
+    /// Performs the periodic work of fenced placement. Ends the lease if it has expired, opens the slots that
+    /// no other host can still own, and reads or writes the register when that is due.
     pub(super) fn follow_register(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         self.expire_lease(now, ctx);
         let Source::Register(by_register) = &mut self.source else { return };
@@ -112,8 +115,8 @@ impl Host {
         self.slots.forget_previous_owners(|owner| {
             owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now)
         });
-        // A refused node may have the same name as a running node, and would treat that node's slots as
-        // abandoned.
+        // If the cluster refused to let this node join, a running node may have the same name. This host
+        // would then treat that node's slots as abandoned.
         let has_joined = match self.settings.hosting {
             Hosting::Job => {
                 self.leaving.is_some() || by_register.join_gate.is_open(node, &self.settings.name)
@@ -259,8 +262,8 @@ impl Host {
             Renewal::Granted => {
                 let end = lease.end;
                 by_register.next_read = end.map_or(now, |end| end - lease.length * 2 / 3);
-                // A read that was already in flight when a peer reported its number may have missed that
-                // number.
+                // If the read was already in flight when a peer reported a newer register version, the read
+                // may have missed that version, so read again.
                 if by_register.peers_number > number && std::mem::take(&mut by_register.peers_number) > 0 {
                     by_register.next_read = now;
                 }

@@ -1,4 +1,5 @@
-//! Best-effort placement: the host derives its slots from the offers in the local registry.
+//! Best-effort placement, in which each host computes which slots it owns from the list of ready hosts in its
+//! local registry.
 
 use std::time::{Duration, Instant};
 
@@ -10,22 +11,24 @@ use crate::keyed::permit::Basis;
 use crate::keyed::placement::{NumberHistory, Offer, Placement};
 use crate::keyed::slot::PreviousOwner;
 
-/// How long a previous owner may still be running actors, and is therefore asked to release a slot.
+/// How long after a placement change a slot's previous owner may still be running actors. During this time,
+/// the new owner asks the previous owner to release the slot.
 const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a new host waits before it opens a slot that was not handed off to it. Hosts that start together
-/// discover each other in this time.
+/// How long a new host waits before it serves a slot that no other host has handed off to it. The delay lets
+/// hosts that start at the same time discover each other.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
-/// The settling time for a host that started before its node had joined. The first members that it meets may
-/// also be joining, and know just as little about the cluster.
+/// Replaces `SETTLING_TIME` for a host that started before its node joined the cluster. The wait is longer
+/// because the first peers that the node meets may also be joining, and may not know the other hosts yet.
 const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
 
-/// How long a new host waits before it takes slots from other hosts. Requests cannot reach the host until all
-/// peers know its node.
+/// How long a new host waits before it takes slots from other hosts. The delay is needed because a peer
+/// cannot send requests to the host until it has learned about the host's node.
 const OFFER_DELAY: Duration = Duration::from_secs(1);
 
-/// The state of a host in best-effort placement. The placement numbers are local to this host.
+/// The state of a host in best-effort placement. Each host numbers the versions of its placement
+/// independently, so the numbers cannot be compared between hosts.
 pub(super) struct ByView {
     number: u64,
     pub(super) placement: Placement,
@@ -33,7 +36,7 @@ pub(super) struct ByView {
     started: Instant,
     /// Until this time, the host opens only the slots that were handed off to it.
     settles: Instant,
-    /// Whether the node had not joined at the last advance.
+    /// Whether the node had not yet joined the cluster when the host last checked.
     pub(super) is_detached: bool,
 }
 
@@ -49,14 +52,16 @@ impl ByView {
         }
     }
 
-    /// Returns whether slots may have had owners that this host has never seen.
+    /// Returns whether this host joined so recently that its slots may have previous owners that it does not
+    /// know about.
     pub(super) fn is_new(&self, now: Instant) -> bool {
         self.is_detached || now < self.settles + PREVIOUS_OWNER_RETENTION
     }
 }
 
 impl Host {
-    /// Updates the placement if the offers have changed, and opens the slots that no other host can own.
+    /// Recomputes the placement if the set of ready hosts has changed, and opens the slots that no other host
+    /// can still own.
     pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let permit = self.permit.clone();
         let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
@@ -106,8 +111,8 @@ impl Host {
         }
     }
 
-    /// Returns the offers. A leaving host keeps counting its own offer until peers have learned of the leave,
-    /// because they would not take its slots before then.
+    /// Returns the hosts that are ready to own slots. A leaving host still includes itself until its peers
+    /// have learned that it is leaving, because they would not take over its slots before then.
     fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
         let announced = self.leaving.as_ref().map(|leaving| leaving.announced);

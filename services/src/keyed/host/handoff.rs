@@ -16,24 +16,28 @@ use crate::keyed::messages::{
 use crate::keyed::placement::{HostId, Slot};
 use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
 
-/// The timeout for a previous owner's response, which may carry megabytes of states.
+/// How long to wait for a slot's previous owner to respond to a release request. The timeout is long because
+/// the response may contain megabytes of actor state.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Fenced placement: how long to keep waiting for a previous owner after its last release, even if its lease
-/// has expired.
+/// In fenced placement, how long to keep waiting for a previous owner after it last released a slot, even if
+/// its lease has expired. This lets a transfer of actor states that is in progress finish.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of waiting hosts to notify. Further hosts retry on a timer.
+/// The maximum number of hosts that are remembered as waiting for this host to release slots. Any further
+/// hosts are not notified, and retry on a timer instead.
 const MAX_WAITING_HOSTS: usize = 4096;
 
 const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
 
-/// The state of this host's requests to one previous owner.
+/// Tracks the release requests that this host sends to one previous owner of its slots.
 #[derive(Default)]
 struct Requests {
-    /// The slots of the request in flight, each with its `SlotState::wait` counter.
+    /// The slots named in the release request that is in flight, if any. Each slot maps to the value of its
+    /// `SlotState::wait` counter when the request was sent.
     in_flight: Option<BTreeMap<Slot, u64>>,
-    /// When to retry, unless an update arrives first.
+    /// When to repeat the release request, unless a `HostUpdate` from the previous owner triggers a retry
+    /// earlier.
     retry_at: Option<Instant>,
     unanswered_since: Option<Instant>,
     last_release: Option<Instant>,
@@ -46,23 +50,27 @@ pub(super) struct Handoffs {
     requests: BTreeMap<HostId, Requests>,
     /// The hosts that requested more slots than this host could release.
     waiting: BTreeSet<HostId>,
-    /// The hosts to update in the next `advance`, each with the slots and generations to acknowledge.
+    /// The hosts that will be sent a `HostUpdate` in the next `advance`. Each host maps to the handoffs to
+    /// acknowledge, as pairs of slot and generation.
     updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
-    /// The number of oversized responses so far. Each halves the requested size, because nodes may have any
-    /// `max_message_size`.
+    /// The number of release responses that were too large to send. Each such response halves the size limit
+    /// in later requests, because the peer's `max_message_size` is not known.
     too_large: u32,
-    /// Best-effort placement: when the owners of unclaimed slots were last reminded.
+    /// When this host last reminded other hosts to fetch the slots that have moved to them. Used only in
+    /// best-effort placement.
     reminded: Option<Instant>,
 }
 
 impl Handoffs {
-    /// Handles a change of owners by asking all previous owners again and notifying all waiting hosts.
+    /// Restarts all pending handoffs after the placement has changed. Release requests are retried
+    /// immediately, and the hosts that are waiting for this host are notified.
     pub(super) fn start_over(&mut self) {
         self.requests.values_mut().for_each(|requests| requests.retry_at = None);
         self.has_more();
     }
 
-    /// Notifies the waiting hosts that this host may be able to release more.
+    /// Notifies the hosts that are waiting for slots from this host that they should repeat their release
+    /// requests.
     pub(super) fn has_more(&mut self) {
         let waiting = std::mem::take(&mut self.waiting);
         self.notify(waiting);
@@ -95,7 +103,8 @@ pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<S
     ]
 }
 
-/// Sends a request in the newest form that the host handles. Also returns whether that was the untyped form.
+/// Sends a release request as a `TypedRelease`, and falls back to a plain `Release` if the peer does not
+/// support that message. Returns the response, and whether the plain form was used.
 async fn request_release(
     peer: Peer,
     request: Release,
@@ -111,7 +120,7 @@ async fn request_release(
 }
 
 impl Host {
-    /// Returns the latest known register number, or 0 in best-effort placement.
+    /// Returns the latest register version that this host has read, or 0 in best-effort placement.
     fn number(&self) -> u64 {
         if let Source::Register(by_register) = &self.source { by_register.lease.number } else { 0 }
     }
@@ -197,7 +206,8 @@ impl Host {
                 let is_fresh = handoff.is_fresh;
                 handoff.states.retain(|_, state| {
                     let Err(why) = self.settings.state_types.check(state) else { return true };
-                    // Count only a fresh handoff. If this is a copy, the host with custody counts the loss.
+                    // Report the loss only if this handoff made this host responsible for the states. If the
+                    // states are only a copy, the responsible host reports the loss.
                     refused += u32::from(is_fresh);
                     let details = || format!("a state from {}: {why}", host.node());
                     self.reporter.borrow_mut().count_lost(Loss::Incompatible, is_fresh.into(), details);
@@ -218,8 +228,8 @@ impl Host {
         }
     }
 
-    /// Notifies the waiting hosts that they can retry. In best-effort placement, also notifies the owners
-    /// that are unaware that this host has held their slots.
+    /// Tells the hosts that are waiting for slots from this host to repeat their requests. In best-effort
+    /// placement, also notifies new owners that may not know that this host previously owned their slots.
     pub(super) fn send_updates(&mut self, node: &Cluster, now: Instant) {
         let mut unclaimed = BTreeMap::new();
         if matches!(self.source, Source::View(_))
@@ -253,7 +263,8 @@ impl Handler<Release> for Host {
             leaving.announced = leaving.announced.min(now);
         }
         self.advance(ctx);
-        // If this host is behind the requester's register number, it might still open the slots.
+        // If the requester has seen a newer register version than this host, this host might still open the
+        // slots, so it must not release them yet.
         let may_release = number <= self.number()
             && !self.permit.presence.is_revoked()
             && (self.held_states() == 0

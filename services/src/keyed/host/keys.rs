@@ -25,10 +25,12 @@ const MAX_KEYS: usize = 1_000_000;
 /// The maximum number of requests per key, queued or in progress.
 const MAX_REQUESTS_PER_KEY: usize = 4096;
 
-/// The size, in bytes, at which a key stops accepting requests. This is a quarter of the host's budget.
+/// The maximum total size of one key's pending requests, in bytes. The limit is a quarter of the limit for
+/// the whole host.
 const MAX_BYTES_PER_KEY: usize = 16 << 20;
 
-/// The minimum and maximum interval between sweeps for expired requests, while any requests are queued.
+/// The minimum and maximum interval between scans that reject expired requests. Scans run only while requests
+/// are queued.
 const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
 /// The maximum length of a start error that is sent to a caller, in characters.
@@ -45,11 +47,11 @@ struct KeyState {
 pub(super) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
-    /// The number of activations that have a state.
+    /// The number of running actors whose state would be lost if they were dropped.
     with_state: Rc<Cell<usize>>,
-    /// The keys that may have queued requests. A sweep visits only these keys.
+    /// The keys that may have queued requests. The scan for expired requests visits only these keys.
     backlog: Vec<(Slot, Arc<str>)>,
-    /// The time of the next sweep.
+    /// The time of the next scan for expired requests.
     sweep_at: Option<Instant>,
     pub(super) load: Rc<Load>,
 }
@@ -117,8 +119,8 @@ impl Keys {
         }
     }
 
-    /// Drops the actors that still have a state, and counts those states as lost without waiting for the
-    /// actors to end.
+    /// Drops all actors that still have state to hand off. Their states are reported as lost immediately,
+    /// without waiting for the actors to end.
     pub(super) fn abandon_states(&self, loss: Loss, reporter: &mut Reporter) {
         reporter.count_lost(loss, self.with_state(), String::new);
         for activation in self.activations().filter(|activation| activation.has_state()) {
@@ -154,7 +156,7 @@ impl Host {
         self.sweep_by(clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
     }
 
-    /// Schedules the next sweep for `at` at the latest.
+    /// Ensures that the next scan for expired requests runs no later than `at`.
     fn sweep_by(&mut self, at: Instant, ctx: &mut Context<Self>) {
         let at = self.keys.sweep_at.map_or(at, |planned| planned.min(at));
         self.keys.sweep_at = Some(at);
@@ -170,7 +172,7 @@ impl Host {
         self.keys.remove_if_unused(slot, key);
     }
 
-    /// Starts the actor of a key that has moved here.
+    /// Starts the actor for a key that has moved to this host, without waiting for a request.
     pub(super) fn start_without_request(
         &mut self,
         slot: Slot,
@@ -195,8 +197,8 @@ impl Host {
             Source::View(_) => None,
             Source::Register(by_register) => {
                 let Some(term) = by_register.next_term() else {
-                    // The fencing tokens for this register number are exhausted. The next number provides
-                    // more.
+                    // All fencing tokens for this register version are used up. More become available with
+                    // the next version.
                     entry.queue.refuse_all(&Refusal::Busy);
                     return None;
                 };
@@ -218,7 +220,8 @@ impl Host {
         Some(activation)
     }
 
-    /// Executes the steps that the slot state machines have produced.
+    /// Applies the pending slot actions (open, pause or stop) to the actors and queued requests in each
+    /// affected slot.
     pub(super) fn take_steps(&mut self, ctx: &mut Context<Self>) {
         for (slot, step) in self.slots.take_steps() {
             if step == SlotAction::Open && self.settings.hosting == Hosting::Job {
@@ -254,7 +257,8 @@ impl Host {
         }
     }
 
-    /// Refuses the requests that are about to time out, and reports what each was waiting for.
+    /// Rejects the queued requests that are about to time out. Each caller is told why its request could not
+    /// be handled in time.
     pub(super) fn sweep(&mut self, now: Instant, ctx: &mut Context<Self>) {
         if self.keys.sweep_at.take_if(|at| *at <= now).is_none() {
             return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at, ctx));

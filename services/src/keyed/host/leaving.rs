@@ -1,7 +1,7 @@
-//! The handoff of all of a host's slots, before its node leaves or when it stops hosting.
+//! Hands off all of a host's slots before its node leaves the cluster or stops hosting.
 //!
-//! All deadlines derive from the deadline of the leave, and reserve time to send the states of the stopped
-//! actors.
+//! All deadlines in this module are derived from the deadline for leaving, and reserve time to send the
+//! states of the stopped actors.
 
 use std::time::{Duration, Instant};
 
@@ -14,32 +14,36 @@ use crate::keyed::clock::{self, MAX_DURATION};
 use crate::keyed::key::StopReason;
 use crate::keyed::slot::{Loss, Phase};
 
-/// The time allowed for peers to learn that the offers have changed. In best-effort placement, a leaving host
-/// keeps its slots this long unless a peer asks for them.
+/// The time allowed for peers to learn that this host is leaving. In best-effort placement, a leaving host
+/// keeps its slots for this long unless a peer asks for them earlier.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
-/// How long a host keeps running after it has released everything. Its last responses must be sent, and a
-/// slot may change owner again if several hosts leave together.
+/// How long a leaving host keeps running after it has released all its slots. The delay lets its last
+/// responses be sent. It also covers the case where several hosts leave together and a slot changes owner
+/// again.
 const LINGER: Duration = Duration::from_millis(50);
 
-/// The maximum time reserved for sending states.
+/// The maximum time reserved at the end of a graceful leave for sending actor states to their new hosts.
 const MAX_SENDING_TIME: Duration = Duration::from_secs(1);
 
-/// How long `stop_hosting`, which has no deadline, waits for a successor.
+/// How long `stop_hosting` waits for another host that can take over the actor states. A fixed timeout is
+/// needed because `stop_hosting` has no deadline.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The deadlines of a leave, in chronological order.
+/// The deadlines for the stages of a graceful leave, in chronological order.
 #[derive(Clone, Copy)]
 struct LeaveDeadlines {
-    /// Fenced placement: the actors are stopped at this time, even if the register has not accepted the
-    /// resignation.
+    /// In fenced placement, the time at which the actors are stopped even if this host has not yet managed to
+    /// remove itself from the host list in the register.
     suspend: Instant,
     stop_actors: Instant,
     find_successor: Instant,
-    /// States sent after this time could not be acknowledged, so it would be unknown whether they were lost.
+    /// The last time at which actor states may be sent. A later transfer could not be acknowledged before the
+    /// node leaves, so this host would not know whether the states arrived.
     send_states: Instant,
     finish: Instant,
-    /// The host takes slots again at this time, unless its node has left.
+    /// If the node is still a member at this time, the leave is treated as cancelled and the host takes slots
+    /// again.
     cancel: Instant,
 }
 
@@ -59,11 +63,13 @@ impl LeaveDeadlines {
 
 pub(super) struct Leaving {
     began: Instant,
-    /// Best-effort placement: the time by which peers know of the leave.
+    /// The time by which peers are assumed to know that this host is leaving. Used only in best-effort
+    /// placement.
     pub(super) announced: Instant,
-    /// `None` unless the node is leaving.
+    /// The deadlines of the node's leave, or `None` if the node stays in the cluster and only stops hosting.
     schedule: Option<LeaveDeadlines>,
-    /// Fenced placement: whether the actors were stopped while the register still listed this host.
+    /// Whether the actors were stopped while the register still listed this host. Used only in fenced
+    /// placement.
     is_suspended: bool,
     drained_since: Option<Instant>,
     /// Whether the host stops after the handoff.
@@ -98,8 +104,9 @@ impl Host {
         self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
 
-    /// Returns whether this host must stay listed in the register until a successor appears. A successor asks
-    /// only the hosts that were listed within the last lease.
+    /// Returns whether this leaving host must stay listed in the register until another host appears that can
+    /// take over its actor states. Staying listed is necessary because a new host requests states only from
+    /// hosts that were listed within the last lease period.
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
         let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
@@ -117,7 +124,8 @@ impl Host {
         }
     }
 
-    /// Enforces the deadlines of a leave, and notifies the waiters when the handoff is complete.
+    /// Enforces the deadlines of a graceful leave, and wakes the tasks that are waiting for the handoff once
+    /// it is complete.
     pub(super) fn follow_leave(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) {
         let Some(leaving) = &self.leaving else { return };
         let (schedule, successor_deadline) = (leaving.schedule, leaving.successor_deadline());
@@ -180,7 +188,8 @@ impl Host {
         }
     }
 
-    /// Stops all actors, and keeps their states in the open slots.
+    /// Stops all actors without giving up their slots. The saved actor states stay in the slots until they
+    /// can be handed off.
     fn suspend(&mut self) {
         if self.leaving.as_mut().is_some_and(|leaving| !std::mem::replace(&mut leaving.is_suspended, true)) {
             self.keys.stop_all(StopReason::Moved);
@@ -193,8 +202,8 @@ impl Host {
         self.resume_all(ctx);
     }
 
-    /// Begins the handoff. `within` is the timeout of the node's leave. If it is `None`, the host stops
-    /// permanently afterwards.
+    /// Starts handing off all slots. If the node is leaving the cluster, `within` is the time allowed for the
+    /// leave. If `within` is `None`, the host stops permanently after the handoff.
     pub(super) fn leave(
         &mut self,
         within: Option<Duration>,

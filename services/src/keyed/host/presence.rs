@@ -12,18 +12,21 @@ use crate::inner::Inner;
 use crate::keyed::hosts::{Hosting, Hosts};
 use crate::registration::Registration;
 
-/// The watchdog timeout in best-effort placement. It is much longer than a lease, because no lease forces a
-/// failover, and a failover loses all states.
+/// How long a host's thread may be blocked in best-effort placement before the watchdog moves its keys to
+/// other hosts. The timeout is much longer than a typical lease, because this mode has no lease that would
+/// force a failover, and a failover loses all actor states.
 pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
 
-/// The number of consecutive checks without a heartbeat after which a thread counts as hung. The watchdog counts checks
-/// instead of reading a clock, so that a pause of the whole process counts only once.
+/// The number of consecutive watchdog checks without a heartbeat after which a host's thread is considered
+/// hung. The watchdog counts checks instead of reading a clock, so that a pause of the whole process causes
+/// only one missed check.
 const CHECKS: u32 = 5;
 
 pub(super) struct Entries {
     pub(super) _host: Registration,
     pub(super) _handlers: Vec<Subscription>,
-    /// Set while the host is ready to own slots.
+    /// The registry entry that announces that the host is ready to own slots, or `None` while it is not
+    /// ready.
     pub(super) offer: Option<Registration>,
 }
 
@@ -40,7 +43,8 @@ impl Presence {
         Arc::new(Self { entries: Mutex::new(Some(entries)), has_heartbeat, is_revoked, has_hung })
     }
 
-    /// Returns the entries, or `None` once they are revoked.
+    /// Locks the host's registry entries and handlers. The guard contains `None` after `revoke` has been
+    /// called.
     pub(super) fn entries(&self) -> MutexGuard<'_, Option<Entries>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -49,8 +53,8 @@ impl Presence {
         self.has_heartbeat.store(true, Relaxed);
     }
 
-    /// Removes the host from the cluster. Peers treat the removal of its handlers as a release of all slots,
-    /// so no actor of this host is polled afterwards.
+    /// Removes the host's registry entries and message handlers. Peers then assume that the host has released
+    /// all its slots, so none of its actors is polled after this call.
     pub(super) fn revoke(&self) {
         self.is_revoked.store(true, Relaxed);
         let entries = self.entries().take();
@@ -66,7 +70,8 @@ impl Presence {
     }
 }
 
-/// Runs on the node's thread until the host ends.
+/// Watches the host's heartbeat, and withdraws the host from the cluster if its thread hangs. Runs on the
+/// node's thread until the host ends.
 pub(super) async fn watchdog(
     presence: Weak<Presence>,
     inner: Arc<Inner>,

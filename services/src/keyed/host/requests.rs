@@ -22,8 +22,9 @@ use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::slot::Phase;
 use crate::state::now;
 
-/// The maximum number of responses that are held open for the outcome. This is half of a handler's limit on
-/// requests in flight.
+/// The maximum number of requests for which the host delays its response until the outcome is ready. Outcomes
+/// of further requests are sent as separate messages. The value is half the number of requests that a message
+/// handler may have in flight.
 const MAX_HELD: usize = 32;
 
 /// The timeout for a request that arrives without a deadline.
@@ -99,8 +100,8 @@ impl Host {
         self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
     }
 
-    /// Returns whether this node has just met peers whose hosts may hold states for locally open slots. This
-    /// applies only to best-effort placement.
+    /// Returns whether this node has only just discovered peers, so that hosts it does not know yet may hold
+    /// actor states for slots that are open here. Always returns `false` in fenced placement.
     fn may_miss_hosts(&self) -> bool {
         let Source::View(by_view) = &self.source else { return false };
         // Nodes that join together may mark their registries complete by syncing with each other, before they

@@ -13,7 +13,8 @@ use crate::keyed::clock;
 use crate::keyed::placement::{SLOTS, Slot};
 use crate::keyed::slot::Phase;
 
-/// A start often reads from a database, which could be overloaded if all keys of a host started concurrently.
+/// The maximum number of moved actors that a host starts concurrently. Starting an actor often reads from a
+/// database, which could be overloaded if all moved actors started together.
 const MAX_CONCURRENT_STARTS: usize = 64;
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,12 +24,12 @@ pub(super) struct Resuming {
     pending: VecDeque<(Slot, Arc<str>)>,
     starting: Vec<Weak<Activation>>,
     is_scheduled: bool,
-    /// When to look for states whose actors have failed to start.
+    /// When to retry starting the moved actors that failed to start.
     next_retry: Option<Instant>,
 }
 
 impl Host {
-    /// Queues the keys of a slot that have a state and no actor.
+    /// Schedules an actor start for each key in the slot that has a handed-off state but no running actor.
     pub(super) fn resume_slot(&mut self, slot: Slot, ctx: &mut Context<Self>) {
         if self.settings.resumes_after_move && self.slots.phase(slot) == Phase::Open {
             self.resuming.pending.extend(self.slots.at(slot).states().keys().map(|key| (slot, key.clone())));
@@ -49,7 +50,7 @@ impl Host {
         }
     }
 
-    /// Schedules a retry, because a state may be left without an actor.
+    /// Schedules a later attempt to start actors for the keys that have a saved state but no running actor.
     pub(super) fn resume_later(&mut self) {
         if self.settings.resumes_after_move {
             self.resuming.next_retry.get_or_insert_with(|| clock::now() + RETRY_INTERVAL);

@@ -28,11 +28,11 @@ use crate::state::now;
 /// The initial and maximum backoff before a restart.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
-/// The application's handle of a host. Dropping it does not stop the host.
+/// The application's handle to a running host. Dropping the handle does not stop the host.
 #[derive(Clone)]
 pub(in crate::keyed) struct HostHandle {
     stop: watch::Sender<bool>,
-    /// Closed when the supervisor ends.
+    /// A channel that closes when the host's supervisor task ends.
     running: watch::Receiver<()>,
     stats: SharedStats,
 }
@@ -52,7 +52,7 @@ impl HostHandle {
     }
 }
 
-/// Everything that outlives a restart.
+/// The settings and shared state that are reused each time the host is restarted.
 #[derive(Clone)]
 pub(super) struct HostSetup {
     pub(super) inner: Arc<Inner>,
