@@ -9,11 +9,12 @@ use actix_web::dev::{Service, ServiceRequest, ServiceResponse, Transform};
 use actix_web::http::ConnectionType;
 use actix_web::middleware::{Next, from_fn};
 
-/// Returns a middleware that answers with `Connection: close` once the shutdown has begun.
+/// Returns a middleware that adds `Connection: close` to responses once a graceful shutdown has begun.
 ///
-/// A balancer that forwards TCP connections, such as a Kubernetes Service, keeps existing connections on a replica that
-/// is not ready. The server closes them when it stops, and a request that is sent at that moment fails. With this
-/// middleware, active clients reconnect during the drain delay instead. WebSocket handshakes are not changed.
+/// A load balancer that forwards TCP connections, such as a Kubernetes Service, leaves existing connections
+/// open when a replica stops being ready. The server closes them when it stops, and a request that is sent at
+/// that moment fails. With this middleware, active clients reconnect to another replica during the drain
+/// delay instead. WebSocket handshakes are not changed.
 ///
 /// ```
 /// # use actix_memberlist::GracefulShutdown;

@@ -8,8 +8,8 @@ use metrics::{Label, counter, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 use metrics_util::MetricKindMask;
 
-/// Time after which a gauge that is not updated is dropped. Some gauges describe individual members, which
-/// can leave.
+/// A gauge that has not been updated for this long is removed. This is needed because some gauges describe
+/// individual members, and members can leave.
 const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A private Prometheus recorder for the metrics of one node.
@@ -51,8 +51,8 @@ impl Exporter {
     }
 }
 
-/// Renders the metrics of shared maps. They get a new recorder for each scrape, because a recorder keeps the series of a
-/// closed map.
+/// Renders the metrics of shared maps. A new recorder is created for each scrape, because a long-lived
+/// recorder would keep exporting the series of maps that have been closed.
 fn render_maps(values: &Metrics) -> String {
     if values.maps.is_empty() {
         return String::new();

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Maximum number of events kept. This is enough for 1,000 members to be partitioned away and rejoin.
+/// Maximum number of events kept. This is enough to record 1,000 members being lost in a partition and then
+/// rejoining.
 const MAX_EVENTS: usize = 2500;
 
 /// A join, leave or death.
@@ -26,9 +27,10 @@ struct PastEvent {
 /// The joins, leaves and deaths of the last hour.
 #[derive(Debug)]
 pub(crate) struct History {
-    /// The time since which the history is complete.
+    /// The start of the period for which no events are missing.
     from: Instant,
-    /// The revision of the last event of any kind.
+    /// The view revision of the most recent membership event, including events that the history does not
+    /// store.
     rev: u64,
     events: VecDeque<PastEvent>,
 }
@@ -60,7 +62,8 @@ impl History {
         }
     }
 
-    /// Returns the events of the last `span` up to revision `rev`, oldest first.
+    /// Returns the events that happened within the last `span` as JSON, oldest first. Events after view
+    /// revision `rev` are omitted.
     fn to_json(&self, span: Duration, rev: u64, now: Instant) -> Value {
         let time = |at| {
             let ago = now.saturating_duration_since(at);

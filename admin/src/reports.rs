@@ -26,7 +26,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// peers act as relays.
 const MAX_DIRECT: usize = 50;
 
-/// Maximum number of members of a group that are tried in turn as its relay.
+/// Maximum number of members of a group that are asked, one after another, to collect the group's reports. If
+/// all of them fail, each member is queried directly.
 const MAX_RELAY_ATTEMPTS: usize = 2;
 
 /// Maximum number of differences listed when two views are compared.
@@ -67,11 +68,11 @@ struct AskRoundTrip {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    /// The digest of the node's view, or `None` if the view changed recently.
+    /// A hash of the node's membership view, or `None` if the view changed too recently to be compared.
     pub(crate) view: Option<u32>,
     /// The IDs of the node's keys, starting with the key used for encryption.
     pub(crate) keys: Vec<String>,
-    /// The label that the node sends.
+    /// The cluster label that the node puts on its outgoing traffic.
     pub(crate) label: String,
     /// The node's wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) time: u64,
@@ -273,7 +274,8 @@ async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
     ask_directly(admin, group.to_vec()).await
 }
 
-/// Returns the states that the nodes report for a member, each with the names of the reporting nodes.
+/// Asks every node what state it sees `member` in. Returns a map from each reported state to the names of the
+/// nodes that reported it.
 pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String, Vec<String>> {
     let view = admin.node.view();
     let mut seen: BTreeMap<String, Vec<String>> = BTreeMap::new();

@@ -14,7 +14,8 @@ pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     pub(crate) exporter: Exporter,
     pub(crate) history: watch::Receiver<History>,
-    /// The permits for event streams. Trusted Unix socket connections use the second, separate pool.
+    /// Two semaphores that limit the number of concurrent event streams. The second is reserved for trusted
+    /// Unix socket connections, and the first is for all other clients.
     pub(crate) streams: [Arc<Semaphore>; 2],
     pub(crate) requests: Semaphore,
     pub(crate) left: Notify,

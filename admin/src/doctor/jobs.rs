@@ -14,8 +14,9 @@ pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) 
     found
 }
 
-/// Every replica reports an overdue job, but only a replica that ran the job has failures. If there is such a
-/// replica, this removes the findings of the replicas without failures, so that the operator reads the right log.
+/// Removes the overdue-job findings of replicas on which the job has not failed, provided that it has failed
+/// on some other replica. Every replica reports an overdue job, so this points the operator to the replica
+/// whose log shows the failure.
 pub(super) fn prefer_failures(mut found: Vec<(String, Finding)>) -> Vec<(String, Finding)> {
     let jobs = found.iter().filter_map(|(_, finding)| finding.job.as_ref());
     let failing: BTreeSet<_> = jobs.filter(|job| job.has_failures).map(|job| job.name.clone()).collect();
@@ -69,7 +70,8 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// Returns the findings about a healthy job after `change`, at second 10,000.
+    /// Applies `change` to the metrics of a healthy job, and returns the findings at 10,000 s after the Unix
+    /// epoch.
     fn found(name: &str, change: impl FnOnce(&mut ScheduleMetrics)) -> Vec<Finding> {
         let mut job = ScheduleMetrics::default();
         change(&mut job);

@@ -20,23 +20,24 @@ use crate::state::AdminState;
 /// Health score above which the node's failure detection is unreliable.
 const MAX_HEALTHY_SCORE: u8 = 3;
 
-/// Minimum number of TCP-only probe answers per minute that is reported. Every network loses occasional
-/// datagrams, especially when a host comes back.
+/// UDP loss is reported if at least this many probes in the last minute were answered only over TCP. Lower
+/// counts are ignored because every network loses occasional datagrams, especially when a host comes back.
 const MIN_UDP_LOST: u64 = 3;
 
 /// Maximum number of distinct log warnings reported, newest first.
 const MAX_WARNINGS: usize = 20;
 
-/// Maximum number of refused peers reported.
+/// Maximum number of findings about peers whose traffic this node rejects.
 const MAX_REFUSED: usize = 10;
 
 /// Maximum number of peers for which ping loss is reported, highest loss first.
 const MAX_LOSSY_PEERS: usize = 64;
 
-/// Time without any answer after which the node may be isolated, not just busy.
+/// If no peer has responded for this long, the node may be isolated rather than just busy.
 const ISOLATION_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// Timeout for a test connection. TCP retransmits a lost first packet after one second.
+/// Timeout for a test connection. It leaves time for TCP to retransmit a lost first packet, which happens
+/// after one second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Records that the process is running. Returns `true` if [`check`] is due.

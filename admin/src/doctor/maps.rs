@@ -70,7 +70,8 @@ fn missing_ttl(map: &MapMetrics) -> Option<String> {
     ))
 }
 
-/// Lists members in name order, so that all nodes report the same text.
+/// Formats member names as a sorted list, so that all nodes report the same text. Returns `None` if there are
+/// no members.
 fn listed(members: &[Name]) -> Option<String> {
     let mut names: Vec<&str> = members.iter().map(|name| &**name).collect();
     names.sort_unstable();
@@ -82,7 +83,8 @@ mod tests {
     use super::super::causes::merge;
     use super::*;
 
-    /// Returns the findings about healthy maps with these names after `change`.
+    /// Creates healthy metrics for maps with these names, applies `change` to them, and returns the resulting
+    /// findings.
     fn found(names: &[&str], change: impl Fn(&mut MapMetrics)) -> Vec<Finding> {
         let mut map = MapMetrics::default();
         (map.is_synced, map.budget) = (true, 1000);

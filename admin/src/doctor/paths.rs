@@ -1,4 +1,5 @@
-//! Tracks blocked paths, on which no traffic gets from this node to a live peer.
+//! Tracks blocked network paths. A path is blocked if this node's TCP or UDP traffic does not reach a live
+//! peer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,11 +14,12 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of peers dialled per check. The number is fixed so that the cost does not grow with the cluster.
 const DIALS_PER_CHECK: usize = 6;
 
-/// Maximum number of blocked paths that are redialled per check, and that a node reports.
+/// Maximum number of blocked network paths that are tested again in each check. A node's report also lists at
+/// most this many blocked paths.
 const MAX_BLOCKED: usize = 16;
 
-/// Number of consecutive lost pings after which a path counts as blocked. On a path that loses a third of its
-/// pings, the chance of this is 1 in 250.
+/// Number of consecutive lost pings after which the UDP path to a peer is considered blocked. On a path that
+/// merely loses a third of its pings, such a streak has a chance of about 1 in 250.
 const MIN_MISSED_PINGS: u32 = 5;
 
 /// The protocol of a path. Firewalls have separate rules for TCP and UDP.
@@ -36,7 +38,8 @@ pub(crate) struct Blocked {
     pub(crate) seconds: u64,
 }
 
-/// The blocked paths with the time each was detected, and the peer that was dialled last.
+/// Tracks which network paths from this node are blocked and since when. Also remembers the last peer tested,
+/// so that checks rotate through all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     blocked: BTreeMap<(String, Over), Instant>,

@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::finding::{Kind, list_names};
 use super::paths::{Blocked, Over};
 
-/// Minimum mean fraction of lost pings that is reported. Healthy paths occasionally lose one ping in eight.
+/// A member is reported as losing packets if, on average, its peers lose at least this fraction of their
+/// pings to it. The threshold is needed because even a healthy path occasionally loses one ping in eight.
 const MIN_LOSS: f32 = 0.08;
 
 /// The recent ping loss to one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Loss {
-    /// The lost fraction of roughly the last eight pings.
+    /// The fraction of recent pings (roughly the last eight) that were lost.
     pub(crate) share: f32,
     /// The number of pings lost since the peer last answered.
     pub(crate) missed: u32,
@@ -40,8 +41,9 @@ struct Pair {
     seconds: u64,
 }
 
-/// Finds lossy members and blocked paths in the reports, which are keyed by node name. A member that has
-/// problems with several peers gets one finding, and those peers get none.
+/// Finds packet loss and blocked network paths in the reports, which are keyed by node name. If one member
+/// has problems with several peers, a single finding blames that member, and the peers are not reported
+/// separately.
 pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     let mut found = lossy(nodes);
     let lossy: BTreeSet<_> = found.iter().map(|(name, _, _)| name.clone()).collect();
@@ -67,7 +69,8 @@ pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     found
 }
 
-/// Returns the node with the most blocked paths. A tie goes to the node that cannot reach its peer.
+/// Returns the node that is involved in the most blocked paths. In a tie, prefers a node whose outgoing
+/// traffic is blocked.
 fn most_blocked<'a>(pairs: &BTreeMap<(&'a str, &'a str), Pair>) -> Option<&'a str> {
     let mut counts: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for ((one, other), pair) in pairs {

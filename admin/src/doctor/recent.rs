@@ -14,7 +14,8 @@ pub(crate) const RECENT_WINDOW: Duration = Duration::from_secs(60);
 /// Interval of the ticks that detect a paused process.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A longer gap between two ticks means that the process was paused, not just busy.
+/// If the gap between two ticks is longer than this, the process is assumed to have been paused rather than
+/// just busy.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// The counters that findings are derived from.
@@ -47,7 +48,7 @@ pub(crate) struct Recent {
     /// The counters at previous checks, oldest first. The first entry is the latest check that is older than
     /// [`RECENT_WINDOW`].
     samples: VecDeque<(Instant, Counters)>,
-    /// The value of `file_saves` at the last failure of the rejoin file.
+    /// The value of the `file_saves` counter when reading or writing the rejoin file last failed.
     failed_at: Option<u64>,
     /// The time of the last tick.
     ticked: Option<Instant>,
@@ -107,8 +108,8 @@ impl Recent {
         }
     }
 
-    /// Returns the recent increase of the counters. Failures of the rejoin file count until the next
-    /// successful write.
+    /// Returns how much each counter has increased recently. Rejoin file failures are an exception: they are
+    /// reported until the file is next written successfully.
     pub(crate) fn increase(&self) -> Counters {
         let Some((_, last)) = self.samples.back() else { return Counters::default() };
         // Until a check is old enough to serve as the baseline, all events count as recent.

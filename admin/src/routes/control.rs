@@ -16,7 +16,7 @@ use crate::state::AdminState;
 /// The tag that marks a node as drained, meaning that it should receive no new work.
 pub(super) const DRAIN: &str = "drain";
 
-/// Timeout for announcing the leave.
+/// Maximum time to spend notifying peers that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length of a logged command, in characters.

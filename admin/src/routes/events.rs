@@ -30,7 +30,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
 pub(super) struct Past {
-    /// A duration such as `1h`. The snapshot then includes the joins, leaves and deaths in that period.
+    /// How much history to include, as a duration such as `1h`. If set, the initial snapshot also lists the
+    /// joins, leaves and deaths in that period.
     since: Option<String>,
 }
 
@@ -59,8 +60,8 @@ pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: 
     Ok(event_stream(all))
 }
 
-/// Returns an event for the next member on probation that has not been reported yet. The library emits no
-/// membership event for such a member, because its state remains dead.
+/// Returns an event for the next member that flap damping has put on probation and that this stream has not
+/// reported yet. The library emits no membership event in this case, because the member's state remains dead.
 fn probation_event(admin: &AdminState, reported: &mut Option<BTreeSet<Name>>) -> Option<Bytes> {
     let (reported, view) = (reported.as_mut()?, admin.node.view());
     reported.retain(|name| view.is_on_probation(name));

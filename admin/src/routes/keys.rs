@@ -128,8 +128,9 @@ fn rollout() -> u64 {
     DEFAULT_ROLLOUT_SECS
 }
 
-/// Returns a failure response if a cluster-wide change would lock out members that are dead or left recently.
-/// The change is not started in that case, because it would wait for those members until the timeout.
+/// Returns a failure response if any member is dead or has recently left, because a cluster-wide key or label
+/// change would lock that member out. The caller then does not start the change, since it would only wait for
+/// that member until the timeout.
 fn locked_out(admin: &AdminState) -> Option<Value> {
     let absent = admin.node.expected_back();
     let failed: BTreeMap<_, _> =
@@ -181,7 +182,8 @@ pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Ans
     answer(&admin, object)
 }
 
-/// Adds the names of the nodes that will lose the change when they restart.
+/// Adds to the response the names of the nodes that do not persist a key or label change, and so will lose it
+/// when they restart.
 async fn add_unpersisted(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
     if object["done"] == true {
         let reports = reports::all(admin).await;

@@ -16,10 +16,11 @@ use crate::round_trips;
 use crate::round_trips::millis;
 use crate::state::AdminState;
 
-/// How long a suspicion counts as recent.
+/// Suspicions within this period are included in a member's count of recent suspicions.
 const RECENT_WINDOW: Duration = Duration::from_secs(3600);
 
-/// Maximum cluster size for which `compare=few` compares views. Each comparison needs a connection.
+/// With `compare=few`, membership views are compared only if the cluster has at most this many members. The
+/// limit exists because each comparison needs a connection to a peer.
 const MAX_FEW_MEMBERS: usize = 50;
 
 /// When to compare this node's view with the views of its peers.
@@ -28,7 +29,7 @@ const MAX_FEW_MEMBERS: usize = 50;
 enum Compare {
     #[default]
     Never,
-    /// Only if there are at most [`MAX_FEW_MEMBERS`] members.
+    /// Compare views only if there are at most [`MAX_FEW_MEMBERS`] members.
     Few,
     Always,
 }

@@ -13,11 +13,11 @@ use super::{Answer, answer};
 use crate::refused::Refused;
 use crate::state::AdminState;
 
-/// Timeout for a voter's status.
+/// How long to wait for a Raft voter to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for a voter change, including the transfer of the log to the new voter. The CLI waits for 60
-/// seconds.
+/// Timeout for changing the voters of a Raft group, including the transfer of the log to a new voter. It is
+/// shorter than the CLI's request timeout of 60 seconds.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(50);
 
 async fn find(admin: &AdminState, group: Option<&str>) -> Result<Voters, Refused> {

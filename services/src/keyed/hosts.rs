@@ -39,7 +39,8 @@ impl Hosting {
         Record { name: name.clone(), kind: HOST.into(), label: Some(self.label().into()), role: Role::Hub }
     }
 
-    /// Returns the entry of this node's host for the keyed actors of `name`, if any.
+    /// Returns the registry entry of the host that already runs the keyed actors of `name` on this node, if
+    /// any.
     pub(super) fn own(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         self.entries(state, name).find(|entry| entry.node == state.id && self != Self::Job).cloned()
     }
@@ -63,7 +64,7 @@ impl Hosting {
     }
 }
 
-/// Returns the registry record for an offer.
+/// Returns the registry record with which a host announces that it is ready to own slots.
 pub(super) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> Record {
     let label = format!("{} {}", host.number, lease.as_millis());
     Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
@@ -76,7 +77,8 @@ pub(super) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     peer.map(|peer| peer.at(host.number))
 }
 
-/// The hosts of a name, and the offers of the ready hosts. Both lists are sorted.
+/// All hosts of a named group of keyed actors, and the subset that is ready to own slots. Both lists are
+/// sorted.
 #[derive(Default)]
 pub(super) struct Hosts {
     pub(super) all: Vec<HostId>,

@@ -1,4 +1,5 @@
-//! Fenced jobs. A job is hosted as the only key of its name, and its activation lets the caller's future run.
+//! Singleton jobs with fenced placement. A job is hosted like a group of keyed actors that has only one key.
+//! The caller's future is allowed to run while that key is active on this node.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -21,20 +22,21 @@ use crate::job::JobRuns;
 /// A period during which this node owns the job.
 struct JobTurn {
     activation: Rc<Activation>,
-    /// Closed when the turn must end.
+    /// A channel that closes when this node must stop running the job.
     is_over: oneshot::Receiver<()>,
-    /// Dropped after the job's future has been dropped.
+    /// Dropping this sender tells the host that the job's future has been dropped.
     _has_ended: oneshot::Sender<()>,
 }
 
-/// A node's candidacy for a job. Dropping it stops the host and releases the name.
+/// Keeps this node registered as a candidate to run a singleton job. Dropping this value stops the job's
+/// host, so that another node can take over.
 pub(crate) struct FencedCandidate {
     host: HostHandle,
     turns: mpsc::UnboundedReceiver<JobTurn>,
 }
 
 impl FencedCandidate {
-    /// Starts standing by for a job.
+    /// Registers this node as a candidate to run the job `name`.
     pub(crate) fn start(numbered: &Numbered, name: &str, on_leave: OnLeave) -> Result<Self, RegisterError> {
         let (sender, turns) = mpsc::unbounded_channel();
         let settings = HostSettings {
@@ -53,7 +55,8 @@ impl FencedCandidate {
         Ok(Self { host: host::start(&numbered.inner, settings)?, turns })
     }
 
-    /// Waits for this node's next turn, and runs the job during it. Returns `None` if the turn ended first.
+    /// Waits until this node owns the job, and then runs `job`. Returns `None` if the node loses ownership
+    /// before `job` completes.
     pub(crate) async fn take_turn<T>(
         &mut self,
         job: impl AsyncFnOnce(Term) -> T,
@@ -71,8 +74,8 @@ impl FencedCandidate {
         Ok(outcome.await)
     }
 
-    /// Releases the name, and waits until a successor can start without waiting for this node's lease to
-    /// expire.
+    /// Withdraws this node as a candidate for the job. Returns once another node can take over without
+    /// waiting for this node's lease to expire.
     pub(crate) async fn resign(self) {
         let host = self.host.clone();
         drop(self);
@@ -140,7 +143,8 @@ impl Numbered {
     }
 }
 
-/// Runs a job's activation, which gives the caller a turn and ends when that turn ends.
+/// Notifies the caller of `take_turn` that this node now owns the job. Completes after ownership has ended
+/// and the caller has dropped the job's future.
 async fn offer_turn(activation: Rc<Activation>, turns: mpsc::UnboundedSender<JobTurn>) -> Result<(), String> {
     let (end, is_over) = oneshot::channel();
     let (_has_ended, has_ended) = oneshot::channel();

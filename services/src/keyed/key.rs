@@ -96,14 +96,16 @@ pub enum StopReason {
 pub struct Term(u64);
 
 impl Term {
-    /// The number of low bits that count the actor starts on one node under one register number.
+    /// The number of low bits of a fencing token that hold a per-host counter of actor starts. The remaining
+    /// bits hold the register version.
     const START_BITS: u32 = 22;
 
-    /// The maximum register number. At one write per second, it is reached after 69,000 years.
+    /// The highest register version that fits in a fencing token. At one register write per second, it would
+    /// be reached after 69,000 years.
     pub(super) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
 
-    /// Returns the term for an actor start, or `None` if there were too many starts under this register
-    /// number.
+    /// Builds a fencing token from the register version `number` and the count of actors started under that
+    /// version. Returns `None` if the count is too large to fit.
     pub(super) fn new(number: u64, starts: u64) -> Option<Self> {
         (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))
     }

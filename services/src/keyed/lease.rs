@@ -1,36 +1,38 @@
 //! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
-//! A host's lease runs from the time at which it *sent* its last successful register call. Peers wait
-//! slightly longer than a lease from the time at which they *received* a placement that takes a slot from
-//! that host. The first time is before the register changed and the second time is after, so the clocks need
-//! not be synchronized.
+//! A host's lease runs from the time at which it *sent* its last successful register call. Before a peer
+//! takes over one of that host's slots, it waits slightly longer than a lease from the time at which it
+//! *received* the new placement. The host's call was sent before the register changed and the peer's response
+//! arrived afterwards, so their clocks need not be synchronized.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::placement::{HostId, NumberHistory, Offer, Placement, Rule};
 
-/// Peers wait an extra `lease / DRIFT_DIVISOR` to allow for clock drift.
+/// Sets the safety margin for clock drift. Before taking over a host's slots, peers wait for its lease plus
+/// `lease / DRIFT_DIVISOR`.
 const DRIFT_DIVISOR: u32 = 50;
 
-/// The upper bound on two delays: how long the offers must be stable before a proposal, and the gap between
-/// the turns of two hosts.
+/// The upper limit for the delay before a host writes a new placement. A host waits for this delay after the
+/// set of ready hosts changes, and once more for each host ahead of it in the list.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The start of a register call.
+/// A record of when a register call was sent, and of what the host knew at that time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallStart {
     at: Instant,
-    /// The highest register number known when the call started.
+    /// The highest register version that the host had seen when it sent the call.
     known: u64,
 }
 
 /// The effect of a register response on the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// The response took too long, or a later response overtook it.
+    /// The response does not renew the lease, because it arrived too late or a newer response has already
+    /// been processed.
     Late,
-    /// The register has lost writes, and may issue a number twice.
+    /// The register has lost writes, so it may reuse a version number.
     WentBack,
     /// The lease begins or is extended.
     Granted,
@@ -40,9 +42,10 @@ pub(super) enum Renewal {
 pub(super) struct PeerView<'a> {
     /// The hosts that are ready to own slots, sorted.
     pub(super) offers: &'a [Offer],
-    /// The number of listed hosts that are suspected, dead or unknown.
+    /// The number of hosts in the placement whose nodes are suspected, dead or unknown.
     pub(super) unreachable: usize,
-    /// Whether the nodes of all listed hosts have left or restarted, so that no listed host will propose.
+    /// Whether every host in the placement is on a node that has left or restarted. If so, none of those
+    /// hosts will update the placement.
     pub(super) is_abandoned: bool,
     /// Whether this node has had recent contact with its peers, or has no peers.
     pub(super) is_in_touch: bool,
@@ -55,17 +58,18 @@ pub(super) struct Lease {
     rule: Rule,
     pub(super) number: u64,
     pub(super) placement: Placement,
-    /// The expiry time, or `None` without a lease.
+    /// When the lease expires, or `None` if the host has no lease.
     pub(super) end: Option<Instant>,
     seen: NumberHistory,
-    /// When this host first saw the current register number during this lease.
+    /// When this host first saw the current register version, or when the lease began if that is later.
     renewed: Instant,
-    /// When the offers began to differ from the listed hosts, and when the offers last changed.
+    /// When the set of ready hosts began to differ from the hosts in the placement. The next field is the
+    /// time at which the set of ready hosts last changed.
     differs_since: Option<Instant>,
     offers_changed: Instant,
     /// When this lease began.
     granted: Instant,
-    /// The listed hosts whose offers this host has seen.
+    /// The hosts in the placement that this host has seen announce their readiness in the registry.
     offered: BTreeSet<HostId>,
 }
 
@@ -95,7 +99,8 @@ impl Lease {
         self.end.take_if(|end| *end <= now).is_some()
     }
 
-    /// Handles a register response. Call [`expire`](Self::expire) first.
+    /// Updates the lease and the placement from a register response. The caller must call
+    /// [`expire`](Self::expire) first.
     pub(super) fn answered(
         &mut self,
         asked: CallStart,
@@ -127,7 +132,7 @@ impl Lease {
         Renewal::Granted
     }
 
-    /// Returns the oldest register number under which a lease may still be valid.
+    /// Returns the oldest register version that some host may still be acting on under an unexpired lease.
     pub(super) fn oldest(&mut self, now: Instant) -> u64 {
         self.seen.passed(now).max(self.placement.oldest)
     }
@@ -141,11 +146,13 @@ impl Lease {
         self.offers_changed = now;
     }
 
-    /// Returns a placement of the ready hosts, if it is this host's turn to propose.
+    /// Returns the placement that this host should write to the register now, or `None` if no write is due.
+    /// The placement lists the hosts that are ready to own slots.
     ///
-    /// Listed hosts that can reach at least half of the list take turns, in list order. They also rewrite an
-    /// unchanged list as a heartbeat. Other hosts may propose only after that heartbeat stops. This keeps the
-    /// two sides of a partition from taking slots from each other when both can reach the register.
+    /// Hosts in the current placement take turns to write, in list order, provided that they can reach at
+    /// least half of the listed hosts. They also rewrite an unchanged list as a heartbeat. Other hosts may
+    /// write only after that heartbeat stops. This keeps the two sides of a partition from taking slots from
+    /// each other when both can reach the register.
     pub(super) fn proposal(
         &mut self,
         me: &HostId,
@@ -180,9 +187,10 @@ impl Lease {
         is_due.then(|| self.next(offers, now))
     }
 
-    /// Returns the sorted offers, including the offers of newly listed hosts that the local registry has not
-    /// received yet. Removing such a host would move its slots back, possibly to a release that cannot read
-    /// their new states.
+    /// Returns the hosts that the next placement should list, sorted. In addition to the ready hosts, this
+    /// includes recently added hosts whose announcements have not reached the local registry yet. Dropping
+    /// such a host would move its slots back, possibly to an older release that cannot read their actor
+    /// states.
     fn expected_offers(&mut self, me: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let mut offers = self.placement.without_resigned(offers, oldest);
         self.offered.retain(|host| self.placement.lists(host));
@@ -195,7 +203,7 @@ impl Lease {
     }
 
     /// Returns the next placement that a leaving host should write, if any. The first write removes the host
-    /// from the list. Once the host `is_drained`, a second write records that it has released its slots.
+    /// from the list. Once `is_drained` is true, a second write records that the host has released its slots.
     pub(super) fn resignation(
         &mut self,
         me: &HostId,

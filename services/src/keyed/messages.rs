@@ -1,5 +1,5 @@
 //! The messages between callers and hosts of keyed actors. All messages except [`Answer`] are addressed to a
-//! host number.
+//! specific host, identified by its registration number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::placement::{HostId, Slot};
 
-/// A request for the actor of a key. It has the same KIND as the application's message.
+/// A request for the actor of a key. It has the same `KIND` as the application's message.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Deliver<M> {
     pub(super) key: Arc<str>,
@@ -37,9 +37,9 @@ impl<M: PeerMessage> PeerMessage for Deliver<M> {
 /// The response to [`Deliver`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Reply<R> {
-    /// `None` if an [`Answer`] follows.
+    /// The outcome of the request, or `None` if it will be sent later in an [`Answer`].
     pub(super) outcome: Option<Outcome>,
-    /// Always `None`, as in [`Deliver`].
+    /// Always `None`. As in [`Deliver`], the field exists only to include its type in the message schema.
     pub(super) of: Option<R>,
 }
 
@@ -70,7 +70,7 @@ pub(super) enum Outcome {
 pub(super) enum Refusal {
     /// The slot belongs to another host, or has no owner.
     Elsewhere(Option<HostId>),
-    /// The slot is waiting for its previous owners.
+    /// The key's slot is moving to this host, and its previous owners have not released it yet.
     Moving,
     NoLease(String),
     OutOfTouch,
@@ -80,13 +80,14 @@ pub(super) enum Refusal {
     Undecodable,
 }
 
-/// A request from the new owner of some slots to a possible previous owner, to release them.
+/// Asks a host to release the given slots. The slots' new owner sends this request to each host that may have
+/// owned them before.
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Releases")]
 #[peer_message(kind = "services.release/1")]
 pub(super) struct Release {
     pub(super) from: HostId,
-    /// The register number under which the sender owns the slots, or 0 in best-effort placement.
+    /// The register version that assigned the slots to the sender, or 0 in best-effort placement.
     pub(super) number: u64,
     pub(super) slots: Vec<Slot>,
     /// The maximum total size of the states in the response, in bytes.
@@ -94,12 +95,13 @@ pub(super) struct Release {
     pub(super) max_bytes: usize,
 }
 
-/// The requested slots in which no actor is running. A [`HostUpdate`] announces when more slots can be
-/// released.
+/// The response to a release request, listing the slots that were released. A slot that still has running
+/// actors is omitted, and a later [`HostUpdate`] tells the requester to ask again.
 #[derive(Default, MessageResponse, Serialize, Deserialize)]
 pub(super) struct Releases(pub(super) Vec<Released>);
 
-/// A [`Release`] whose response includes the schemas of the states. Version 0.1.2 has no handler for it.
+/// A variant of [`Release`] whose response also includes the schemas of the actor states. Nodes that run
+/// version 0.1.2 do not support this message.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "TypedReleases")]
 #[peer_message(kind = "services.release/2")]
@@ -109,7 +111,7 @@ pub(super) struct TypedRelease(pub(super) Release);
 pub(super) struct TypedReleases {
     releases: Releases,
     descriptions: Vec<Bytes>,
-    /// For each state, in order, its index in `descriptions`.
+    /// For each actor state in `releases`, in order, the index of its schema in `descriptions`.
     types: Vec<usize>,
 }
 
@@ -135,7 +137,8 @@ impl From<TypedReleases> for Releases {
     }
 }
 
-/// Reports how many handed-off states the new owner cannot read. This message precedes the acknowledgement.
+/// Tells a slot's previous owner how many of the handed-off actor states the new owner could not decode. The
+/// new owner sends this message before it acknowledges the handoff.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.states-refused/1")]
@@ -150,16 +153,19 @@ pub(super) struct Released {
     pub(super) slot: Slot,
     #[serde(rename = "baton")]
     pub(super) handoff: HandoffState,
-    /// The host to which the slot was just handed off. The requester may not know that host yet.
+    /// The other host to which the responder recently handed off this slot, if any. The requester may not
+    /// know about that host yet.
     pub(super) given_to: Option<HostId>,
 }
 
 /// The data that the previous owner of a slot hands off.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct HandoffState {
-    /// Increases with each owner that opens the slot, so the latest handoff has the highest generation.
+    /// A counter that increases each time a new owner opens the slot. The most recent handoff therefore has
+    /// the highest generation.
     pub(super) generation: u64,
-    /// Whether this handoff transfers custody. If not, it is a copy of a handoff to another host.
+    /// Whether the receiver becomes responsible for these actor states. If `false`, the states are only a
+    /// copy of what was already handed off to another host.
     pub(super) is_fresh: bool,
     /// Whether any actor has run in the slot.
     pub(super) is_used: bool,
@@ -185,17 +191,19 @@ impl HandedState {
     }
 }
 
-/// A change notification between hosts. The receiver reads the register if it is behind `number`, and asks
-/// the sender again for any slots that it is waiting for.
+/// Notifies another host that the sender's placement or slots have changed. The receiver reads the register
+/// if `number` is newer than its own register version, and repeats any pending release request to the sender.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]
 pub(super) struct HostUpdate {
     pub(super) from: HostId,
     pub(super) number: u64,
-    /// Best-effort placement: the receiver's slots that the sender used to own and has not yet handed off.
+    /// The slots that have moved from the sender to the receiver but have not been handed off yet. Used only
+    /// in best-effort placement.
     pub(super) unclaimed: Vec<Slot>,
-    /// The slots and generations of the handoffs that the sender has received from the receiver.
+    /// The handoffs that the sender of this message acknowledges having received, as pairs of slot and
+    /// generation.
     pub(super) acknowledged: Vec<(Slot, u64)>,
 }
 

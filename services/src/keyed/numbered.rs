@@ -17,7 +17,7 @@ use crate::inner::Inner;
 use crate::register::Register;
 use crate::services::Services;
 
-/// The default and minimum lease duration.
+/// The default lease duration. `MIN_LEASE` is the shortest lease that can be configured.
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const MIN_LEASE: Duration = Duration::from_millis(500);
 

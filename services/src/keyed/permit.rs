@@ -11,13 +11,13 @@ use crate::inner::Inner;
 pub(super) struct Permit {
     pub(super) basis: Basis,
     pub(super) presence: Arc<Presence>,
-    /// During a leave, the time by which all actors must have stopped.
+    /// The time by which all actors must have stopped, or `None` if the node is not leaving.
     pub(super) leave_deadline: Cell<Option<Instant>>,
 }
 
 pub(super) enum Basis {
-    /// Best-effort placement: the node must have had uninterrupted contact with its peers since the host last
-    /// asked them.
+    /// In best-effort placement, actors may begin requests only if the node has not lost contact with its
+    /// peers since the host last confirmed its slots with them.
     View {
         services: Arc<Inner>,
         was_out_of_touch: Cell<bool>,
@@ -45,13 +45,14 @@ impl Permit {
         !was_out_of_touch.get() && self.may_run()
     }
 
-    /// Returns the expiry of the current lease. A later lease does not cover a slot that has moved.
+    /// Returns when the current lease expires, or `None` if there is no lease. An actor whose slot has moved
+    /// must stop by this time, because a renewed lease does not cover that slot.
     pub(super) fn lease_end(&self) -> Option<Instant> {
         if let Basis::Lease { end, .. } = &self.basis { end.get() } else { None }
     }
 
-    /// Returns the deadline for an actor that starts stopping now. The deadline leaves time to hand off its
-    /// slot.
+    /// Returns the deadline for an actor that is asked to stop now. The deadline is early enough to hand off
+    /// the actor's slot before the lease expires or the node leaves.
     pub(super) fn stop_deadline(&self) -> Option<Instant> {
         let by_lease = match &self.basis {
             Basis::Lease { end, length } => end.get().map(|end| end - *length / 20),

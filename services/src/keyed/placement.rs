@@ -1,9 +1,9 @@
 //! The current and recent assignment of slots to hosts.
 //!
-//! A placement lists each host with the range of placement numbers in which it takes part. This list alone
-//! determines the owner of every slot, for the current number and for each earlier number whose owners may
-//! still be running actors. A node that has missed some numbers therefore still knows which hosts to wait
-//! for.
+//! Each version of a placement has a number. A placement lists each host together with the range of versions
+//! that include the host. This list alone determines the owner of every slot, both in the current version and
+//! in each earlier version whose owners may still be running actors. A node that has missed some versions
+//! therefore still knows which hosts to wait for.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher;
@@ -14,7 +14,7 @@ use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-/// The number of slots into which the keys of a name are divided.
+/// The number of slots (shards) into which each group of keyed actors is divided.
 pub(super) const SLOTS: u16 = 1024;
 
 /// The maximum lease duration.
@@ -34,7 +34,7 @@ pub(super) fn slot_of(key: &str) -> Slot {
     (hash(key) % u64::from(SLOTS)) as Slot
 }
 
-/// Identifies one start of a host on one node instance.
+/// Uniquely identifies a host. The ID changes whenever the host or its node restarts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct HostId {
     name: Arc<str>,
@@ -78,9 +78,9 @@ impl Rendezvous {
 /// The strategy for assigning slots to hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// Keyed actors: [`SLOTS`] slots are spread over all hosts.
+    /// Spreads [`SLOTS`] slots over all hosts by hashing. Used for keyed actors.
     Hashed,
-    /// Jobs: a single slot belongs to the first host in the list.
+    /// Assigns a single slot to the first host in the list. Used for singleton jobs.
     Seniority,
 }
 
@@ -90,20 +90,21 @@ impl Rule {
     }
 }
 
-/// A host that is ready to own slots.
+/// A host's announcement that it is ready to own slots.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) host: HostId,
-    /// How long the host keeps running actors after it starts a register call. Peers wait this long before
-    /// they take over its slots.
+    /// The host's lease duration, which is how long it keeps running actors after it sends a successful
+    /// register call. Peers wait this long before they take over its slots.
     pub(super) lease: Duration,
 }
 
-/// One period during which a host is listed.
+/// An entry in a placement's host list, covering one continuous range of placement versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listed {
     offer: Offer,
-    /// The first placement number that includes the host, and the first that no longer includes it.
+    /// The first placement version that includes the host. `until` is the first version that no longer
+    /// includes it.
     from: u64,
     until: Option<u64>,
     /// Whether the host removed itself from the list.
@@ -118,7 +119,7 @@ impl Listed {
     }
 }
 
-/// The placement numbers `from..until` during which a host owned a slot.
+/// A host together with the range of placement versions, `from..until`, in which it owned a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OwnershipPeriod {
     pub(super) host: HostId,
@@ -126,13 +127,15 @@ pub(super) struct OwnershipPeriod {
     pub(super) until: u64,
 }
 
-/// The current and recent hosts of a name. This is the value stored in the register.
+/// The hosts that currently share a group of keyed actors or a job, plus the hosts that did so recently. In
+/// fenced placement, this is the value stored in the register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
-    /// All leases under lower placement numbers have expired.
+    /// The oldest placement version that may still be in use. All leases granted under earlier versions have
+    /// expired.
     pub(super) oldest: u64,
-    /// The hosts in the order in which they were added, except that a job's new hosts directly follow its
-    /// owner.
+    /// The hosts, in the order in which they were added. For a job, new hosts are instead inserted directly
+    /// after the job's current owner.
     hosts: Vec<Listed>,
 }
 
@@ -146,7 +149,8 @@ impl Placement {
         self.listed().any(|offer| offer.host == *host)
     }
 
-    /// Returns the hosts that were added after `host` and after the placement number `oldest`.
+    /// Returns the current hosts that were added later than `host` and also later than placement version
+    /// `oldest`.
     pub(super) fn newer_than(&self, host: &HostId, oldest: u64) -> impl Iterator<Item = &Offer> {
         let current = self.hosts.iter().filter(|listed| listed.until.is_none());
         let own =
@@ -154,7 +158,8 @@ impl Placement {
         current.filter(move |listed| listed.from > own.max(oldest)).map(|listed| &listed.offer)
     }
 
-    /// Returns whether exactly these hosts are listed. `offers` must be sorted.
+    /// Returns whether the placement currently lists exactly the hosts in `offers`, which the caller must
+    /// have sorted.
     pub(super) fn lists_exactly(&self, offers: &[Offer]) -> bool {
         self.listed().count() == offers.len()
             && self.listed().all(|offer| offers.binary_search(offer).is_ok())
@@ -165,8 +170,8 @@ impl Placement {
         self.hosts == other.hosts
     }
 
-    /// Returns whether peers may have to wait for a host, because it is or was listed and has not released
-    /// all its slots.
+    /// Returns whether peers may have to wait for `host` before taking over slots. This is the case if the
+    /// placement lists or recently listed the host, and the host has not recorded that it released its slots.
     pub(super) fn waits_for(&self, host: &HostId) -> bool {
         self.hosts.iter().any(|listed| listed.offer.host == *host && !listed.has_released)
     }
@@ -182,7 +187,8 @@ impl Placement {
         self.hosts.iter().map(|listed| listed.offer.lease).max().unwrap_or_default()
     }
 
-    /// Returns the placement with the given number and hosts. `offers` must be sorted.
+    /// Returns the placement that follows this one. It has version `number` and lists the hosts in `offers`,
+    /// which the caller must have sorted.
     pub(super) fn next(&self, number: u64, offers: &[Offer], oldest: u64) -> Self {
         let oldest = oldest.max(self.oldest);
         let mut hosts = self.hosts.clone();
@@ -202,9 +208,12 @@ impl Placement {
         Self { oldest, hosts }
     }
 
-    /// Moves the hosts that were added under `number` directly behind the job's owner, or its last owner. A rolling
-    /// deploy then moves the job once, and not to each replica that is stopped next. No earlier owner changes, and
-    /// version 0.1.2 reads the list in the same way.
+    /// Moves the hosts that were added in version `number` to just after the job's current or most recent
+    /// owner, so that they are next in line. During a rolling deploy the job then moves only once, to a new
+    /// replica, instead of to each old replica in turn.
+    ///
+    /// The reordering does not change who owned the job in earlier versions, and nodes that run version 0.1.2
+    /// interpret the list in the same way.
     pub(super) fn prefer_new_hosts(&mut self, number: u64) {
         let new = self.hosts.iter().filter(|listed| listed.from == number).count();
         if let Some(owner) = self.hosts.iter().position(|listed| listed.is_at(number - 1)) {
@@ -222,15 +231,16 @@ impl Placement {
         }
     }
 
-    /// Returns the offers, excluding hosts that have resigned since the placement number `oldest`. The
-    /// registry lags behind the register, and may still contain their offers.
+    /// Returns `offers` without the hosts that removed themselves from the placement after version `oldest`.
+    /// The filter is needed because the registry lags behind the register, and may still show those hosts as
+    /// ready.
     pub(super) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
         let resigned: BTreeSet<_> = resigned.map(|listed| &listed.offer.host).collect();
         offers.iter().filter(|offer| !resigned.contains(&offer.host)).cloned().collect()
     }
 
-    /// Returns whether this placement is consistent with the register number under which it is stored.
+    /// Returns whether this placement is consistent with `number`, the register version at which it was read.
     pub(super) fn is_valid(&self, number: u64) -> bool {
         let is_valid = |listed: &Listed| {
             listed.until.unwrap_or(listed.from) <= number && listed.offer.lease <= MAX_LEASE
@@ -238,7 +248,7 @@ impl Placement {
         self.oldest <= number && self.hosts.iter().all(is_valid)
     }
 
-    /// Returns the owners for all placement numbers from [`oldest`](Self::oldest) onwards.
+    /// Computes the slot owners for every placement version from [`oldest`](Self::oldest) onwards.
     pub(super) fn owners(&self, rule: Rule) -> Owners {
         let changes = self.hosts.iter().flat_map(|listed| [Some(listed.from), listed.until]).flatten();
         let changes: BTreeSet<u64> = changes.chain([0]).map(|number| number.max(self.oldest)).collect();
@@ -251,7 +261,8 @@ impl Placement {
     }
 }
 
-/// The hosts at each placement number at which they changed.
+/// The history of slot ownership. It has one entry for each placement version in which the set of hosts
+/// changed.
 pub(super) struct Owners(Vec<(u64, Rendezvous)>);
 
 impl Owners {
@@ -259,7 +270,8 @@ impl Owners {
         self.0.last()?.1.owner(slot)
     }
 
-    /// Returns the ownership periods of a slot before the last change of hosts, oldest first.
+    /// Returns who owned a slot before the most recent change of hosts, as a list of ownership periods,
+    /// oldest first.
     pub(super) fn before(&self, slot: Slot) -> impl Iterator<Item = OwnershipPeriod> {
         self.0.iter().zip(self.0.iter().skip(1)).filter_map(move |((from, hosts), (until, _))| {
             Some(OwnershipPeriod { host: hosts.owner(slot)?.clone(), from: *from, until: *until })
@@ -267,22 +279,23 @@ impl Owners {
     }
 }
 
-/// Tracks when each recent placement number takes full effect, which is when no host can still be acting on
-/// an earlier number.
+/// Tracks when each recent placement version takes full effect. A version takes full effect once no host can
+/// still be acting on an earlier version.
 #[derive(Default)]
 pub(super) struct NumberHistory {
     numbers: VecDeque<(u64, Instant)>,
-    /// The highest number that has taken full effect.
+    /// The latest placement version that has taken full effect, meaning that no host can still be acting on
+    /// an earlier version.
     passed: u64,
 }
 
 impl NumberHistory {
-    /// Records that `number` takes full effect at the time `passes`.
+    /// Records that no host can act on a placement version older than `number` after the time `passes`.
     pub(super) fn note(&mut self, number: u64, passes: Instant) {
         self.numbers.push_back((number, passes));
     }
 
-    /// Returns the highest number that has taken full effect.
+    /// Returns the oldest placement version that a host may still be acting on at the time `now`.
     pub(super) fn passed(&mut self, now: Instant) -> u64 {
         while let Some((number, _)) = self.numbers.front().filter(|(_, passes)| *passes <= now) {
             self.passed = *number;
@@ -291,7 +304,7 @@ impl NumberHistory {
         self.passed
     }
 
-    /// Returns the time at which the next number takes full effect.
+    /// Returns the next time at which the result of `passed` will increase, if any.
     pub(super) fn next(&self) -> Option<Instant> {
         self.numbers.front().map(|(_, passes)| *passes)
     }

@@ -17,7 +17,8 @@ use super::stats::{KeyedStats, SharedStats};
 /// The minimum time between two warnings with the same message.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Lost states are batched for this long, so that a move logs a few lines instead of one per actor.
+/// How long reports of lost actor states are collected before they are logged, so that a handoff logs a few
+/// lines instead of one line per actor.
 const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes the statistics and warnings of a host. The reporter outlives restarts of the host.
@@ -26,12 +27,14 @@ pub(super) struct Reporter {
     pub(super) stats: KeyedStats,
     pub(super) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
-    /// The number of states that the watchdog has counted as lost, but that the host has not dropped yet.
+    /// The number of actor states that the watchdog has already reported as lost, but that the hung host has
+    /// not dropped yet. Used to avoid counting them twice.
     written_off: Arc<AtomicU64>,
     node: Box<str>,
     name: Box<str>,
     warned: BTreeMap<&'static str, Instant>,
-    /// For each reason, the number of lost states that are not logged yet, and the details of the first loss.
+    /// The lost actor states that have not been logged yet, grouped by reason. Each value holds the number of
+    /// states and the details of the first loss.
     unlogged: BTreeMap<Loss, (usize, String)>,
     next_loss_log: Instant,
 }
@@ -49,7 +52,8 @@ impl Reporter {
             unlogged: BTreeMap::new(),
             next_loss_log: clock::now(),
         };
-        // An alert on an increase would miss a counter that first appears with its first loss.
+        // Create each counter at zero, because an alert on an increase would miss a counter that first
+        // appears with a non-zero value.
         for loss in Loss::ALL {
             reporter.metrics().lost_states.entry(loss.label()).or_default();
         }
@@ -79,8 +83,9 @@ impl Reporter {
         }
     }
 
-    /// Returns a function for the watchdog of a new host. The function counts all published states as lost,
-    /// because a hung host may never do so itself, and returns their number.
+    /// Returns a callback that the watchdog calls if the host's thread hangs. The callback reports all of the
+    /// host's actor states as lost, because the hung host cannot do so itself, and returns how many there
+    /// were.
     pub(super) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
         self.written_off.store(0, Relaxed);
         let (published, metrics, written_off) =
@@ -129,7 +134,8 @@ impl Reporter {
         }
     }
 
-    /// Adds the differences, because several hosts may share the metrics of a name.
+    /// Adds the change from `old` to `new` to the node's metrics. The values are not simply overwritten,
+    /// because several hosts with the same name may share the metrics.
     fn add_to_metrics(&self, new: &KeyedStats, old: &KeyedStats) {
         let add = |metric: &mut u64, field: fn(&KeyedStats) -> u64| {
             *metric = (*metric + field(new)).saturating_sub(field(old))

@@ -45,11 +45,11 @@ pub(crate) struct Numbering {
     pub(crate) lease: Duration,
 }
 
-/// The number and placement that a register call read or wrote. `None` means that another host won the
-/// compare-and-swap.
+/// The result of a register call: the version and the placement that were read or written. `Ok(None)` means
+/// that a write failed because another host won the compare-and-swap.
 pub(super) type RegisterResponse = Result<Option<(u64, Placement)>, String>;
 
-/// The row for one name in a register.
+/// The register entry that stores the placement of one group of keyed actors or one job.
 #[derive(Clone)]
 pub(super) struct PlacementRow {
     register: Rc<dyn DynRegister>,
@@ -87,7 +87,7 @@ impl PlacementRow {
         })
     }
 
-    /// Writes a placement, provided that the register's number is still `number`.
+    /// Writes a placement to the register, provided that the register's version is still `number`.
     pub(super) fn propose(
         &self,
         number: u64,

@@ -24,14 +24,17 @@ mod loss;
 
 pub(super) use self::loss::Loss;
 
-/// The maximum size of the states in one slot, and in one response, in bytes.
+/// The maximum total size of the saved actor states in one slot, in bytes. The same limit applies to one
+/// handoff response.
 pub(super) const MAX_SLOT_STATES: usize = 4 << 20;
 
-/// How long a host keeps the states of a slot that has moved, for the next owner that asks.
+/// How long a host keeps the actor states of a slot that has moved away, so that the slot's next owner can
+/// fetch them.
 const STATE_RETENTION: Duration = Duration::from_secs(30);
 
-/// Best-effort placement: how long to wait for a host that a peer has named to appear among the members, or
-/// for a host to answer a precautionary request.
+/// How long a slot waits for a possible previous owner that may never respond. Best-effort placement uses
+/// this timeout for a host that is not yet known as a member, and for a host that is asked only as a
+/// precaution.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,17 +65,20 @@ pub(super) enum SlotAction {
 #[derive(Debug)]
 pub(super) struct PreviousOwner {
     pub(super) period: OwnershipPeriod,
-    /// Best-effort placement: until this time, the slot waits for the host even if it is not a member.
+    /// Until this time, the slot waits for this previous owner even if its node is not a known member. Used
+    /// only in best-effort placement.
     pub(super) grace_until: Option<Instant>,
-    /// Best-effort placement: whether the host is asked without evidence that it had the slot. The wait then
-    /// always ends with the grace period.
+    /// Whether this host is asked to release the slot only as a precaution, without evidence that it ever
+    /// owned the slot. If so, the slot stops waiting for it when the grace period ends. Used only in
+    /// best-effort placement.
     pub(super) is_precaution: bool,
 }
 
-/// Which host is responsible for the latest states of a slot that is not open here.
+/// Tracks which host is responsible for a slot's latest actor states (has custody of them) while the slot is
+/// not open on this host.
 #[derive(Debug, Default)]
 enum Custody {
-    /// Another host, or none. Any states here are a copy.
+    /// This host is not responsible for the slot's actor states. Any states that it stores are only a copy.
     #[default]
     Unknown,
     Held,
@@ -87,14 +93,16 @@ enum Custody {
     },
 }
 
-/// The releases that a waiting slot needs before it opens.
+/// The hosts that must release a slot before this host can open it.
 #[derive(Debug, Default)]
 enum Awaiting {
     #[default]
     PreviousOwners,
-    /// Best-effort placement: the previous owner is unknown, so all hosts are asked. `asked` is sorted.
+    /// All other hosts must release the slot, because its previous owner is unknown. `asked` is the sorted
+    /// list of hosts asked so far. Used only in best-effort placement.
     AllHosts { asked: Vec<HostId> },
-    /// Best-effort placement: the host with custody has released the slot.
+    /// No further release is needed, because the host that was responsible for the slot's states has handed
+    /// them off. Used only in best-effort placement.
     Nobody,
 }
 
@@ -108,33 +116,38 @@ pub(super) struct SlotState {
     running: usize,
     is_draining: bool,
 
-    /// Incremented for each wait, so that a response to an earlier wait can be recognized.
+    /// A counter that is incremented each time the slot starts waiting for its previous owners. Used to
+    /// recognize late responses to requests from an earlier wait.
     pub(super) wait: u64,
     awaiting: Awaiting,
     pub(super) previous_owners: Vec<PreviousOwner>,
-    /// Best-effort placement: the senders and generations whose `given_to` this wait has followed. This
-    /// prevents a loop when two hosts name each other.
+    /// The releases whose `given_to` redirect has already been followed during the current wait, as pairs of
+    /// sender and generation. This prevents a loop when two hosts redirect to each other. Used only in
+    /// best-effort placement.
     followed: Vec<(HostId, u64)>,
-    /// States of a lower generation are stale, because a later owner did not hand off its states.
+    /// The lowest generation of actor states that is still valid. Older states are stale, because a later
+    /// owner of the slot did not hand off its states.
     min_generation: u64,
-    /// Fenced placement: like `min_generation`, but only for copies. A later owner has resigned with all
-    /// slots released, so it never had any states whose custody is still pending.
+    /// Like `min_generation`, but applies only to copies of actor states, and only in fenced placement. It is
+    /// raised when a later owner has left after releasing all its slots. That owner may have superseded a
+    /// copy, but it never received states that another host is still responsible for.
     min_copy_generation: u64,
 
     custody: Custody,
-    /// Increases with each owner that opens the slot.
+    /// A counter that increases each time a new owner opens the slot.
     generation: u64,
     /// Whether any actor has run in the slot, on this host or on the hosts that handed it off.
     is_used: bool,
     states: BTreeMap<Arc<str>, HandedState>,
     state_bytes: usize,
-    /// The sender and generation of the last fresh handoff, for detecting duplicates.
+    /// The sender and generation of the last handoff that made this host responsible for the slot's states.
+    /// Used to detect duplicate handoffs.
     received: Option<(HostId, u64)>,
-    /// The numbers of lost states that the host has not counted yet.
+    /// The losses of actor states that the host has not reported yet, as pairs of reason and count.
     pub(super) losses: Vec<(Loss, usize)>,
 }
 
-/// Ownership changes.
+/// Methods that handle changes in the slot's ownership.
 impl SlotState {
     /// Takes ownership of the slot, and starts waiting for the previous owners.
     pub(super) fn gain(&mut self, previous: Vec<OwnershipPeriod>, asks_all: bool, min_generation: u64) {
@@ -151,7 +164,7 @@ impl SlotState {
         self.previous_owners = previous.into_iter().map(owner).collect();
     }
 
-    /// Gives up the slot, which this host owned up to the placement number `last`.
+    /// Gives up ownership of the slot. `last` is the last placement version in which this host owned it.
     pub(super) fn give_up(&mut self, mode: PlacementMode, last: u64, now: Instant) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
@@ -164,8 +177,8 @@ impl SlotState {
         self.previous_owners.clear();
     }
 
-    /// Best-effort placement: waits for all other hosts again. The actors keep running, unless another host
-    /// has used the slot.
+    /// Pauses the slot until all other hosts have confirmed that they do not own it. The slot's actors are
+    /// kept, unless another host turns out to have used the slot. Used only in best-effort placement.
     pub(super) fn pause(&mut self) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
@@ -173,8 +186,8 @@ impl SlotState {
         self.begin_wait(Awaiting::AllHosts { asked: Vec::new() });
     }
 
-    /// Best-effort placement: if the slot was never used, returns it to `Waiting` and asks `hosts`, which may
-    /// have owned it all along.
+    /// If no actor has ever run in the slot, puts the slot back into the `Waiting` phase until `hosts`
+    /// release it, because one of them may have owned it all along. Used only in best-effort placement.
     pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
@@ -192,7 +205,8 @@ impl SlotState {
         self.followed.clear();
     }
 
-    /// Ends the wait, and drops the states if another host may have had newer states.
+    /// Stops waiting for previous owners. Drops the slot's actor states if another host may have had newer
+    /// ones.
     fn end_wait(&mut self, mode: PlacementMode) {
         let for_copies = std::mem::take(&mut self.min_copy_generation);
         let min_generation =
@@ -223,9 +237,10 @@ impl SlotState {
     }
 }
 
-/// The new owner's side of a handoff.
+/// Methods that the slot's new owner uses during a handoff.
 impl SlotState {
-    /// Best-effort placement: adds `hosts` to the previous owners, if the slot is waiting for all hosts.
+    /// If the slot must be released by all other hosts, adds each of `hosts` that has not been asked yet to
+    /// its previous owners. Used only in best-effort placement.
     pub(super) fn ask_all<'h>(&mut self, hosts: impl Iterator<Item = &'h HostId>) {
         for host in hosts {
             let Awaiting::AllHosts { asked } = &mut self.awaiting else { return };
@@ -251,7 +266,8 @@ impl SlotState {
         }
     }
 
-    /// Stops waiting for previous owners that have not answered, but cannot be running actors.
+    /// Stops waiting for the previous owners for which `is_over` returns `true`. These hosts have not
+    /// responded, but can no longer be running actors.
     pub(super) fn forget_previous_owners(
         &mut self,
         mode: PlacementMode,
@@ -265,15 +281,16 @@ impl SlotState {
         }
     }
 
-    /// Fenced placement: stops waiting for previous owners that have recorded the release of all slots in the
-    /// register.
+    /// Stops waiting for the previous owners that have recorded in the register that they released all their
+    /// slots. Used only in fenced placement.
     pub(super) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
         for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {
             self.min_copy_generation = self.min_copy_generation.max(owner.period.from);
         }
     }
 
-    /// Clears `is_fresh` if this handoff is a duplicate.
+    /// Clears `handoff.is_fresh` if the same handoff was already received, so that a duplicate is treated as
+    /// a mere copy.
     pub(super) fn deduplicate(&mut self, from: &HostId, handoff: &mut HandoffState) {
         if handoff.is_fresh {
             let this = Some((from.clone(), handoff.generation));
@@ -281,7 +298,7 @@ impl SlotState {
         }
     }
 
-    /// Fenced placement: handles a release from a previous owner.
+    /// Handles a previous owner's release of the slot in fenced placement.
     pub(super) fn receive_numbered(&mut self, from: &HostId, handoff: HandoffState) {
         self.previous_owners.retain(|owner| owner.period.host != *from);
         let is_later = (handoff.generation, handoff.is_fresh) >= (self.generation, self.has_custody());
@@ -292,9 +309,11 @@ impl SlotState {
         }
     }
 
-    /// Best-effort placement: handles a release from a previous owner, which may already have handed the slot
-    /// to `given_to`. Returns whether both hosts have used the slot concurrently, in which case the local
-    /// actors must stop.
+    /// Handles a previous owner's release of the slot in best-effort placement. `given_to` is the host to
+    /// which that owner has already handed the slot, if any.
+    ///
+    /// Returns `true` if this host and the previous owner have used the slot concurrently, in which case the
+    /// local actors must stop.
     pub(super) fn receive_by_view(
         &mut self,
         from: &HostId,
@@ -332,8 +351,9 @@ impl SlotState {
         false
     }
 
-    /// Returns whether this host should take custody of a handoff that arrives after the slot has moved on.
-    /// The sender would otherwise refer the next owner to this host, which may have left by then.
+    /// Returns whether this host should accept a late handoff for a slot that it no longer owns, in order to
+    /// pass the states on to the next owner. Otherwise the sender would redirect the next owner to this host,
+    /// which may have left by then.
     pub(super) fn forwards(&self, mode: PlacementMode, handoff: &HandoffState) -> bool {
         let is_latest = mode == PlacementMode::ByView || handoff.generation >= self.generation;
         self.phase == Phase::Elsewhere && handoff.is_fresh && is_latest && !self.is_responsible()
@@ -348,10 +368,11 @@ impl SlotState {
     }
 }
 
-/// The previous owner's side of a handoff.
+/// Methods that the slot's previous owner uses during a handoff.
 impl SlotState {
-    /// Returns whether the slot can be released to the host `to` now. Custody goes only to the owner, because
-    /// any other host that asks will soon learn that it is not the owner.
+    /// Returns whether the slot can be released to the host `to` now. Responsibility for the actor states is
+    /// transferred only to the slot's current owner, because any other requester will soon learn that it does
+    /// not own the slot.
     pub(super) fn may_release(&self, mode: PlacementMode, to: &HostId) -> bool {
         let may_ask = self.owner.as_ref() == Some(to) || mode == PlacementMode::ByView && !self.has_custody();
         self.phase == Phase::Elsewhere && !self.is_draining && may_ask
@@ -384,19 +405,20 @@ impl SlotState {
         }
     }
 
-    /// Returns whether the slot has moved and runs no actors, but no other host has confirmed custody.
+    /// Returns whether the slot has moved away and its actors have stopped, but no other host has
+    /// acknowledged the handoff yet.
     pub(super) fn is_unclaimed(&self) -> bool {
         self.phase == Phase::Elsewhere && !self.is_draining && self.is_responsible()
     }
 
-    /// Returns whether the slot has moved, runs no actors, and has no states that this host is responsible
-    /// for.
+    /// Returns whether this host is finished with the slot: the slot has moved away, its actors have stopped,
+    /// and no actor states remain to be handed off.
     pub(super) fn is_drained(&self) -> bool {
         self.phase == Phase::Elsewhere && !self.is_draining && self.held_states() == 0
     }
 }
 
-/// Actors and their states.
+/// Methods that track the slot's running actors and saved actor states.
 impl SlotState {
     pub(super) fn is_used(&self) -> bool {
         self.is_used
@@ -433,13 +455,15 @@ impl SlotState {
         Some(handed)
     }
 
-    /// Records the end of an actor. Returns whether the slot has finished draining.
+    /// Records that an actor has stopped. Returns `true` if the slot was draining and this was its last
+    /// actor.
     pub(super) fn ended(&mut self) -> bool {
         self.running -= 1;
         self.running == 0 && std::mem::take(&mut self.is_draining)
     }
 
-    /// Resets the age of the states, because they have only just become available.
+    /// Restarts the expiry timer for the slot's saved states. Call this when the states have just become
+    /// available.
     pub(super) fn reset_age(&mut self, now: Instant) {
         self.since = Some(now);
     }
@@ -451,7 +475,7 @@ impl SlotState {
         self.shrink_to(MAX_SLOT_STATES);
     }
 
-    /// Drops the largest states until the rest fits.
+    /// Drops the largest actor states until the total size is at most `max_bytes`.
     pub(super) fn shrink_to(&mut self, max_bytes: usize) {
         if self.state_bytes <= max_bytes {
             return;
@@ -466,7 +490,8 @@ impl SlotState {
         }
     }
 
-    /// Drops the states that the new owner has not fetched for a long time.
+    /// Drops the actor states of a slot that has moved away, if the new owner has not fetched them within
+    /// `STATE_RETENTION`.
     pub(super) fn expire_if_moved(&mut self, now: Instant) {
         if self.phase == Phase::Elsewhere && !self.is_draining && self.is_older_than(STATE_RETENTION, now) {
             self.drop_states(Loss::NoSuccessor);
@@ -486,7 +511,8 @@ impl SlotState {
         self.state_bytes > 0 && self.since.is_some_and(|since| now.saturating_duration_since(since) >= age)
     }
 
-    /// Drops all states. Copies do not count as lost.
+    /// Drops all saved actor states. They are reported as lost only if this host is responsible for them, not
+    /// if they are copies.
     pub(super) fn drop_states(&mut self, loss: Loss) {
         self.lose(loss, self.held_states());
         self.states.clear();

@@ -8,16 +8,17 @@ use super::messages::{HandoffState, Released};
 use super::placement::{HostId, Placement, Rule, Slot};
 use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState};
 
-/// The slots of one name on one host.
+/// One host's state for all slots (shards) of a group of keyed actors.
 pub(super) struct Slots {
     pub(super) me: HostId,
     mode: PlacementMode,
     rule: Rule,
-    /// The number of the placement that was applied last.
+    /// The version of the most recently applied placement.
     number: u64,
     all: Vec<SlotState>,
     steps: Vec<(Slot, SlotAction)>,
-    /// Whether all slots have been lost since the last placement was applied.
+    /// Whether `lose_all` has been called since the last placement was applied, or no placement has been
+    /// applied yet.
     is_lost: bool,
 }
 
@@ -44,13 +45,14 @@ impl Slots {
         self.all.iter().filter(|state| state.phase == phase).count()
     }
 
-    /// Takes the steps produced since the last call. The host must execute them in order.
+    /// Removes and returns the slot actions queued since the last call. The host must execute them in order.
     pub(super) fn take_steps(&mut self) -> Vec<(Slot, SlotAction)> {
         std::mem::take(&mut self.steps)
     }
 
-    /// Applies a placement: gives up the slots assigned to other hosts, and starts waiting for the newly
-    /// assigned slots. A host that `is_new` does not know the previous owners, so it asks all hosts.
+    /// Applies a new placement. Gives up the slots that are now assigned to other hosts, and starts waiting
+    /// for the previous owners of newly assigned slots. If `is_new` is set, this host does not know the
+    /// previous owners, so it asks all hosts.
     pub(super) fn apply(&mut self, number: u64, placement: &Placement, is_new: bool, now: Instant) {
         self.is_lost = false;
         let owners = placement.owners(self.rule);
@@ -94,7 +96,8 @@ impl Slots {
         }
     }
 
-    /// Best-effort placement: waits for all other hosts again, because they may have declared this node dead.
+    /// Pauses every slot of this host until all other hosts have confirmed that they do not own it, because
+    /// they may have declared this node dead. Used only in best-effort placement.
     pub(super) fn pause_all(&mut self) {
         for (slot, state) in (0..).zip(&mut self.all).filter(|(_, state)| state.phase != Phase::Elsewhere) {
             state.pause();
@@ -102,22 +105,23 @@ impl Slots {
         }
     }
 
-    /// Best-effort placement: asks newly discovered hosts for the slots that were never used here. Those
-    /// hosts may have been running in isolation from this host, for example because its first connection
-    /// attempt failed.
+    /// Asks newly discovered hosts to release the slots in which this host has never run an actor. Those
+    /// hosts may have been serving the slots without this host's knowledge, for example because its first
+    /// connection attempt failed. Used only in best-effort placement.
     pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, is_precaution, now));
     }
 
-    /// Best-effort placement: adds `hosts` to the previous owners of the slots that are waiting for all
-    /// hosts.
+    /// Adds `hosts` to the previous owners of each slot that must be released by all other hosts. Used only
+    /// in best-effort placement.
     pub(super) fn ask_all(&mut self, hosts: &[HostId]) {
         for state in &mut self.all {
             state.ask_all(hosts.iter().filter(|host| **host != self.me));
         }
     }
 
-    /// Best-effort placement: waits for a host that reports that it used to own `slots`.
+    /// Records `host` as a previous owner of `slots`, after that host has reported that it used to own them.
+    /// Used only in best-effort placement.
     pub(super) fn ask_for(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
         for slot in slots {
             let state = self.all.get_mut(usize::from(*slot)).filter(|state| state.phase != Phase::Elsewhere);
@@ -127,7 +131,8 @@ impl Slots {
         }
     }
 
-    /// Returns the previous owners, each with the slots to request and their current wait counters.
+    /// Returns the release requests that this host needs to send. Each previous owner maps to the slots to
+    /// request from it, together with each slot's current `wait` counter.
     pub(super) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (slot, state) in (0..).zip(&self.all) {
@@ -138,15 +143,17 @@ impl Slots {
         wanted
     }
 
-    /// Stops waiting for previous owners that have not answered, but cannot be running actors.
+    /// Stops waiting for the previous owners for which `is_over` returns `true`. These hosts have not
+    /// responded, but can no longer be running actors.
     pub(super) fn forget_previous_owners(&mut self, is_over: impl Fn(&PreviousOwner) -> bool) {
         for state in self.all.iter_mut().filter(|state| !state.previous_owners.is_empty()) {
             state.forget_previous_owners(self.mode, &is_over);
         }
     }
 
-    /// Handles the release of a slot that was requested during the wait `wait`. `filter` removes the states
-    /// that this host cannot read. Returns whether the release was applied and can be acknowledged.
+    /// Handles a previous owner's release of a slot. `wait` is the value of the slot's `wait` counter when
+    /// the release was requested, and `filter` removes the actor states that this host cannot decode. Returns
+    /// whether the release was applied and can be acknowledged.
     pub(super) fn released(
         &mut self,
         by: &HostId,
@@ -172,8 +179,8 @@ impl Slots {
         true
     }
 
-    /// Opens the slots that no other host can own. Until this host `is_settled`, it may not know all other
-    /// hosts, and opens only the slots that were handed off to it.
+    /// Opens the slots that no other host can still own. If `is_settled` is false, this host may not know all
+    /// other hosts yet, so it opens only the slots that were handed off to it.
     pub(super) fn open_ready(&mut self, is_settled: bool, now: Instant) {
         for (slot, state) in (0..).zip(&mut self.all) {
             if state.try_open(self.mode, is_settled, now) {
@@ -182,7 +189,8 @@ impl Slots {
         }
     }
 
-    /// Releases the requested slots that can go to the host `to` now, with at most `max_bytes` of states.
+    /// Releases those of the requested slots that can be handed to the host `to` now. The actor states in the
+    /// result total at most `max_bytes`.
     pub(super) fn release(
         &mut self,
         to: &HostId,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::messages::HandedState;
 use crate::error::RegisterError;
 
-/// The state of an actor without `hand_over` that resumes after a move. Only its key matters.
+/// A placeholder state that is handed off for actors that use `resume_after_move` without `hand_over`. It
+/// carries no data, and only tells the new host which key to restart.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.resume/1")]
@@ -77,7 +78,7 @@ impl StateTypes {
         broken.map_or(Ok(()), |from| Err(RegisterError::Migration { from: from.described.name() }))
     }
 
-    /// Checks that a state can be restored. The error names the difference.
+    /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.
     pub(super) fn check(&self, state: &HandedState) -> Result<(), String> {
         if *state.kind == *KeyOnly::KIND { Ok(()) } else { self.decode(state).map(drop) }
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyedStats {
-    /// The number of slots that are open on this node, out of 1,024.
+    /// The number of slots (shards of keys) that this node is serving, out of 1,024 in the cluster.
     pub open_slots: usize,
     /// The number of slots that are assigned to this node but are waiting for their previous owners.
     pub waiting_slots: usize,
@@ -28,24 +28,24 @@ pub struct KeyedStats {
     pub stopped_late: u64,
     /// The number of times that a request was refused because the host or the key was at capacity.
     pub refused: u64,
-    /// The number of states lost on this node, for any reason. The log and the metric
+    /// The number of actor states lost on this node, for any reason. The log and the metric
     /// `memberlist_keyed_lost_states` give the reasons.
     pub dropped_states: u64,
     /// The number of failed register calls.
     pub register_errors: u64,
     /// The number of times that this node lost its lease.
     pub lost_leases: u64,
-    /// The number of states that a crash of this node would lose, both in running actors and saved from a
-    /// handoff.
+    /// The number of actor states that would be lost if this node crashed. This includes the states of
+    /// running actors and the saved states that are part of a handoff.
     pub states: usize,
     /// The number of requests that were still being handled after their deadline.
     pub overdue_requests: u64,
-    /// The number of other hosts that disappeared without a handoff. Their states are lost, but are not
-    /// counted anywhere.
+    /// The number of other hosts that disappeared without handing off their actors. The actor states lost
+    /// with those hosts are not included in any counter.
     pub lost_hosts: u64,
     /// The number of times that this host was restarted because it panicked or its thread hung.
     pub restarts: u64,
-    /// Whether this host takes part in the placement, and has received all slots that it owns.
+    /// Whether this node is included in the placement and has finished taking over all slots assigned to it.
     pub is_ready: bool,
 }
 

@@ -12,18 +12,20 @@ use crate::state::now;
 /// How long actors may block the thread before they must yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
 
-/// The resolution of tokio's timers. Shorter polls do not count as blocking, so ordinary actors are never
-/// delayed.
+/// The minimum pause, which equals the resolution of tokio's timers. A poll that takes less time than this is
+/// not treated as blocking, so ordinary actors are never delayed.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 thread_local! {
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// The start and the latest possible end of the current pause.
+    /// The start time and the latest possible end time of the current pause, during which no actor on this
+    /// thread is polled.
     static CURRENT_PAUSE: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
     static REGISTER_CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Records a poll of an actor that has just returned.
+/// Records how long the poll of an actor took, given the time at which it began. Starts a pause if actors
+/// have blocked the thread for too long.
 pub(super) fn record_poll(began: Instant) {
     let now = now();
     let took = now.saturating_duration_since(began);
@@ -37,11 +39,11 @@ pub(super) fn record_poll(began: Instant) {
     }
 }
 
-/// Returns how long an actor must pause before it checks again, or `None` if it may run.
+/// Returns how long an actor must wait before calling this function again, or `None` if it may run now.
 ///
-/// A register call needs several runtime iterations, so the pause lasts until the call ends. The pause is
-/// never longer than the blocking that caused it, so an unavailable register costs at most half of the
-/// thread's time.
+/// Actors are paused after they have blocked the thread for too long. The pause continues while a register
+/// call is in flight, because such a call needs several iterations of the runtime. The pause is never longer
+/// than the blocking that caused it, so an unavailable register costs at most half of the thread's time.
 pub(super) fn pause(now: Instant) -> Option<Duration> {
     let (began, latest_end) = CURRENT_PAUSE.get()?;
     // A pause that starts in the future belongs to an earlier test runtime on this thread.
