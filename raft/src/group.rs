@@ -1,4 +1,4 @@
-//! Addresses a group's message handlers on other nodes.
+//! Locates and queries the voters of a Raft group on cluster members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl Group {
         self.node.upgrade().filter(Cluster::is_running).ok_or_else(|| "this node has stopped".to_owned())
     }
 
-    /// Returns the current instance of the named member, which may be this node.
+    /// Returns a handle for sending this group's messages to the named member, which may be this node.
     pub(crate) fn peer(&self, name: &str) -> Result<Peer, String> {
         let node = self.node()?;
         let view = node.view();

@@ -34,7 +34,8 @@ pub use self::voter::testing;
 pub use self::voter::{Voter, VoterBuilder, VoterError};
 pub use self::voters::Voters;
 
-/// The name of the group that holds the register.
+/// The name of the Raft group that replicates the register, which is the compare-and-swap store used for
+/// fenced placement.
 pub const REGISTER: &str = "register";
 
 /// Runs the manual's examples as doctests. `manual.md` is a symlink to `docs/raft.md`, and a copy in the

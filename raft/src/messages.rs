@@ -68,7 +68,7 @@ pub(crate) struct State {
     pub(crate) id: u64,
     /// The id of the group that the log belongs to, or `None` if the log is empty.
     pub(crate) group: Option<u64>,
-    /// The sorted names of the voters that this voter was started with.
+    /// The sorted list of voter names that this voter was configured with at startup.
     #[serde(rename = "founders")]
     pub(crate) initial_voters: Vec<String>,
     pub(crate) role: Role,
@@ -77,7 +77,7 @@ pub(crate) struct State {
     pub(crate) is_leader: bool,
     pub(crate) term: u64,
     pub(crate) log: Option<Log>,
-    /// The voters and learners in the membership entry at `membership_index`.
+    /// The group's voters and learners, according to the log entry at `membership_index`.
     #[serde(rename = "seats")]
     pub(crate) voters: Vec<VoterEntry>,
     #[serde(rename = "seats_index")]
@@ -92,6 +92,7 @@ pub(crate) struct State {
 pub(crate) struct VoterEntry {
     pub(crate) id: u64,
     pub(crate) name: String,
-    /// The number of the leader's entries that this voter has not acknowledged. Only the leader reports it.
+    /// The number of entries by which this voter lags behind the leader's log. It is set only in responses
+    /// from the leader.
     pub(crate) lag: Option<u64>,
 }

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use crate::raft::Raft;
 use crate::state_machine::StateMachine;
 
-/// Timeout for one call. It is longer than an election, but shorter than the usual lease so that a host can
-/// log the reason for a failure.
+/// Timeout for one register operation. It is long enough to outlast a leader election. It is shorter than a
+/// typical lease, so that the lease holder can log the reason for a failure before the lease expires.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum total size of all rows, in bytes.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// Bytes charged for each row in addition to its name and value.
+/// The number of bytes that each row counts towards `MAX_BYTES`, in addition to its name and value.
 const ROW_OVERHEAD: u64 = 64;
 
 /// A [`Register`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its
@@ -35,11 +35,11 @@ pub struct Rows {
 #[derive(Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RowChange {
-    /// Replaces a value if its version number matches. Contains the name, the expected number and the new
-    /// value.
+    /// Replaces a row's value if the row has the expected version. The fields are the row's name, the
+    /// expected version and the new value.
     CompareAndSwap(String, u64, Bytes),
-    /// Raises a version number and clears the value. Contains the name and the new number, which must be
-    /// higher than the current number.
+    /// Increases a row's version and clears its value. The fields are the row's name and the new version,
+    /// which must be higher than the current version.
     Raise(String, u64),
 }
 
@@ -47,7 +47,8 @@ impl StateMachine for Rows {
     const NAME: &'static str = crate::REGISTER;
 
     type Command = RowChange;
-    /// Whether the version number allowed the change, or `None` if it did but the register is full.
+    /// `Some(true)` if the row was changed, `Some(false)` if the version check failed, or `None` if the
+    /// register is full.
     type Outcome = Option<bool>;
     type Query = String;
     type Answer = (u64, Bytes);
@@ -93,11 +94,11 @@ impl Register for RaftRegister {
 }
 
 impl RaftRegister {
-    /// Raises the version number of `name` to `number` and clears its value. Returns `false`, and changes
-    /// nothing, if the current number is not lower.
+    /// Increases the version of the row `name` to `number`, and clears the row's value. Returns `false` and
+    /// changes nothing if the version is already at least `number`.
     ///
-    /// Use this after the register has lost writes, so that it never issues the same fencing token twice.
-    /// Names have the form `keyed/NAME` or `job/NAME`.
+    /// Use this after the register has lost writes, so that it never issues the same fencing token twice. Row
+    /// names have the form `keyed/NAME` or `job/NAME`.
     ///
     /// # Errors
     /// Fails if [`write`](Self::write) fails or the register is full.

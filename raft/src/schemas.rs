@@ -38,7 +38,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// The types of this application's state machine.
+/// The schemas of the command, outcome, query, answer and state types of this application's state machine.
 #[derive(Debug)]
 pub(crate) struct Schemas([MessageType; Part::ALL.len()]);
 
@@ -58,15 +58,16 @@ impl Schemas {
         Bytes::copy_from_slice(self.0[part as usize].description())
     }
 
-    /// Checks that values written with the given schema cannot be misread by this node. The error names the
-    /// field. Compatibility is symmetric, and a missing schema matches any type.
+    /// Checks that this node would correctly decode values that were encoded with the schema `written_as`.
+    /// The error names the incompatible field. The check is symmetric, and always succeeds if `written_as` is
+    /// `None`.
     pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
         written_as.map_or(Ok(()), |description| self.0[part as usize].check_written_as(description))
     }
 }
 
-/// A message type with the fields of `T`, so that `T` need not be a message or `Send`. It only provides a
-/// schema and is never sent.
+/// A wrapper that gives `T` a message schema without requiring `T` to be a message or `Send`. It is never
+/// sent.
 struct Traced<T>(PhantomData<fn() -> T>);
 
 impl<T> Message for Traced<T> {

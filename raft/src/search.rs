@@ -17,8 +17,8 @@ use crate::status::Role;
 /// Timeout for one voter's response.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Initial and maximum delay between two inquiries to one voter. The delay grows so that a thousand nodes do
-/// not overload the surviving voters.
+/// The initial delay between two requests that ask a voter whether it is the leader. The delay grows up to
+/// `MAX_BACKOFF`, so that a large cluster does not overload the remaining voters during an outage.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -46,16 +46,19 @@ impl Leader {
 #[derive(Debug)]
 pub(crate) struct Search {
     pub(crate) group: Group,
-    /// The voter names supplied by the application. They are never forgotten.
+    /// The voter names supplied by the application. Unlike discovered names, these are kept when the
+    /// membership changes.
     pub(crate) given: BTreeSet<String>,
     known: Mutex<Known>,
-    /// Held by the call that polls the voters on behalf of all waiting calls.
+    /// A lock that lets only one caller poll the voters at a time. Other callers wait for that caller's
+    /// result.
     turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The possible voters, each with the latest reason why it is not the leader.
+    /// The names of the nodes that may be voters, each with the latest explanation of why that node is not
+    /// the leader.
     names: BTreeMap<String, String>,
     leader: Option<Leader>,
     /// When the current search for a leader began.
@@ -95,7 +98,8 @@ impl Search {
         }
     }
 
-    /// Waits until a new leader replaces `of`, which may never respond again.
+    /// Waits until a leader other than `of` is known. Used to abandon a request to a leader that may never
+    /// respond.
     pub(crate) async fn successor(&self, of: &Leader) {
         let is_replaced = || self.known().leader.as_ref().is_some_and(|leader| !leader.is(of));
         let since = Instant::now();
@@ -132,7 +136,8 @@ impl Search {
         }
     }
 
-    /// Polls one voter until it reports itself as the leader, it lists an unknown voter, or this node stops.
+    /// Polls one voter until one of these happens: the voter reports that it is the leader, the voter lists
+    /// another voter that this node did not know, or this node stops.
     async fn watch(&self, name: &str, since: Instant) {
         while self.group.node().is_ok() {
             let asked = async {

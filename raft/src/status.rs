@@ -63,7 +63,7 @@ pub struct Log {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Role {
-    /// The node won the latest election that it knows of.
+    /// The node is the leader, as far as it knows.
     Leader,
     /// The node votes and replicates the leader's log.
     Follower,
@@ -135,7 +135,8 @@ fn best_informed(answers: &Answers) -> Option<(&String, &State)> {
     })
 }
 
-/// Returns the voter names according to one voter's state.
+/// Returns the names of the group's voters as reported in `state`, or the configured initial voters if
+/// `state` has no membership yet.
 fn listed(state: &State) -> impl Iterator<Item = &String> {
     let initial_voters = state.initial_voters.iter().filter(|_| state.voters.is_empty());
     state.voters.iter().map(|voter| &voter.name).chain(initial_voters)

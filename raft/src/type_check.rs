@@ -25,13 +25,14 @@ pub(crate) enum TypeError {
     Incompatible(String),
 }
 
-/// The types that are compatible between this node and one instance of a peer.
+/// The cached result of a type check: the state machine types on which this node and one peer instance agree.
 struct Compatible {
     instance: NodeId,
     parts: Vec<Part>,
 }
 
-/// The lock is held while the voter is asked. It is fair, so concurrent messages share one request and keep their order.
+/// The cached type check for one voter. The mutex is held while the voter's schemas are being requested, so
+/// concurrent senders share one request. The mutex is fair, so their messages stay in order.
 type Entry = Arc<tokio::sync::Mutex<Option<Compatible>>>;
 
 /// This node's types, and the cached result of the check for each voter name.
@@ -45,7 +46,8 @@ impl TypeCheck {
         Self { own, voters: Mutex::default() }
     }
 
-    /// Checks that the voter on `peer` has compatible types for these parts.
+    /// Checks that each state machine type listed in `parts` is compatible between this node and the voter on
+    /// `peer`.
     pub(crate) async fn require(
         &self,
         peer: &Peer,
@@ -70,8 +72,8 @@ impl TypeCheck {
         timeout(within, check).await.unwrap_or_else(late)
     }
 
-    /// Discards the cached result for a voter that may have stopped, because its node can restart it with
-    /// different types.
+    /// Discards the cached type check for a voter that may have stopped. The voter could be restarted with
+    /// different types while its node keeps running.
     pub(crate) fn forget(&self, peer: &Peer) {
         self.voters().remove(peer.id().name());
     }
@@ -94,7 +96,8 @@ fn incompatible(peer: &Peer, part: Part, difference: &str) -> TypeError {
     ))
 }
 
-/// Requests a voter's schemas. A 0.1.2 voter has no schemas.
+/// Requests a voter's schemas. Returns an empty list if the voter runs version 0.1.2, which does not provide
+/// schemas.
 async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
     let ask = async || match peer.ask(&Describe, within).await {
         Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(None),
@@ -103,7 +106,8 @@ async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
     if let Some(descriptions) = ask().await? {
         return Ok(descriptions);
     }
-    // A current voter that is still starting has no handler either. It has one by the time it answers an inquiry.
+    // A missing handler can also mean that the voter is still starting. Once the voter answers an `Inquiry`,
+    // all of its handlers are registered, so ask again.
     inquire(peer, within).await?;
     Ok(ask().await?.unwrap_or_default())
 }

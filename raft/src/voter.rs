@@ -1,4 +1,5 @@
-//! A Raft voter: openraft on a dedicated thread, with its file and its links.
+//! A Raft voter. It runs openraft on a dedicated thread, stores its log in a file, and communicates over the
+//! cluster's links.
 //!
 //! ```text
 //! supervisor ── starts, and restarts after a failure ──► session: openraft
@@ -47,7 +48,8 @@ mod types;
 pub(crate) use self::codec::Codec;
 use self::disk::{Opener, Owner};
 
-/// Maximum number of voters in a group. Every write waits for a quorum.
+/// Maximum number of voters in a group. The limit is low because every write must wait for a quorum of the
+/// voters.
 const MAX_VOTERS: usize = 7;
 
 /// Maximum size of a message between voters, in bytes: one command plus overhead.
@@ -90,9 +92,9 @@ pub struct Voter {
     readiness: ReadinessCheck,
 }
 
-/// The check passes when the group has a leader, and this voter is a voting member that has caught up with
-/// that leader. A rolling deploy therefore restarts the next voter only when the group can tolerate it. A
-/// spare that is not in the membership only waits for a leader.
+/// Creates a readiness check that passes once the group has a leader and this voter has caught up with it as
+/// a voting member. This keeps a rolling deploy from restarting the next voter too early. On a spare node
+/// that is not in the group's membership, the check passes as soon as there is a leader.
 impl From<&Voter> for ReadinessCheck {
     fn from(voter: &Voter) -> Self {
         voter.readiness.clone()
@@ -147,8 +149,8 @@ impl VoterBuilder {
     /// Sets the log size, in bytes, at which the older half of the log is compacted into a snapshot. The
     /// default is 4 MiB.
     ///
-    /// Each entry counts as the size of its command plus 256 bytes. The log may always grow to twice the size
-    /// of the last snapshot.
+    /// The size of an entry is the size of its command plus 256 bytes. If twice the size of the last snapshot
+    /// exceeds this setting, that larger limit is used instead.
     pub fn log_size(self, bytes: usize) -> Self {
         Self { log_size: bytes, ..self }
     }
@@ -225,7 +227,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Returns how long after the leader's last message no other leader can be elected.
+    /// Returns the leader lease: the time after a message from the leader during which followers do not elect
+    /// another leader.
     fn lease(self) -> Duration {
         5 * self.heartbeat
     }

@@ -19,7 +19,8 @@ use crate::type_check::{TypeCheck, TypeError};
 /// Delay before a call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// After a removal with an unknown outcome, how long and how often the leader is asked for its list of voters.
+/// How long to poll the leader to find out whether a voter was removed, after the removal request ended with
+/// an unknown outcome.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -115,8 +116,9 @@ impl Voters {
         result
     }
 
-    /// Waits until the leader lists `added`, and no longer lists `removed`. A voter leaves the list only after the
-    /// joint configuration is committed, so the change is then final. Returns false if no leader can be found.
+    /// Waits until the leader's membership includes `added` and excludes `removed`. The change is then final,
+    /// because a voter is dropped from the membership only after the joint configuration has been committed.
+    /// Returns false if no leader can be found.
     async fn wait_for_removal(&self, removed: &str, added: Option<&str>) -> bool {
         while let Ok(leader) = self.search.leader().await {
             match inquire(&leader.peer, REMOVAL_CHECK_TIMEOUT / 2).await {
@@ -133,7 +135,8 @@ impl Voters {
         false
     }
 
-    /// Sends a call to the leader. The call is retried only if it cannot take effect twice.
+    /// Sends a request to the leader. A failed request is retried only if it is a read or is known not to
+    /// have been executed.
     pub(crate) async fn call(
         &self,
         call: &Call,
@@ -162,7 +165,8 @@ impl Voters {
         }
     }
 
-    /// Compares the types of a call and of its result with the leader's, before the call can have any effect.
+    /// Checks that this node and the leader have compatible request and response types. The check runs before
+    /// the request is sent, so a mismatch has no side effects.
     async fn check_types(
         &self,
         leader: &Leader,
@@ -181,8 +185,8 @@ impl Voters {
             () = self.search.successor(leader) => return Err(Failure::NotLeader.into()),
         };
         checked.map_err(|error| {
-            // Invalidate after a refusal too, because an idle handle may have cached a former leader whose
-            // types are irrelevant.
+            // Forget the leader even after a type mismatch, because an idle handle may have cached a former
+            // leader whose types are irrelevant.
             self.search.invalidate_leader(leader);
             match error {
                 TypeError::NoAnswer(why) => AttemptError::Never(why),

@@ -27,7 +27,7 @@ impl AntiEntropyBackoff {
         Self { next: now, wait: shortest_pause(config) }
     }
 
-    /// Returns `true` and records an exchange if one may start now.
+    /// Returns `true` if an anti-entropy push/pull may start now, and in that case advances the backoff.
     ///
     /// The delay doubles with each exchange, from a sixth of `push_pull_interval` up to the [interval of the
     /// periodic push/pull](Config::push_pull_pace).

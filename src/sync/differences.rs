@@ -11,9 +11,10 @@
 //! A *mark* consists of the hash of a member's name and the fingerprint of its record. The name hash
 //! determines the bucket.
 //!
-//! Dead and left members have no mark, because nodes of different ages remember different ones and would
-//! never agree. Such a record is sent only if the other node considers the member present. The initiator also
-//! requests some of the members that it considers dead, because they may have been marked as left since.
+//! Members that are dead or have left have no mark, because nodes that started at different times remember
+//! different sets of them, and their digests would never match. The record of such a member is sent only if
+//! the other node considers the member alive or suspect. The initiator also requests the records of some
+//! members that it considers dead, because the peer may know that they have left.
 //!
 //! Numbers are little-endian, and lists are sorted in ascending order. An unsorted list from a peer causes no
 //! harm beyond exchanging the wrong records.
@@ -30,31 +31,34 @@ use crate::membership::{Member, MemberMap, MemberState, View};
 use crate::wire::state::OwnBytes;
 use crate::wire::{Wire, WireError};
 
-/// Target number of members per bucket, until [`MAX_BUCKETS`] is reached.
+/// Target number of members per digest bucket. Buckets hold more members once their number reaches
+/// [`MAX_BUCKETS`].
 const MEMBERS_PER_BUCKET: usize = 32;
 
 /// Maximum number of buckets, which limits the summary to 4 KiB.
 const MAX_BUCKETS: usize = 1024;
 
-/// Approximate maximum number of dead members to request in one exchange.
+/// Approximate maximum number of dead members whose records are requested in one exchange.
 const MAX_DEAD_REQUESTS: usize = 256;
 
-/// Returns `true` if a push/pull with `partner` should be incremental. A small table is sent in full, which
-/// needs only one round trip.
+/// Returns `true` if a push/pull with `partner` should exchange only the differing records. This requires a
+/// large member table and support on both nodes. A small table is sent in full, because that takes only one
+/// round trip.
 pub fn are_exchanged(view: &View, partner: &Member, wire: Wire) -> bool {
     view.members().is_large() && [view.local(), partner].iter().all(|m| wire.has_version_3(m.versions))
 }
 
-/// Returns the summary of a table, which has a 4-byte digest per bucket.
+/// Returns the summary of a member table: the members are grouped into buckets, and each bucket has a 4-byte
+/// digest.
 pub fn summary(members: &MemberMap) -> Bytes {
     let buckets = (members.present() / MEMBERS_PER_BUCKET).clamp(1, MAX_BUCKETS);
     digests(marks(members), buckets).into_iter().flat_map(u32::to_le_bytes).collect()
 }
 
-/// Compares a table with a peer's [`summary`] and returns the encoded comparison.
+/// Compares the local member table with a peer's [`summary`], and returns the encoded comparison.
 ///
-/// The comparison contains the bucket count (2 bytes), a bitmap of the buckets that differ, and the marks in
-/// those buckets (8 bytes each).
+/// The comparison contains the bucket count (2 bytes), a bitmap of the buckets that differ, and the name hash
+/// and fingerprint of each member in those buckets (8 bytes per member).
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if `summary` is invalid.
@@ -129,7 +133,8 @@ impl Buckets {
         is_allowed.then(|| Self { count, bits: vec![0; count.div_ceil(8)] }).ok_or(WireError::Malformed)
     }
 
-    /// Parses a comparison into its buckets and marks.
+    /// Parses an encoded comparison into the set of differing buckets and the list of members in them. Each
+    /// member is a name hash combined with a fingerprint.
     fn read(comparison: &[u8]) -> Result<(Self, Vec<u64>), WireError> {
         let (count, rest) = comparison.split_first_chunk().ok_or(WireError::Malformed)?;
         let mut buckets = Self::none_of(u16::from_le_bytes(*count).into())?;

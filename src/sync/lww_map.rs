@@ -31,15 +31,16 @@ mod tests;
 /// overhead.
 pub const OVERHEAD: usize = 16;
 
-/// Maximum number of buckets in a digest. In a map of 100,000 entries, one differing entry causes about 50
-/// entries to be transferred.
+/// Maximum number of buckets in a digest. With this many buckets, one differing entry in a map of 100,000
+/// entries causes about 50 entries to be transferred.
 const BUCKETS: usize = 2048;
 
-/// Map size in bytes from which the bucket sums (16 KiB) are cached. Smaller maps compute the sums on demand.
-/// The cache is freed below half of this size.
+/// The map size, in bytes, at which the map starts to cache its per-bucket hash sums (16 KiB). Smaller maps
+/// compute the sums on demand. The cache is freed when the map shrinks below half of this size.
 const CACHE_SUMS_FROM: usize = 64 << 10;
 
-/// Limits the bytes scanned for one page to this multiple of the page size, which bounds the time per page.
+/// Bounds the time spent building one page. The scan stops after it has visited this many times the page size
+/// in bytes, even if the page is not full.
 const SCAN_FACTOR: usize = 8;
 
 /// A timestamped value. If two versions conflict, the greater version wins.
@@ -158,8 +159,8 @@ pub enum Applied {
     Removed,
 }
 
-/// A summary of a map, consisting of the sum of the hashes in each bucket. The default digest differs from
-/// every map in all buckets.
+/// A summary of a map, consisting of the sum of the write hashes in each bucket. The default digest matches
+/// no map, so comparing with it yields all writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(Vec<u64>);
 
@@ -176,10 +177,10 @@ pub struct Page {
 #[derive(Clone, Debug, Default)]
 pub struct LwwMap {
     entries: Table,
-    /// The time and key of each tombstone, and of each value if `indexes_values` is set.
+    /// An index by timestamp. It contains all tombstones, and also all values if `indexes_values` is set.
     by_time: BTreeSet<(u64, EcoBytes)>,
     indexes_values: bool,
-    /// No entry is older than this.
+    /// The expiry cutoff. Writes with an earlier timestamp have been dropped and are rejected.
     expired_before: u64,
     totals: Totals,
 }
@@ -381,8 +382,8 @@ impl LwwMap {
         }
     }
 
-    /// Drops the tombstones older than `before`. A replica that missed one of these removals can then restore
-    /// the value.
+    /// Drops the tombstones older than `before`. Afterwards, a removed value can reappear if it is merged
+    /// from a replica that missed the removal.
     pub fn expire(&mut self, before: u64) {
         let mut from = Bound::Unbounded;
         while let Some((time, key)) = self.by_time.range((from, Bound::Unbounded)).next().cloned()
@@ -438,8 +439,8 @@ impl LwwMap {
             .fold(self.checksum(), |sum, (key, version)| sum.wrapping_sub(version.hash(key)))
     }
 
-    /// Returns a digest with at most `max` buckets. A small map uses fewer buckets, because a long digest
-    /// would cost more than the entries that it saves.
+    /// Returns a digest with at most `max` buckets. A small map uses fewer buckets, because sending a long
+    /// digest would take more bytes than sending the extra entries.
     pub fn digest(&self, max: usize) -> Digest {
         self.digest_since(0, max)
     }

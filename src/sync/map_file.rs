@@ -37,10 +37,11 @@ pub struct MapFile {
     pub expired_before: u64,
     /// The time at which the replica was last known to be in sync.
     pub last_sync: u64,
-    /// The creation time of this replica's oldest ancestor.
+    /// The creation time of the oldest replica from which this replica has received its entries.
     pub origin: u64,
-    /// Set if the replica was restored from a file older than the tombstone retention. Contains the last sync
-    /// time of that file, and the time before which writes are provisional.
+    /// Set if the replica was restored from a file older than the tombstone retention. The first value is the
+    /// last sync time of that file. Writes older than the second value are provisional, which means that they
+    /// are dropped if a more recent replica lacks their keys.
     pub gap: Option<(u64, u64)>,
     /// All values and tombstones.
     pub writes: Vec<Write>,
@@ -53,7 +54,7 @@ pub enum MapFileError {
     /// The file is empty, or does not start with the magic bytes.
     #[error("not a shared map file; choose another path, or remove the file")]
     NotAMapFile,
-    /// The file has this format version, which only a later release can read.
+    /// The file uses a newer format that this release cannot read. Contains the file's format version.
     #[error("the file has format version {0} (max {VERSION}); use a later release, or remove the file")]
     LaterVersion(u32),
     /// The file is truncated, or its checksum or structure is wrong.

@@ -23,7 +23,8 @@ pub struct OwnState {
 struct EncodedState {
     /// Version of the table that was encoded.
     version: u64,
-    /// Time after which a member must be omitted, which invalidates this encoding.
+    /// The time at which this encoding becomes stale, because a dead or departed member must then be omitted
+    /// from it.
     until: Option<Instant>,
     own: OwnBytes,
 }
@@ -38,8 +39,8 @@ impl OwnState {
 
     /// Returns the encoded state as of `now`.
     ///
-    /// In HashiCorp's wire format, the state omits members that have been dead or left for longer than
-    /// HashiCorp's memberlist remembers them.
+    /// In HashiCorp's wire format, the state omits members that died or left so long ago that HashiCorp's
+    /// memberlist has forgotten them.
     pub fn at(&mut self, members: &Members, join: bool, now: Instant) -> OwnBytes {
         let is_valid = |written: &EncodedState| {
             written.version == members.version() && written.until.is_none_or(|until| now <= until)
@@ -57,10 +58,11 @@ impl OwnState {
     }
 }
 
-/// Returns the time after which `member` must be omitted from the state, if any.
+/// Returns the time after which a dead or departed `member` must be omitted from the push/pull state, or
+/// `None` if there is no such limit.
 ///
-/// By then, HashiCorp's memberlist has forgotten the member's death. It would treat the record as a new
-/// update, and declare dead any member that has since rejoined under that name.
+/// The limit applies to HashiCorp's memberlist, which has forgotten the member's death by then. It would
+/// treat the record as a new update, and declare dead any member that has since rejoined under that name.
 fn included_until(member: &Member, config: &Config) -> Option<Instant> {
     let forgets = config.wire.forgets_the_dead_early() && member.state.is_gone();
     forgets.then(|| member.since + config.gossip_to_the_dead_time)

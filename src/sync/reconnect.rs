@@ -32,19 +32,22 @@ pub use seeds::{MAX_SEEDS, SeedIdentity, Seeds};
 
 old_names!(sync::reconnect);
 
-/// Target number of nodes that try one missing member per interval. In a large cluster with few dead members,
-/// each node tries less often. Otherwise, every node would keep sending packets to a single dead host for
-/// days.
+/// Target number of nodes that try to reconnect to any one missing member in each interval. In a large
+/// cluster with few dead members, each node skips most intervals to meet this target. Otherwise, every node
+/// would keep sending packets to a single dead host for days.
 const NODES_PER_TARGET: usize = 20;
 
-/// Out of this many attempts, one uses a stream and another goes to a missing seed, if any.
+/// The length of the cycle of reconnection attempts. In each cycle, one attempt opens a stream instead of
+/// sending a ping, and another attempt contacts a missing seed, if there is one.
 const ATTEMPT_CYCLE: u32 = 4;
 
-/// Maximum number of recently dead members that are tried with priority, in random order.
+/// Maximum number of recently failed members that get priority for reconnection attempts. They are contacted
+/// in random order.
 const MAX_RECENT_DEATHS: usize = 16;
 
-/// Maximum random delay before a push/pull, per cluster member. The delay spreads out nodes that reconnect at
-/// the same time.
+/// Scales the random delay between a successful reconnection attempt and its push/pull. The maximum delay is
+/// this duration multiplied by the number of live members. The delay keeps nodes from all starting a
+/// push/pull at once when a partition heals.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// The target of a reconnect attempt.
@@ -79,8 +82,8 @@ pub struct ReconnectAttempt {
 }
 
 impl ReconnectAttempt {
-    /// Returns `true` if the attempt is unnecessary, because the target is not missing any more or the local
-    /// node has left.
+    /// Returns `true` if this reconnection attempt can be cancelled, because its target is not missing any
+    /// more or the local node has left.
     pub fn is_over(&self, view: &View) -> bool {
         let back = match &self.whom {
             ReconnectTarget::Member(name) => {
@@ -99,11 +102,12 @@ pub struct Reconnect {
     interval: Duration,
     next: Option<Instant>,
     attempts: u32,
-    /// The most recently dead members. This list and `rest` may include members that have returned.
+    /// The members that were most recently declared dead. This list and `rest` may include members that have
+    /// since returned.
     latest: Vec<Name>,
     /// All members that were dead when the list was built. Consumed from the end.
     rest: Vec<Name>,
-    /// Cache of the members that were found at seed addresses.
+    /// The members that were last found at seed addresses, cached to avoid scanning the member table.
     at_seeds: Vec<Name>,
 }
 
@@ -130,7 +134,8 @@ impl Reconnect {
         self.next
     }
 
-    /// Records a member's death. The member is tried with priority, so that a short outage heals quickly.
+    /// Records that a member was declared dead. The member gets priority for reconnection attempts, so that
+    /// the cluster recovers quickly from a short outage.
     pub fn died(&mut self, name: Name, rng: &mut impl Rng) {
         if self.interval.is_zero() {
             return;
@@ -141,12 +146,14 @@ impl Reconnect {
         self.latest.push(name);
     }
 
-    /// Skips one interval, for use while the previous attempt is still in progress. No target loses its turn.
+    /// Postpones the next reconnection attempt by one interval, without skipping any target. Call this while
+    /// the previous attempt is still in progress.
     pub fn wait(&mut self, now: Instant, rng: &mut impl Rng) {
         self.schedule(now, rng);
     }
 
-    /// Returns the attempt that is due, if any member or seed is missing. `seeds` supplies the known seeds.
+    /// Returns the reconnection attempt to make now, or `None` if no attempt is due or no member or seed is
+    /// missing. `seeds` supplies the known seeds.
     pub fn on_time(
         &mut self,
         view: &View,

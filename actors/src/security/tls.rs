@@ -128,8 +128,8 @@ pub enum TlsError {
     /// A file or value is in a recognized but unsupported format.
     #[error("cannot use {0}: {1}")]
     Unusable(PathBuf, #[source] Unusable),
-    /// The cluster name is not a valid DNS name. Wildcards are not allowed, because they would admit every
-    /// node with a matching name.
+    /// The cluster name is not a valid DNS name. Wildcards are not allowed, because a wildcard would admit
+    /// any certificate whose name matches it.
     #[error("{0:?} is not a valid DNS name")]
     Name(String),
     /// No certificate was provided for this node.
@@ -200,8 +200,8 @@ impl Tls {
         let client = client.with_custom_certificate_verifier(verifier.clone());
         let client = client.with_client_auth_cert(certificates.clone(), key.clone_key());
         let mut client = client.map_err(TlsError::Key)?;
-        // All nodes share one name, but a ticket is valid for only one node, and could outlive the
-        // certificate.
+        // Disable session resumption. All nodes share one server name, but a session ticket is valid for only
+        // one node, and could outlive that node's certificate.
         client.resumption = Resumption::disabled();
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions);
         let server = server.map_err(TlsError::Key)?.with_client_cert_verifier(verifier);
@@ -346,7 +346,8 @@ impl Tls {
         }
     }
 
-    /// Logs certificate warnings until the node stops. The text includes the remaining time, so warnings
+    /// Periodically checks the certificate and logs any warning, until the node stops. A warning is logged
+    /// only when its text changes. The text shows the remaining time in days, hours or minutes, so warnings
     /// become more frequent as expiry approaches.
     pub(crate) async fn watch(self) {
         loop {
@@ -398,8 +399,9 @@ fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
     }
 }
 
-/// Ignores errors for a certificate that has expired or is not yet valid, because the clock may be wrong or
-/// the certificate issued in advance. Peers still check the validity period.
+/// Converts the result of verifying this node's own certificate, treating "expired" and "not yet valid" as
+/// success. These errors are ignored because the local clock may be wrong, or the certificate may have been
+/// issued in advance. Peers still check the validity period.
 fn ignore_validity_period(verified: Result<(), Error>) -> Result<(), TlsError> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     match verified {

@@ -1,6 +1,6 @@
-//! Group bootstrap. The voter whose name sorts first writes the first log entry, once all initial voters have
-//! reported the same voter list and no cluster member has a log. This prevents voters that lost their files
-//! from bootstrapping a second group.
+//! Bootstraps a new Raft group. The voter whose name sorts first writes the first log entry. It does so only
+//! after all initial voters have reported the same voter list, and only if no cluster member has a log. These
+//! checks prevent voters that have lost their files from bootstrapping a second group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::types::Node;
 use crate::messages::State;
 use crate::status::Role;
 
-/// Interval between inquiries to the other initial voters.
+/// Interval at which the other initial voters are polled during bootstrap.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval between inquiries to all cluster members.
+/// Interval at which all cluster members are polled for an existing log during bootstrap.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// If this node is an initial voter, takes part in the bootstrap and returns when the log is no longer empty.
@@ -83,7 +83,8 @@ async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String
     Ok(initial_voters)
 }
 
-/// Checks that no cluster member has a log. The current voters may differ from this node's configured voters.
+/// Checks that no cluster member already has a log for this group. All members are queried, because the
+/// voters of an existing group may differ from those in this node's configuration.
 async fn is_first(session: &Session) -> Result<(), String> {
     let answers = session.group.inquire_of_all(session.timing.absence()).await;
     check_logs(&answers)?;

@@ -1,5 +1,5 @@
-//! Membership changes, performed by the leader. An operator requests a change, or a voter rejoins with a new
-//! file.
+//! Membership changes, which the leader performs when an operator requests one or when a voter rejoins with a
+//! new file.
 //!
 //! ```text
 //! add a learner ── it catches up ──► joint consensus of old and new voters ──► new voters only
@@ -21,8 +21,8 @@ use crate::status::Role;
 /// How long a rejoining voter may take to catch up before the attempt is restarted.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Removes a voter, adds a voter, or both. An existing voter with the same name as the new voter is also
-/// removed.
+/// Removes a voter, adds a voter, or both. If the added node has the same name as an existing voter, it
+/// replaces that voter.
 pub(super) async fn change(
     session: &Session,
     remove: Option<&str>,
@@ -122,8 +122,9 @@ async fn catch_up_learner(session: &Session, id: u64, node: Node, until: Instant
     }
 }
 
-/// Cleans up after an interrupted change: leaves a joint configuration for the newer voter set, and removes
-/// learners. Fails if this leader has been removed from the membership.
+/// Cleans up after an interrupted membership change. If the group is in joint consensus, completes the switch
+/// to the new set of voters. Then removes any remaining learners. Fails if this leader has been removed from
+/// the membership.
 async fn finish_interrupted_change(session: &Session) -> Result<(), Failure> {
     let change = async |change| {
         let changed: Result<_, RaftError<Types, ClientWriteError<Types>>> =

@@ -38,7 +38,8 @@ fn guard<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 
 type Loaded = Result<Box<dyn State>, String>;
 
-/// The functions of a state machine that do not need an instance.
+/// Type-erased functions that create, decode and describe the application's state machine. None of them needs
+/// an existing state.
 #[derive(Clone, Copy)]
 pub(crate) struct Codec {
     pub(super) initial: fn() -> Box<dyn State>,

@@ -25,18 +25,20 @@ use super::stored_types::StoredTypes;
 use super::types::{self, Entry, LogId, Types, Vote};
 use crate::encoding::{decode, encode};
 
-/// The version of the layout. A new key in `meta` needs no new version, because earlier releases ignore it.
+/// The version of the file layout. Adding a key to the `meta` table does not require a new version, because
+/// earlier releases ignore unknown keys.
 const FORMAT: u32 = 1;
 
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
 
-/// Size of a snapshot chunk, in bytes. A log write waits for at most one chunk. A chunk and its key fill one
-/// redb page, whose size is a power of two.
+/// Size of the chunks in which a snapshot is written, in bytes. Chunking ensures that a log write is never
+/// delayed by more than one chunk. The size is slightly less than a power of two, so that a chunk and its key
+/// fit into one redb page.
 const CHUNK_SIZE: usize = (1 << 20) - 256;
 
-/// A function that opens the database. Its error message is appended to "the voter's file".
+/// A function that opens the database. Its error message must complete the sentence "the voter's file ...".
 pub(super) type Opener = Arc<dyn Fn() -> Result<Database, String> + Send + Sync>;
 
 type Failure = Box<dyn Error>;
@@ -79,7 +81,8 @@ enum DiskRequest {
     Close(IOFlushed<Types>),
 }
 
-/// A handle to the writer task. The queue is unbounded because the log already holds its contents in memory.
+/// A handle to the task that writes the voter's file. The task's queue is unbounded, because the queued
+/// entries are already held in memory by the log.
 #[derive(Clone)]
 pub(super) struct Disk(mpsc::UnboundedSender<DiskRequest>);
 
@@ -131,8 +134,8 @@ fn closed() -> io::Error {
     io::Error::other("the file is closed")
 }
 
-/// Runs `work` on the blocking thread pool. A panic is reported as damage, because redb panics on some
-/// damaged files.
+/// Runs `work` on the blocking thread pool. If `work` panics, the error reports that the file is damaged,
+/// because redb panics on some damaged files.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use redb::{Database, DatabaseError, StorageError};
 
-/// The size of redb's cache, in bytes. The log is read from memory, so only writes use it.
+/// The size of redb's cache, in bytes. The cache can be small because only writes use it; log reads are
+/// served from memory.
 const CACHE: usize = 8 << 20;
 
 /// Returns a database builder with the voter's settings.
@@ -16,8 +17,8 @@ pub(super) fn builder() -> redb::Builder {
     builder
 }
 
-/// Opens and locks the file, creating it if it is missing. The error message is appended to "the voter's
-/// file".
+/// Opens and locks the file, creating it if it is missing. An error message completes the sentence "the
+/// voter's file ...".
 pub(super) fn open(path: &Path) -> Result<Database, String> {
     if !path.try_exists().map_err(|error| format!("cannot be opened: {error}"))? {
         create(path).map_err(|error| format!("cannot be created: {error}"))?;

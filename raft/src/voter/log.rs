@@ -12,7 +12,7 @@ use openraft::{EntryPayload, LogIdOptionExt, LogState, RaftLogReader};
 use super::disk::{Disk, Write};
 use super::types::{Entry, LogId, Types, Vote};
 
-/// Bytes charged for each entry in addition to its command.
+/// The number of bytes that each entry adds to the log's size, in addition to its command.
 const OVERHEAD: usize = 256;
 
 /// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
@@ -73,7 +73,8 @@ impl Log {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stops log replication to followers that still need the entry at index `last`.
+    /// Marks the entries up to and including index `last` as overdue for purging. They are then not
+    /// replicated, so a follower that still needs them receives a snapshot instead.
     pub(super) fn set_overdue(&self, last: u64) {
         self.memory().overdue = last + 1;
     }
@@ -82,7 +83,8 @@ impl Log {
         index < self.memory().overdue
     }
 
-    /// If the log exceeds `limit`, returns the index to purge up to so that at most half of `limit` remains.
+    /// Returns the index of the last entry that must be purged to shrink the log to half of `limit` bytes, or
+    /// `None` if the log does not exceed `limit`.
     pub(super) fn excess(&self, limit: usize) -> Option<u64> {
         let memory = self.memory();
         let mut left = Some(memory.size).filter(|size| *size > limit)?;

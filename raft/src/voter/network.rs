@@ -25,8 +25,8 @@ use super::types::{LogId, Node, Snapshot, Types, Vote};
 use crate::group::Group;
 use crate::schemas::Part;
 
-/// Maximum number of append requests in flight to one follower. Together they fit in the follower's handler
-/// queue.
+/// Maximum number of append requests in flight to one follower. The value is small enough for all of them to
+/// fit into the follower's message queue.
 const PIPELINE: usize = 6;
 
 /// Timeout for an append request. openraft suggests one heartbeat interval, which is too short for a busy
@@ -77,8 +77,9 @@ impl Client {
         Unreachable::from_string(format!("{}: {}", self.name, why.to_string()))
     }
 
-    /// Returns the voter's node if its command type is compatible. Vote requests are checked too, because an
-    /// incompatible leader could never commit anything.
+    /// Returns a handle to the target voter's node, after checking that its command type is compatible. The
+    /// check also applies to vote requests, because a leader with an incompatible type could never commit
+    /// anything.
     async fn peer(&self, within: Duration) -> Result<Peer, Unreachable<Types>> {
         let peer = self.group.peer(&self.name).map_err(|why| self.unreachable(why))?;
         // openraft's spans last as long as the voter, and would collect every heartbeat into one endless trace.
@@ -120,12 +121,13 @@ impl Client {
     }
 }
 
-/// The last log id of each unanswered request in a stream.
+/// The last log id of each unanswered request in a pipeline of append requests. Used to suppress responses
+/// that openraft would misinterpret.
 ///
 /// openraft treats one response as acknowledging every request that ends with the same entry, including later
-/// empty requests. It then assumes that the follower still accepted this leader when those requests were
-/// sent, so a deposed leader could serve stale reads. To prevent that, only the last of these responses is
-/// reported.
+/// empty requests. It then assumes that the follower still accepted this leader when those later requests
+/// were sent, so a deposed leader could serve stale reads. To prevent that, only the response to the last
+/// such request is passed to openraft.
 #[derive(Clone, Default)]
 struct InFlight(Arc<Mutex<VecDeque<Option<LogId>>>>);
 
@@ -153,7 +155,8 @@ impl RaftNetworkV2<Types> for Client {
         self.append(&request, &option).await
     }
 
-    /// Pipelines append requests, which is safe because a lane preserves their order.
+    /// Pipelines append requests. This is safe because messages sent in the same lane of a link arrive in
+    /// order.
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,

@@ -1,4 +1,4 @@
-//! Turns a panic in any task of a session into a failure of that session, after which the voter is restarted.
+//! Detects panics in the tasks of an openraft instance, so that the voter can be restarted.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -7,16 +7,19 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 
 tokio::task_local! {
-    /// Task-local and not thread-local, because tests run several voters on one thread.
+    /// The panic recorder of the current openraft instance. It is task-local instead of thread-local, because
+    /// tests run several voters on one thread.
     static SESSION: TaskPanics;
 }
 
-/// The first panic among the tasks that openraft has spawned for one session. openraft itself notices only some of them.
+/// Records the first panic in any task that one openraft instance has spawned. This is needed because
+/// openraft notices only some of these panics itself.
 #[derive(Clone, Default)]
 pub(super) struct TaskPanics(watch::Sender<Option<String>>);
 
 impl TaskPanics {
-    /// Runs a future. The tasks that it spawns, and those that they spawn, report their panics here.
+    /// Runs `future` so that panics in all tasks that it spawns, directly or indirectly, are recorded in
+    /// `self`.
     pub(super) async fn scope<T>(&self, future: impl Future<Output = T>) -> T {
         SESSION.scope(self.clone(), future).await
     }
@@ -29,7 +32,7 @@ impl TaskPanics {
     }
 }
 
-/// Wraps a task that is about to be spawned, so that it reports its panic to the current task's session.
+/// Wraps a task before it is spawned, so that a panic in it is recorded in the spawning task's `TaskPanics`.
 pub(super) fn reporting<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     let (panics, task) = (SESSION.try_with(Clone::clone).unwrap_or_default(), Box::pin(task));
     SESSION.scope(panics.clone(), async move {
@@ -40,13 +43,13 @@ pub(super) fn reporting<T>(task: impl Future<Output = T>) -> impl Future<Output 
     })
 }
 
-/// Runs a future, and returns the description of its panic as an error.
+/// Runs a future. If it panics, returns a description of the panic as the error.
 pub(super) async fn catch<T>(future: impl Future<Output = T>) -> Result<T, String> {
     AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| describe(&*panic))
 }
 
-/// Describes a panic. Only a constant message is included, because a formatted message may quote a command
-/// and failures are reported to other nodes.
+/// Returns a description of a panic. The panic message is included only if it is a string literal, because a
+/// formatted message could contain application data and the description is sent to other nodes.
 fn describe(panic: &(dyn Any + Send)) -> String {
     match panic.downcast_ref::<&str>() {
         Some(message) => format!("a task of the voter panicked: {message}"),

@@ -1,4 +1,5 @@
-//! Checks types between voters, and reports failures in the log and the status.
+//! Checks that voters use compatible state machine types, and reports mismatches in log messages and in the
+//! group's status.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,12 +11,12 @@ use tokio::time::Instant;
 use crate::schemas::Part;
 use crate::type_check::{TypeCheck, TypeError};
 
-/// One session's type checks of the other voters.
+/// Checks the state machine types of the other voters, and remembers recent mismatches.
 pub(super) struct PeerTypes {
     group: Arc<str>,
     check: Arc<TypeCheck>,
-    /// When each refusal last occurred. Refused messages are retried, so a refusal that does not recur has
-    /// been resolved.
+    /// The description of each type mismatch, with the time at which it last blocked a message. Blocked
+    /// messages are retried, so a mismatch that stops recurring has been resolved.
     refusals: Mutex<BTreeMap<String, Instant>>,
     retention: Duration,
 }
@@ -45,7 +46,7 @@ impl PeerTypes {
         self.check.forget(peer);
     }
 
-    /// Returns a current refusal.
+    /// Returns the description of a recent type mismatch, if there is one.
     pub(super) fn problem(&self) -> Option<String> {
         self.refusals().keys().next().cloned()
     }

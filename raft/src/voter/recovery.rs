@@ -8,9 +8,9 @@ use redb::Database;
 use super::disk::{self, Owner, Write};
 use super::types::{Entry, LogId, Membership, Node, Vote};
 
-/// Appends a membership entry that contains only this voter, as if it had been elected. The voter and the
-/// group get new ids, so that the former voters cannot interfere. The error message is appended to "the
-/// voter's file".
+/// Turns the file into the log of a new single-voter group, by appending a membership entry as if this voter
+/// had been elected leader. The voter and the group get new ids, so that the former voters cannot interfere.
+/// An error message completes the sentence "the voter's file ...".
 pub(super) fn recover(database: &Database, owner: Owner) -> Result<(), String> {
     let contents = disk::load(database, owner.clone())?;
     let in_log = contents.entries.last().map(|entry| entry.log_id);

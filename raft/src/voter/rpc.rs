@@ -1,8 +1,8 @@
-//! RPCs between voters. As in etcd, log entries use a dedicated connection, each snapshot uses another, and
-//! heartbeats and votes are not queued behind either.
+//! RPCs between voters. As in etcd, log entries and each snapshot are sent on separate connections, so that
+//! they do not delay heartbeats and votes.
 //!
-//! Every RPC carries the id of the target voter. A node with a new file has lost its votes and its log, so it
-//! must not respond under its previous id.
+//! Every RPC includes the id of the target voter. A node with a new file has lost its votes and its log, so
+//! it must not respond under its previous id.
 
 use actix::Message;
 use actix_memberlist::{Lane, PeerMessage};
@@ -71,7 +71,8 @@ pub enum Appended {
     UpTo(Option<LogId>),
     /// The follower does not have the preceding entry.
     Conflict,
-    /// The follower has a higher vote than the sender.
+    /// The follower rejected the request, because it has seen a newer term or leader. Contains the follower's
+    /// vote.
     Outvoted(Vote),
 }
 
@@ -165,7 +166,8 @@ impl PeerMessage for Transfer {
     const LANE: Lane = Lane::Urgent;
 }
 
-/// The head of an upload whose body is a snapshot. The response is the follower's vote.
+/// The header of a snapshot upload (Raft's InstallSnapshot request). The response is the follower's current
+/// vote.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Result<Vote, String>")]
 pub(super) struct Install {

@@ -1,6 +1,6 @@
-//! A tokio runtime for openraft that spawns all tasks in the local set of the voter's actor, so that they
-//! run, pause and stop together with it. openraft's `single-threaded` feature would impose this on every user
-//! of openraft in the application.
+//! A tokio runtime for openraft that spawns all tasks on the `LocalSet` of the voter's actor, so that the
+//! tasks run, pause and stop together with the actor. openraft's `single-threaded` feature is not used for
+//! this, because it would affect every other user of openraft in the application.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
 use super::panics;
 
-/// openraft's tokio runtime with a different `spawn`.
+/// A wrapper around openraft's tokio runtime that spawns tasks on the current `LocalSet`.
 #[derive(Debug)]
 pub struct LocalRuntime(TokioRuntime);
 

@@ -30,7 +30,7 @@ const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default capacity of an actor's mailbox.
 const MAILBOX: usize = 16;
 
-/// The voter's session, or its last id and the reason why no session is running.
+/// The voter's running `Session`. If none is running, the error holds the voter's last id and the reason.
 pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
 
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub(super) struct Server {
     descriptions: Vec<Bytes>,
 }
 
-/// Keeps the actor running and registered.
+/// A guard that keeps the voter's actor running, and its message handlers registered, until it is dropped.
 pub(super) struct Serving {
     _subscriptions: Vec<Subscription>,
     _supervisor: Supervisor,

@@ -1,4 +1,4 @@
-//! One run of openraft, from opening the file until the voter stops or fails.
+//! Manages one openraft instance, from opening the voter's file until the voter stops or fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -26,7 +26,8 @@ use crate::raft::check_length;
 use crate::schemas::Part;
 use crate::status::{self, Role};
 
-/// The minimum time for which the status shows an incompatible voter. It is longer than the backoff of any retry.
+/// The minimum time for which a type mismatch with another voter stays in the status. It is longer than any
+/// retry backoff, so an unresolved mismatch is shown continuously.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(10);
 
 /// A voter's open storage.
@@ -38,7 +39,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Opens the storage. The error message is appended to "the voter's file".
+    /// Opens the storage. An error message completes the sentence "the voter's file ...".
     pub(super) async fn open(open: Opener, owner: Owner, codec: Codec) -> Result<Self, String> {
         let (disk, contents) = Disk::open(open, owner).await?;
         let store = Self::load(disk.clone(), contents, codec).await;
@@ -76,14 +77,15 @@ pub(super) struct Session {
     pub(super) panics: TaskPanics,
     /// Held during a membership change.
     pub(super) changing: Mutex<()>,
-    /// Cancels a snapshot transfer when the next transfer begins.
+    /// Notified when a new incoming snapshot transfer begins, which cancels the previous transfer.
     pub(super) next_snapshot: Notify,
-    /// What the bootstrap is waiting for while the log is empty.
+    /// A description of the condition that the group's bootstrap is waiting for. It applies only while the
+    /// log is empty.
     pub(super) waits_for: RefCell<Option<String>>,
 }
 
 impl Session {
-    /// Opens the file and starts openraft. The error message is appended to "the voter's file".
+    /// Opens the file and starts openraft. An error message completes the sentence "the voter's file ...".
     pub(super) async fn start(settings: &VoterBuilder, owner: &Owner) -> Result<Self, String> {
         let VoterBuilder { group, timing, codec, .. } = settings;
         let store = Store::open(settings.open.clone(), owner.clone(), *codec).await?;
@@ -193,8 +195,8 @@ impl Session {
         }
     }
 
-    /// Returns whether voter `id` is this voter, or has recently responded to this voter's heartbeats as
-    /// leader.
+    /// Returns true if `id` is this voter's own id, or if voter `id` has recently acknowledged a heartbeat
+    /// from this voter. Only a leader sends heartbeats.
     pub(super) fn is_responsive(&self, metrics: &RaftMetrics<Types>, id: u64) -> bool {
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
         id == metrics.id || last.is_some_and(|last| last.elapsed() < self.timing.absence())
@@ -267,8 +269,8 @@ impl Session {
     }
 }
 
-/// Extracts the reason why openraft stopped. openraft keeps a storage error only as text, after a dump of the
-/// failed operation.
+/// Returns a concise reason why openraft stopped. For a storage error, openraft provides only a string that
+/// starts with a dump of the failed operation, so that prefix is removed.
 fn reason(fatal: &Fatal<Types>) -> String {
     let text = fatal.to_string();
     match text.split_once(&format!("{}: ", std::any::type_name::<std::io::Error>())) {

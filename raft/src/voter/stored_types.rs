@@ -1,5 +1,5 @@
-//! The schemas stored in a voter's file. A file written by 0.1.2 has no schemas, and they are added when it
-//! is opened.
+//! Checks the schemas stored in a voter's file against the application's types. Files written by version
+//! 0.1.2 have no schemas, so the current schemas are added when such a file is opened.
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -16,9 +16,9 @@ pub(super) struct StoredTypes {
     state: Bytes,
 }
 
-/// Checks that this application decodes the file's values correctly, and returns the schemas to store if they
-/// have changed. A type may change freely if the file contains no value of that type. The error message is
-/// appended to "the voter's file".
+/// Checks that this application's types are compatible with the values in the voter's file. Returns the
+/// schemas to store, or `None` if they are unchanged. A type may change freely if the file contains no value
+/// of that type. An error message completes the sentence "the voter's file ...".
 pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredTypes>, String> {
     let schemas = (codec.schemas)();
     let mut own =
@@ -37,8 +37,8 @@ pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredT
     };
     if own.command != stored.command && commands().next().is_some() {
         compare(Part::Command, &stored.command)?;
-        // After a rollback, the log may hold a variant that this type lacks. Only the stored description keeps a later
-        // release from reading it as another variant.
+        // After a rollback, the log may contain an enum variant that the current command type lacks. Keep the
+        // stored schema in that case, so that a later release cannot misread the variant as a different one.
         if commands().any(|command| (codec.check_command)(command).is_err()) {
             own.command = stored.command.clone();
         }

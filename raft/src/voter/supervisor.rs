@@ -1,4 +1,4 @@
-//! A voter's lifecycle: runs one session after another until the voter or its node is stopped.
+//! Supervises a voter: restarts openraft after each failure, until the voter or its node is stopped.
 
 use std::cell::RefCell;
 use std::pin::pin;

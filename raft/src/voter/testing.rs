@@ -17,7 +17,8 @@ pub use crate::encoding::{decode, encode};
 use crate::state_machine::StateMachine;
 
 impl VoterBuilder {
-    /// Starts the voter in the caller's local set, on a disk that `connect` returns for each session.
+    /// Starts the voter on the caller's `LocalSet` instead of a dedicated thread. `connect` provides the
+    /// storage backend, and is called each time that the voter starts or restarts.
     #[doc(hidden)]
     #[expect(clippy::disallowed_methods, reason = "a test ends the voter by dropping its local set")]
     pub async fn start_here<D: redb::StorageBackend>(
@@ -48,7 +49,7 @@ pub fn config() -> openraft::Config {
     Timing::default().config()
 }
 
-/// Keeps the log at its default size.
+/// Compacts the log whenever it exceeds the default size. Never returns.
 pub async fn compact(raft: &openraft::Raft<Types, Machine>, log: &Log, machine: &Machine) -> ! {
     compaction::compact(raft, log, machine, compaction::LOG_SIZE).await
 }

@@ -8,19 +8,21 @@ use ecow::EcoBytes;
 use super::table::{ENTRY_MEMORY, MIN_LEAF};
 use super::{BUCKETS, CACHE_SUMS_FROM, Version};
 
-/// Bytes for the first leaf of the table and the root of the time index, which may be almost empty.
+/// The bytes allowed for the table's first leaf and the time index's root node, which are allocated even if
+/// the map is almost empty.
 const ROOTS: usize = 1024;
 
-/// Bytes per entry in the time index, a B-tree whose nodes hold at least 5 of 11 entries.
+/// The estimated memory per entry of the time index, in bytes. It assumes the worst case for a B-tree, where
+/// each node uses only 5 of its 11 slots.
 const INDEX_ENTRY: usize = 61;
 
 /// The size and memory use of a set of writes, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
     pub(super) size: usize,
-    /// The memory in a map that indexes only tombstones.
+    /// The memory that the writes use in a map whose time index contains only tombstones.
     plain: usize,
-    /// The memory in a map that indexes all writes.
+    /// The memory that the writes use in a map whose time index contains all writes.
     indexed: usize,
 }
 
@@ -29,7 +31,8 @@ impl Usage {
         // Each leaf has a copy of one key.
         let entry = ENTRY_MEMORY + allocation(key) + key.len() / MIN_LEAF;
         let value = version.value.as_deref().map_or(0, allocation);
-        // A small value reserves the index entry of its tombstone, so that a removal always fits.
+        // Charge at least the size of a tombstone's index entry for each value, so that replacing the value
+        // with a tombstone never needs more memory.
         Self {
             size: version.size(key),
             plain: entry + value.max(INDEX_ENTRY),
@@ -55,7 +58,8 @@ impl Usage {
 
     /// Returns the memory use of a map that holds exactly these writes.
     pub(super) fn memory(self, indexes_values: bool) -> usize {
-        // The bucket sums are charged gradually, so that no single write needs room for all of them.
+        // Add the size of the cached bucket sums gradually as the map grows, so that no single write is
+        // charged for the whole cache.
         const SUMS: usize = BUCKETS * size_of::<u64>();
         let sums = (self.size / (CACHE_SUMS_FROM / 2 / SUMS)).min(SUMS);
         ROOTS + sums + if indexes_values { self.indexed } else { self.plain }

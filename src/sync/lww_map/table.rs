@@ -19,8 +19,9 @@ const MAX_LEAF: usize = 512;
 /// A leaf with fewer entries is merged with a neighbour.
 pub(super) const MIN_LEAF: usize = 64;
 
-/// An upper bound of the memory per entry, without the allocations of keys and values: 17/8 slots of
-/// 50 bytes (see [`trim`]), and a share of the leaf itself.
+/// An upper bound on the table's memory per entry, in bytes, excluding the heap allocations of keys and
+/// values. It covers a 50-byte slot, spare capacity up to a factor of 17/8 (see [`trim`]), and the entry's
+/// share of the leaf's own size.
 pub(super) const ENTRY_MEMORY: usize = 112;
 
 #[derive(Clone, Debug, Default)]
@@ -32,7 +33,7 @@ pub(super) struct Table {
     len: usize,
 }
 
-/// The [`prefix`] of a key, and the key.
+/// The smallest key that a leaf may contain, preceded by that key's [`prefix`] for fast comparison.
 type Separator = (u128, Box<[u8]>);
 
 #[derive(Clone, Debug, Default)]
@@ -73,7 +74,8 @@ impl Table {
         self.at(self.find(key))
     }
 
-    /// Stores a version in the slot that was found for `key`. A known key keeps its allocation.
+    /// Stores `version` for `key`. `slot` must be the result of calling `find` with that key. If the key
+    /// already exists, its stored allocation is reused.
     pub(super) fn set(&mut self, slot: Slot, key: EcoBytes, version: Version) {
         if self.leaves.is_empty() {
             self.leaves = vec![Leaf::default()];
@@ -177,16 +179,16 @@ impl Leaf {
     }
 }
 
-/// Keeps the capacity within 17/8 of the length, plus 4. A vector that has just doubled stays within this
-/// bound.
+/// Shrinks a vector if its capacity exceeds `len * 17 / 8 + 4`. The threshold is slightly more than twice the
+/// length, so that a vector that has just grown is not shrunk again.
 fn trim<T>(items: &mut Vec<T>) {
     if items.capacity() > items.len() * 17 / 8 + 4 {
         items.shrink_to(items.len() * 3 / 2);
     }
 }
 
-/// Returns the first 16 bytes of a key, padded with zeros. Keys with different prefixes sort like their
-/// prefixes.
+/// Returns the first 16 bytes of a key as an integer, padded with zeros. If two keys have different prefixes,
+/// comparing the prefixes gives the same order as comparing the keys.
 fn prefix(key: &[u8]) -> u128 {
     u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(|| {
         let mut padded = [0; 16];

@@ -9,17 +9,17 @@ use crate::membership::{Member, MemberState, Name, View, canonical};
 /// Maximum number of seeds to remember. The oldest seed is evicted first.
 pub const MAX_SEEDS: usize = 64;
 
-/// The node that is expected at a seed address. If several variants apply to an address, the earliest variant
-/// takes precedence.
+/// The node that is expected at a seed address. If several variants apply to an address, the variant that is
+/// declared first takes precedence.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SeedIdentity {
-    /// Any node, because the address itself was configured.
+    /// Any node is accepted, because the address was configured explicitly.
     Anybody,
-    /// Any node at an address of this DNS host or service name. The seed address came from the most recent
-    /// lookup. The port is the default for DNS records that specify none.
+    /// Any node is accepted while this DNS host or service name resolves to the seed address, as of the most
+    /// recent lookup. The second field is the default port, for DNS records that do not specify one.
     Host(Name, u16),
-    /// The named member, which had this address before the local node restarted, or another member of the
-    /// same cluster.
+    /// The named member had this address before the local node restarted. Only that member, or another member
+    /// of the same cluster, is accepted.
     Member(Name),
 }
 
@@ -47,8 +47,8 @@ impl Seeds {
         self.0.push_back((addr, meant));
     }
 
-    /// Updates the seeds after a DNS lookup of `host`, removing the addresses that the host has lost. If that
-    /// removes all of them, the host's first current address is added instead.
+    /// Updates the seeds after a DNS lookup of `host` has returned `addrs`. Removes the host's seed addresses
+    /// that are not in `addrs`. If none remains, adds the first address in `addrs` instead.
     pub fn looked_up(&mut self, host: &str, port: u16, addrs: &[SocketAddr]) {
         let host = SeedIdentity::Host(host.into(), port);
         let before = self.0.len();
@@ -71,11 +71,12 @@ impl Seeds {
         self.0.iter().find(|(known, _)| *known == addr).map(|(_, meant)| meant)
     }
 
-    /// Returns the seed addresses that have no alive, suspect or left member. A member that left is not
-    /// missing, because it rejoins on its own.
+    /// Returns the seed addresses that this node should try to reconnect to: those where it knows no member,
+    /// or only a dead member. The address of a member that has left is excluded, because that member rejoins
+    /// on its own.
     ///
-    /// `cached` holds the members that were previously found at seeds. They are usually still there, which
-    /// avoids scanning the table.
+    /// `cached` holds the members that were previously found at seed addresses. Checking them first usually
+    /// avoids a scan of the member table.
     pub(super) fn missing(&self, view: &View, cached: &mut Vec<Name>) -> Vec<SocketAddr> {
         let is_missing = |(addr, meant): &&(SocketAddr, SeedIdentity)| match meant {
             // A known member is tried by name, at its current address.

@@ -105,16 +105,16 @@ pub(super) struct Lifetime {
     until: Duration,
 }
 
-/// The earliest that a warning is logged before a certificate expires.
+/// Maximum time before a certificate's expiry at which warnings begin.
 const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Warnings begin only in the last fifth of the validity period. Automatic renewal happens after two thirds
-/// of the period, whether that is a year or a day.
+/// Restricts expiry warnings to the last fifth of a certificate's validity period. Automatic renewal normally
+/// happens after two thirds of the period, so a certificate that is renewed on time causes no warning.
 const WARNING_PERIOD_DIVISOR: u32 = 5;
 
 impl Lifetime {
-    /// Determines a certificate's validity period from the errors of verifying it at the earliest and latest
-    /// possible times.
+    /// Determines a certificate's validity period without parsing the certificate. Calls `verify` with the
+    /// earliest and the latest possible time, and reads the bounds from the resulting errors.
     pub(super) fn of(verify: impl Fn(UnixTime) -> Result<(), Error>) -> Option<Self> {
         use CertificateError::{ExpiredContext, NotValidYetContext};
         let at = |time| verify(UnixTime::since_unix_epoch(time));

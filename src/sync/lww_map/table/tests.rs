@@ -6,7 +6,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-/// Keys that are shorter or longer than a prefix, share a whole prefix, or differ only in trailing zeros.
+/// Returns a test key. Depending on `number`, keys are shorter or longer than the 16-byte prefix, share their
+/// whole prefix, or differ only in trailing zeros.
 fn key(number: u32) -> EcoBytes {
     let mut key = vec![0; [0, 13, 20][number as usize % 3]];
     key.extend(((number / 6) as u16).to_be_bytes());

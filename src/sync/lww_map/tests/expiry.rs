@@ -45,7 +45,7 @@ impl Model {
     }
 }
 
-/// Keys of many lengths, which share long prefixes and differ in trailing zeros.
+/// Returns a random key. The keys vary in length, share long prefixes, and may differ only in trailing zeros.
 fn random_key(rng: &mut Xoshiro256PlusPlus) -> Vec<u8> {
     let mut key = vec![0; [0, 1, 7, 14, 15, 16, 40][rng.random_range(0..7)]];
     key.extend((0..rng.random_range(0..3)).map(|_| [0, 1, 255][rng.random_range(0..3)]));
