@@ -16,10 +16,10 @@ use crate::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeCl
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
 /// [detached](Registration::detach).
 ///
-/// If the actor owns its registration, the registration ends as soon as the actor stops. Otherwise it ends
-/// within half a second of that.
+/// If the actor owns this guard, the registration ends as soon as the actor stops. Otherwise the registration
+/// ends within half a second after the actor stops.
 ///
-/// The registry holds an address of the actor, so the actor keeps running when all other addresses are
+/// The registry holds an address of the actor, so the actor keeps running even when all other addresses are
 /// dropped.
 #[must_use = "a registration ends when it is dropped, even by `let _ =`; keep it in a variable, or call \
     `.detach()`"]
@@ -36,8 +36,8 @@ impl fmt::Debug for Registration {
 }
 
 impl Registration {
-    /// Registers a local actor. `serve` must install the handler for the entry's number, and is called before
-    /// any peer knows that number.
+    /// Registers a local actor. `serve` must install the message handler for the new registration number. It
+    /// is called before any peer learns that number.
     pub(crate) fn enter(
         inner: &Arc<Inner>,
         record: Record,
@@ -50,7 +50,7 @@ impl Registration {
         Self::enter_own(inner, record, own, |_, _, _| Ok(()), serve)
     }
 
-    /// Registers a local actor as the exclusive holder of a name.
+    /// Registers a local actor as the exclusive owner of a name.
     pub(crate) fn claim(
         inner: &Arc<Inner>,
         (name, kind): ClaimKey,
@@ -121,7 +121,8 @@ impl Registration {
         Ok(Self { services: Some(inner.clone()), entry, held })
     }
 
-    /// Returns the current number of the entry, which changes if a claim is renumbered.
+    /// Returns the current registration number. The number changes when a claim is re-registered after a
+    /// partition is detected.
     pub(crate) fn number(&self) -> u64 {
         self.held.number.load(Relaxed)
     }

@@ -1,7 +1,7 @@
-//! The local replica of all nodes' entries, without I/O or a clock.
+//! The local replica of all nodes' registry entries. This module does no I/O and reads no clock.
 //!
-//! An entry is *visible* if its node is a present member and, for a claim, if it wins against the other
-//! claims of its name. Replication between nodes is in [`updates`].
+//! An entry is *visible* while its node is a *present* member (alive or suspected). A claim must also win
+//! against the other claims of its name to be visible. Replication between nodes is in [`updates`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
@@ -19,7 +19,8 @@ mod updates;
 
 pub(crate) use self::updates::{NodeVersion, Update};
 
-/// The number of changes that a node's log keeps, in addition to one change per entry of that node.
+/// The base capacity of a node's change log. The log keeps this many changes, plus one for each entry of that
+/// node.
 const MIN_LOG_LEN: usize = 256;
 
 /// How long the entries of a dead or departed node are retained, in case the node returns.
@@ -28,9 +29,9 @@ const RETENTION: Duration = Duration::from_secs(300);
 /// A change to a node's registrations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// Adds an entry. The version of this change becomes the entry's number.
+    /// Adds an entry. The version of this change becomes the entry's registration number.
     Up(Record),
-    /// Removes the entry with the given number.
+    /// Removes the entry with the given registration number.
     Down(u64),
 }
 
@@ -44,17 +45,18 @@ pub(crate) enum Event {
 /// The local copy of one node's registrations.
 #[derive(Default)]
 struct NodeEntries {
-    /// Whether the node is a present member.
+    /// Whether the node is currently a member of the cluster, that is, alive or suspected.
     present: bool,
-    /// When the node was first noticed to be absent.
+    /// When this registry first noticed that the node is not a member.
     absent: Option<Instant>,
-    /// Whether the node is present but its machine does not respond. The node's entries share this flag.
+    /// Whether the node is still a member although its machine does not respond. The node's entries share
+    /// this flag.
     unreachable: Arc<AtomicBool>,
     version: u64,
-    /// The highest version that any node has announced.
+    /// The highest version of this node's entries that the node or any peer has announced.
     announced: u64,
     covered: Option<u64>,
-    /// Whether the copy has been confirmed as current since the node last became present.
+    /// Whether this copy has been confirmed as up to date since the node last joined or rejoined.
     is_confirmed: bool,
     entries: BTreeMap<u64, Arc<Entry>>,
     /// The total size of the entries, in bytes.
@@ -82,12 +84,12 @@ pub(crate) struct Registry {
     names: HashMap<Arc<str>, Vec<Arc<Entry>>>,
     /// The keys of `names` in sorted order, for prefix patterns.
     order: BTreeSet<Arc<str>>,
-    /// Claims of present nodes that are not visible, because they lost to a lower claim number or may be
-    /// stale.
+    /// Claims of current members that are hidden from lookups. Each has either lost to a claim with a lower
+    /// priority number, or may be stale.
     hidden_claims: Vec<Arc<Entry>>,
     /// The interned KINDs. There are few, so entries share the strings.
     kinds: BTreeSet<Arc<str>>,
-    /// The total size of the entries of present nodes, in bytes.
+    /// The total size of the entries of all current members, in bytes.
     bytes: usize,
     pub(crate) max_bytes: usize,
 }
@@ -98,17 +100,17 @@ impl Registry {
         Self { nodes, names, order, hidden_claims, kinds, bytes: 0, max_bytes }
     }
 
-    /// Returns the total size of the entries of present nodes, in bytes.
+    /// Returns the total size of the entries of all current members, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns the number of entries of present nodes.
+    /// Returns the total number of entries of all current members.
     pub(crate) fn len(&self) -> usize {
         self.nodes.values().filter(|copy| copy.present).map(|copy| copy.entries.len()).sum()
     }
 
-    /// Returns the entry of `node` with the given number.
+    /// Returns the entry of `node` with the given registration number.
     pub(crate) fn get(&self, node: &NodeId, number: u64) -> Option<&Arc<Entry>> {
         self.nodes.get(node)?.entries.get(&number)
     }
@@ -129,13 +131,14 @@ impl Registry {
         self.nodes.get(node).map_or(0, |copy| copy.version)
     }
 
-    /// Returns whether a node is present and its copy includes all changes up to version `number`.
+    /// Returns whether `node` is a current member and the local copy of its entries includes all changes up
+    /// to version `number`.
     pub(crate) fn has_reached(&self, node: &NodeId, number: u64) -> bool {
         let copy = self.nodes.get(node);
         copy.is_some_and(|copy| copy.present && copy.covered.is_none() && copy.version >= number)
     }
 
-    /// Applies the next local change.
+    /// Applies a change to this node's own entries, as their next version.
     pub(crate) fn change_own(&mut self, own: &NodeId, change: Change, events: &mut Vec<Event>) {
         self.change(own, change, events);
         let copy = self.nodes.entry(own.clone()).or_default();
@@ -223,7 +226,8 @@ impl Registry {
         self.of_name(name).iter().find(|entry| entry.record.is_claim() && entry.kind() == kind)
     }
 
-    /// Returns a claim of a returned node that has not yet confirmed that it still holds the name.
+    /// Returns a claim for `key` whose node has rejoined, but has not yet confirmed that it still claims the
+    /// name.
     pub(crate) fn unconfirmed_claim(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         let of_key = |claim: &&Arc<Entry>| claim.name() == &*key.0 && claim.kind() == &*key.1;
         self.hidden_claims.iter().filter(of_key).find(|claim| !self.is_confirmed(&claim.node))
@@ -295,7 +299,8 @@ impl Registry {
         }
     }
 
-    /// Moves the local entries to a new instance of this node, keeping their numbers.
+    /// Moves this node's own entries from its old instance ID to its new one. The entries keep their
+    /// registration numbers.
     pub(crate) fn rename(&mut self, before: &NodeId, after: &NodeId, at: Instant, events: &mut Vec<Event>) {
         self.gone(before, Ended::NodeLeft, at, events);
         let Some(mut copy) = self.nodes.remove(before) else { return };
@@ -307,7 +312,7 @@ impl Registry {
         self.present(after, at, events);
     }
 
-    /// Marks a node as absent. Its entries are hidden until it returns.
+    /// Marks a node as dead or departed. Its entries are hidden until it rejoins.
     pub(crate) fn gone(&mut self, node: &NodeId, why: Ended, at: Instant, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.present) else { return };
         (copy.present, copy.absent, copy.is_confirmed) = (false, Some(at), false);
@@ -321,8 +326,7 @@ impl Registry {
         }
     }
 
-    /// Records whether a present node is unreachable. If the flag changed, returns the node's visible
-    /// entries.
+    /// Records whether a member is unreachable. If the flag changed, returns the member's visible entries.
     pub(crate) fn set_unreachable(&self, node: &NodeId, is_unreachable: bool) -> Vec<Arc<Entry>> {
         let Some(copy) = self.nodes.get(node).filter(|copy| copy.present) else { return Vec::new() };
         if copy.unreachable.swap(is_unreachable, Relaxed) == is_unreachable {
@@ -343,7 +347,7 @@ impl Registry {
         }
     }
 
-    /// Returns whether the registry has a copy for a node, whether present or not.
+    /// Returns whether the registry has a copy of a node's entries, even if the node is not a current member.
     pub(crate) fn knows(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node)
     }

@@ -24,7 +24,7 @@ use crate::service::{Choice, Service};
 /// The capacity of the relay's mailbox. `Recipient::do_send` ignores this limit.
 const MAILBOX_CAPACITY: usize = 1024;
 
-/// The minimum time between two log lines about the same kind of loss.
+/// The minimum time between two warnings about messages that were lost in the same way.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the relay on the node's thread. The relay stops when its last address is dropped.
@@ -67,7 +67,7 @@ struct Relay {
     services: Arc<Inner>,
     within: Duration,
     losses: Arc<Losses>,
-    /// Replaces the plain mailbox if the node has a trace hook.
+    /// The mailbox that is used instead of the plain one if the node has a trace hook.
     traced: Option<TracedMailbox<Self>>,
 }
 
@@ -95,7 +95,8 @@ where
     }
 }
 
-/// A handler response that forwards the message and takes its result from the registered actor.
+/// A handler response that forwards the message to the registered actor, and replies with that actor's
+/// result.
 struct Forwarded<M> {
     to: Result<Service<M>, NotFound>,
     msg: M,
@@ -154,14 +155,14 @@ fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losse
     });
 }
 
-/// Logs the messages that one `Recipient` loses, because a `Recipient` cannot return the reason. The first
-/// loss of each kind is logged immediately. After that, one line per minute reports the number of suppressed
-/// losses.
+/// Logs the messages that a `Recipient` fails to deliver, because a `Recipient` cannot return the reason to
+/// the sender. The first failure of each kind is logged immediately. After that, at most one line per minute
+/// is logged, with the number of suppressed failures.
 struct Losses {
     node: NodeId,
     name: Box<str>,
     kind: &'static str,
-    /// The time of the last line about each kind of loss, and the number of losses since then.
+    /// For each kind of failure, when it was last logged and how many messages have been lost since then.
     last: Mutex<BTreeMap<&'static str, (Instant, u64)>>,
 }
 

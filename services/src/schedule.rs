@@ -23,7 +23,8 @@ use self::input::Input;
 use self::interval::Interval;
 use self::zone::Zone;
 
-/// 4999-01-01 UTC, in milliseconds since 1970. Occurrences end here, because croner stops in the year 5000.
+/// The latest time at which a schedule can occur: 4999-01-01 UTC, in milliseconds since 1970. The limit
+/// exists because the `croner` crate stops searching in the year 5000.
 const END_OF_CALENDAR: u64 = 95_586_048_000_000;
 
 /// The times at which a job is due: a cron expression or a fixed interval.
@@ -94,8 +95,8 @@ impl Schedule {
         }
     }
 
-    /// Returns a schedule that occurs at each multiple of `interval` since 1970 UTC, so that all replicas
-    /// agree on the occurrences, whenever they started.
+    /// Returns a schedule that occurs at each multiple of `interval` since 1970 UTC. All replicas therefore
+    /// agree on the occurrences, regardless of when they started.
     ///
     /// The interval is rounded down to whole milliseconds. It must be at least 100 ms and at most 100 years.
     /// Otherwise, the schedule has no occurrences, and scheduling a job with it fails.
@@ -138,7 +139,8 @@ impl Schedule {
         UNIX_EPOCH.checked_add(Duration::from_millis(next))
     }
 
-    /// Rejects an interval that is out of range, which [`every`](Self::every) cannot do itself.
+    /// Returns an error if the interval is out of range. The check is separate because [`every`](Self::every)
+    /// cannot return an error.
     pub(crate) fn check(&self) -> Result<(), ScheduleError> {
         match &self.0 {
             Kind::Cron(_) => Ok(()),

@@ -1,7 +1,7 @@
-//! Scheduled jobs: one run for each occurrence of a [`Schedule`](crate::Schedule), on one replica.
+//! Scheduled jobs, which run on one replica for each occurrence of a [`Schedule`](crate::Schedule).
 //!
-//! A job combines two existing mechanisms. The claim of `while_claimed` selects the replica that runs it, and a shared
-//! map or a row of the register holds its record.
+//! A job combines two existing mechanisms. A claim, as in `while_claimed`, selects the replica that runs the
+//! job. A shared map or a row of the register stores the job's progress, which is called its record.
 //!
 //! ```text
 //!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop or a lost claim
@@ -11,8 +11,8 @@
 //!                                   └──────────────────┴────► save the start, run the job, save the result
 //! ```
 //!
-//! `record` and `plan` are rules without I/O or a clock. `turn` applies them while this replica holds the claim, and
-//! `task` supervises the job from its start to its end.
+//! `record` and `plan` contain the scheduling rules, without I/O or a clock. `turn` applies those rules while
+//! this replica holds the claim, and `task` supervises the job from its start to its end.
 
 mod builder;
 mod candidate;

@@ -19,8 +19,8 @@ const MAX_IDLE_CONNECTIONS: usize = 4;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
                       (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)";
-/// Each read checks whether the server is read-only, because a pooler can move a connection to another
-/// server.
+/// The query that reads a name's row. It also checks whether the server is read-only, because a connection
+/// pooler can move a connection to another server at any time.
 const READ: &str = "SELECT current_setting('transaction_read_only')::bool, coalesce(number, 0), coalesce(value, '') \
                     FROM (SELECT) AS one LEFT JOIN memberlist_register ON name = $1";
 const INSERT: &str = "INSERT INTO memberlist_register (name, number, value) VALUES ($1, $2 + 1, $3) \
@@ -155,14 +155,16 @@ impl Register for PostgresRegister {
     }
 }
 
-/// Omits the whole connection string, because parts of an unescaped password can end up in other fields.
+/// Prints no part of the connection string, because fragments of an unescaped password can be parsed as other
+/// fields.
 impl fmt::Debug for PostgresRegister {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresRegister").finish_non_exhaustive()
     }
 }
 
-/// The parameters of a statement with their types, which avoids a named prepared statement.
+/// The parameters of a statement and their SQL types. Passing the types avoids the need for a named prepared
+/// statement.
 type Values<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
 /// A connection to the server. The call that uses the connection also drives its I/O, so dropping the call
@@ -172,8 +174,8 @@ struct Connection {
     traffic: BoxFuture<'static, Result<(), tokio_postgres::Error>>,
 }
 
-/// A guard for a call in progress. If the call fails or is cancelled, the guard closes the idle connections.
-/// They lead to the same server, and each could make a later call time out.
+/// A guard for a register call in progress. If the call fails or is cancelled, the guard closes all idle
+/// connections, because they lead to the same server and could each make a later call time out.
 struct CallGuard<'a> {
     register: &'a PostgresRegister,
     succeeded: bool,

@@ -1,12 +1,13 @@
 //! Replication of registry entries between nodes.
 //!
-//! Each node numbers its own changes, and an entry has the number of the change that created it. A copy is
-//! correct if it includes all changes up to its version. A copy is updated in one of two ways:
+//! Each node gives its own changes consecutive version numbers. An entry's registration number is the version
+//! of the change that created it. Peers keep a copy of each node's entries, and a copy is correct if it
+//! includes all changes up to its version. A copy is updated in one of two ways:
 //!
 //! - **Changes** that directly follow the copy's version.
-//! - **Pages** of a snapshot of all current entries, if the log does not reach back far enough. Each page is
-//!   at least as new as the version sent with the first page. The changes since that version follow the
-//!   pages, and are skipped if a page already included them.
+//! - **Pages** of a snapshot of all current entries, if the change log does not reach back far enough. Each
+//!   page is at least as new as the version sent with the first page. The changes since that version follow
+//!   the pages, and are skipped if a page already included them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -21,11 +22,11 @@ use crate::entry::Record;
 /// in less than a millisecond, and is within the limits of any node.
 const MAX_PAGE_BYTES: usize = 32 << 10;
 
-/// The size of a change apart from its strings, in bytes.
+/// The size of a change in bytes, excluding its strings.
 const CHANGE_OVERHEAD: usize = 24;
 
-/// The registry keeps copies for at most twice the number of present nodes plus this number. Updates about
-/// further nodes are dropped.
+/// Limits the number of nodes whose entries are stored, including nodes that are not members. The limit is
+/// this value plus twice the number of members. Updates about further nodes are dropped.
 const MAX_UNKNOWN_NODES: usize = 1024;
 
 /// The version of the sender's copy of one node's entries.
@@ -35,7 +36,8 @@ pub(crate) struct NodeVersion {
     pub(crate) name: String,
     pub(crate) run: u64,
     pub(crate) version: u64,
-    /// While a snapshot is being received, the last entry number that its pages have covered.
+    /// The highest registration number covered by the snapshot pages received so far. `None` unless a
+    /// snapshot is being received.
     pub(crate) covered: Option<u64>,
 }
 
@@ -48,7 +50,8 @@ impl Change {
     }
 }
 
-/// Returns the leading items until `max_bytes` bytes are used up. The last item may exceed the limit.
+/// Collects items from the start of `items` until their total size reaches `max_bytes`. The last item may
+/// take the total over the limit.
 fn page<T>(items: impl Iterator<Item = T>, mut max_bytes: usize, len: impl Fn(&T) -> usize) -> Vec<T> {
     let fits = |item: &T| {
         let fits = max_bytes > 0;
@@ -84,7 +87,8 @@ impl Update {
 pub(crate) enum UpdatePayload {
     /// The changes starting at the given version.
     Changes(u64, Vec<Change>),
-    /// The entries with numbers above `after`, as of `version`. `ends` is set on the last page.
+    /// One page of a snapshot taken at `version`. It holds entries whose registration numbers are above
+    /// `after`. `ends` is set on the last page.
     Page { version: u64, after: u64, entries: Vec<(u64, Record)>, ends: bool },
 }
 
@@ -179,19 +183,20 @@ impl Registry {
         }
     }
 
-    /// Returns the versions of the present nodes that have registered anything.
+    /// Returns the locally known registry version of each current member that has registered anything.
     pub(crate) fn digest(&self) -> Vec<NodeVersion> {
         let present = self.nodes.iter().filter(|(_, copy)| copy.present && copy.version > 0);
         present.map(|(id, copy)| known(id, copy)).collect()
     }
 
-    /// Returns the versions of the given nodes.
+    /// Returns the locally known registry version of each of the given nodes.
     pub(crate) fn known<'i>(&self, nodes: impl IntoIterator<Item = &'i NodeId>) -> Vec<NodeVersion> {
         let none = NodeEntries::default();
         nodes.into_iter().map(|id| known(id, self.nodes.get(id).unwrap_or(&none))).collect()
     }
 
-    /// Records the versions that a peer has. Returns whether the local registry is missing anything.
+    /// Records the registry versions that a peer has reported. Returns whether the local registry is missing
+    /// any changes.
     pub(crate) fn is_behind(&mut self, others: &[NodeVersion]) -> bool {
         let mut behind = false;
         for other in others {
@@ -202,24 +207,26 @@ impl Registry {
         behind
     }
 
-    /// Returns the versions of all nodes.
+    /// Returns the locally known registry version of every node.
     pub(crate) fn all_known(&self) -> Vec<NodeVersion> {
         self.nodes.iter().map(|(id, copy)| known(id, copy)).collect()
     }
 
-    /// Returns the present nodes whose copies are known to be incomplete.
+    /// Returns the current members for which some entries are known to be missing locally.
     pub(crate) fn incomplete(&self) -> Vec<NodeId> {
         let present = self.nodes.iter().filter(|(_, copy)| copy.present && copy.is_incomplete());
         present.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Returns the present nodes whose copies have not been confirmed since they joined or returned.
+    /// Returns the current members whose entries have not been confirmed as up to date since the member
+    /// joined or rejoined.
     pub(crate) fn unconfirmed(&self) -> Vec<NodeId> {
         let present = self.nodes.iter().filter(|(_, copy)| copy.present && !copy.is_confirmed);
         present.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Marks the copy of a node as current, and lists the claims that were waiting for this confirmation.
+    /// Marks the local copy of a node's entries as up to date. The node's claims that were hidden until this
+    /// confirmation become visible, unless they lose to another claim.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         if !std::mem::replace(&mut copy.is_confirmed, true) {
@@ -231,13 +238,14 @@ impl Registry {
         }
     }
 
-    /// Returns the highest version that anyone has announced for a node.
+    /// Returns the highest version of `node`'s entries that the node or any peer has announced.
     pub(crate) fn announced(&self, node: &NodeId) -> u64 {
         self.nodes.get(node).map_or(0, |copy| copy.announced)
     }
 
-    /// Records that a node has sent all its entries. If a peer announced a higher version before the request,
-    /// that announcement was wrong and is discarded.
+    /// Records that `node` has sent all its entries. `announced` is the highest version that had been
+    /// announced for the node when the request was sent. If that version is higher than the one received, the
+    /// announcement was wrong and is discarded.
     pub(crate) fn has_all_of(&mut self, node: &NodeId, announced: u64) {
         if let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.announced == announced) {
             copy.announced = copy.version;
@@ -248,13 +256,13 @@ impl Registry {
         self.nodes.iter().filter(|(_, copy)| copy.present).map(|(id, _)| id)
     }
 
-    /// Returns the number of present nodes.
+    /// Returns the number of current members.
     pub(crate) fn members(&self) -> usize {
         self.present_nodes().count()
     }
 
-    /// Returns the version of the first change, and the local changes starting at version `from`. If there
-    /// are none, or the log does not reach back that far, returns the next version and an empty list.
+    /// Returns `from` and this node's own changes starting at that version. If there are no such changes, or
+    /// the log does not reach back that far, returns the next unused version and an empty list.
     pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {
         let next = self.version(own) + 1;
         let changes = self.nodes.get(own).and_then(|copy| copy.since(from));
@@ -263,8 +271,9 @@ impl Registry {
         (if changes.is_empty() { next } else { from }, changes)
     }
 
-    /// Returns the updates for a peer that has the versions `theirs`, and whether more updates remain. If
-    /// `of_all` is set, this includes the present nodes that `theirs` does not mention.
+    /// Returns the updates that a peer is missing, given the versions `theirs` that it reported, and whether
+    /// more updates remain. If `of_all` is set, the updates also cover the members that `theirs` does not
+    /// mention.
     pub(crate) fn missing(&self, theirs: &[NodeVersion], of_all: bool) -> (Vec<Update>, bool) {
         let asked: BTreeMap<NodeId, &NodeVersion> = theirs.iter().map(|known| (known.id(), known)).collect();
         let (mut updates, mut max_bytes, mut more) = (Vec::new(), MAX_PAGE_BYTES, false);
@@ -296,8 +305,8 @@ fn known(id: &NodeId, copy: &NodeEntries) -> NodeVersion {
 }
 
 impl NodeEntries {
-    /// Returns the next update for a copy at `version`. The update has about `max_bytes` bytes at most, but
-    /// includes at least one change or entry.
+    /// Returns the next update for a peer whose copy of these entries is at `version`. The update is limited
+    /// to about `max_bytes` bytes, but always includes at least one change or entry.
     fn payload(&self, version: u64, covered: Option<u64>, max_bytes: usize) -> UpdatePayload {
         if covered.is_none()
             && let Some(changes) = self.since(version + 1)
@@ -325,7 +334,7 @@ impl UpdatePayload {
         }
     }
 
-    /// Returns whether applying this update brings a copy up to `version`.
+    /// Returns whether this update contains all remaining changes up to `version`.
     fn is_all(&self, version: u64) -> bool {
         match self {
             Self::Changes(first, changes) => first + changes.len() as u64 > version,

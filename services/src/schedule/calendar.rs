@@ -13,11 +13,12 @@ use super::zone::Zone;
 
 const MAX_EXACT_COUNT: usize = 10_000;
 
-/// Every combination of date and weekday occurs within 28 years, unless they include the turn of a century.
+/// The period after which dates fall on the same weekdays again (28 years), plus a margin. The 28-year cycle
+/// holds except across the turn of a century.
 const CALENDAR_CYCLE_MILLIS: u64 = 29 * 366 * 86_400_000;
 
 pub(super) struct Calendar {
-    /// The canonical form of the fields.
+    /// The fields of the cron expression, in canonical form.
     fields: String,
     cron: Cron,
     has_fixed_times: bool,
@@ -37,7 +38,8 @@ impl Calendar {
             .map_err(|error| Problem::Unsupported(error.to_string()))?;
         let has_fixed_times = cron.determine_job_type() == JobType::FixedTime;
         let calendar = Self { fields, cron, has_fixed_times, zone };
-        // A search that finds nothing runs to the end of the calendar, so it starts near the end.
+        // Check that the expression occurs at all. Start near the end of the calendar, because a search that
+        // finds nothing scans all the way to the end.
         calendar.after(END_OF_CALENDAR - CALENDAR_CYCLE_MILLIS).ok_or(Problem::NeverOccurs)?;
         Ok(calendar)
     }
@@ -115,7 +117,8 @@ impl Calendar {
         }
     }
 
-    /// Moves a window backwards from `until`. Only forward searches are used, so the result agrees with `after`.
+    /// Returns the `n`-th latest occurrence in `(after, until]`, by moving a search window backwards from
+    /// `until`. Each window is searched forwards, so that the result is consistent with the `after` method.
     pub(super) fn nth_latest(&self, mut after: u64, mut until: u64, n: u32) -> Option<u64> {
         let mut missing = n as usize;
         let mut width = 1_000;

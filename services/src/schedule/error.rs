@@ -99,7 +99,7 @@ pub(super) enum Problem {
     ConflictingZone(String),
 }
 
-/// Limits the length of input that a message quotes.
+/// Truncates user input so that it can be quoted in an error message.
 pub(super) fn shorten(text: &str) -> String {
     match text.char_indices().nth(MAX_QUOTED_CHARS) {
         Some((end, _)) => format!("{}...", &text[..end]),

@@ -1,13 +1,14 @@
 //! Validates the fields of a cron expression and writes them in canonical form.
 //!
-//! croner receives only the canonical form. Its own errors do not name the field, it rejects full names, and
-//! the stored format must not change with its version.
+//! Only the canonical form is passed to the `croner` crate, for three reasons: its errors do not name the
+//! invalid field, it rejects full month and weekday names, and the stored format must not depend on its
+//! version.
 
 use super::error::{Problem, shorten};
 use super::input::MAX_INPUT_BYTES;
 
-/// The maximum length of the canonical form. It can be longer than the input, and must still be valid input
-/// with a zone prefix.
+/// The maximum length of a canonical cron expression, in bytes. The canonical form can be longer than the
+/// input, and must still fit the input limit after a time zone prefix is added.
 const MAX_CANONICAL_BYTES: usize = MAX_INPUT_BYTES - 100;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -53,14 +54,16 @@ const WEEKDAY: Field = Field {
     names: &["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"],
 };
 
-/// The second number for Sunday, which lets a range end on Sunday.
+/// The alternative weekday number for Sunday (besides 0), which lets a range end on Sunday.
 const LATE_SUNDAY: u8 = 7;
 
-/// Returns the expression with numbers instead of names, and without a second field of `0`.
+/// Returns the cron expression in canonical form: names are replaced by numbers, and the seconds field is
+/// omitted if it is `0`.
 pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
     let fields: &[&'static Field] = match words {
         [_, _, _, _, _] => &[&MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
-        // AWS has six fields with the year last, and requires `?` in the third or the fifth.
+        // AWS cron expressions have six fields with the year last, and require `?` in the third or fifth
+        // field.
         [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => return Err(Problem::AwsStyle),
         [_, _, _, "?", _, weekdays] if has_weekday_number(weekdays) => return Err(Problem::QuartzWeekday),
         [_, _, _, _, _, _] => &[&SECOND, &MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
@@ -83,7 +86,8 @@ fn has_weekday_number(field: &str) -> bool {
     field.split([',', '-']).any(|item| item.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// Distinguishes a field, even with values out of range, from the words of a command.
+/// Returns whether `word` looks like a cron field rather than part of a shell command. Values may be out of
+/// range.
 pub(super) fn resembles_field(word: &str) -> bool {
     let word = word.to_ascii_uppercase();
     let is_name = |name: &str| MONTH.named(name).or(WEEKDAY.named(name)).is_some();
@@ -95,8 +99,8 @@ pub(super) fn resembles_field(word: &str) -> bool {
 }
 
 impl Field {
-    /// Returns the maximum step. A larger step would be misleading: `*/90` in the minute field would occur
-    /// every hour.
+    /// Returns the largest step allowed in this field. A larger step would be misleading: `*/90` in the
+    /// minute field would match every hour, not every 90 minutes.
     pub(super) fn max_step(&self) -> u8 {
         self.max - self.min + 1
     }
@@ -170,13 +174,14 @@ impl Field {
         (self.min..=max).contains(&value).then_some(value)
     }
 
-    /// Accepts any abbreviation of three or more letters, such as `TUES` and `SEPT`.
+    /// Returns the number of a month or weekday name. Accepts any abbreviation of three or more letters, such
+    /// as `TUES` and `SEPT`.
     fn named(&self, text: &str) -> Option<u8> {
         let mut values = self.names.iter().zip(self.min..);
         values.find(|(name, _)| text.len() >= 3 && name.starts_with(text)).map(|(_, value)| value)
     }
 
-    /// Returns the canonical number of a value outside a range.
+    /// Normalizes a value that is not part of a range, by writing weekday 7 (Sunday) as 0.
     fn single(&self, value: u8) -> u8 {
         if *self == WEEKDAY { value % LATE_SUNDAY } else { value }
     }

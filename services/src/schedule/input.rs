@@ -1,4 +1,5 @@
-//! Separates a schedule from what is pasted with it: quotes, comments, a zone prefix and a command.
+//! Extracts a schedule from pasted text, which may also contain quotes, comments, a time zone prefix and a
+//! command.
 
 use super::error::Problem;
 use super::field;
@@ -13,7 +14,8 @@ const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
 pub(super) struct Input {
     len: usize,
     zone: Option<String>,
-    /// The words after the zone, without any text that may be secret.
+    /// The words that follow the time zone prefix. Trailing text such as a command is excluded, because it
+    /// may contain secrets.
     words: Vec<String>,
     has_extra_text: bool,
 }

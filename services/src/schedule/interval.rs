@@ -10,10 +10,11 @@ use super::error::Problem;
 
 const DAY_MILLIS: u128 = 86_400_000;
 const MIN_MILLIS: u128 = 100;
-/// 100 years.
+/// The maximum interval (100 years), in milliseconds.
 const MAX_MILLIS: u128 = 36_525 * DAY_MILLIS;
 
-/// An interval, which may be out of range. Such an interval has no occurrences.
+/// The interval of a schedule. The value is not validated on construction, and an out-of-range interval has
+/// no occurrences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Interval {
     millis: u128,

@@ -15,7 +15,8 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// Input, and its canonical form. Job records store the canonical form, so it must not change.
+/// Pairs of a valid input and its canonical form. Job records store the canonical form, so it must not
+/// change.
 const ACCEPTED: &[(&str, &str)] = &[
     ("0 3 * * *", "0 3 * * *"),
     ("@Hourly", "0 * * * *"),

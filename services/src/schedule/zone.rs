@@ -4,14 +4,15 @@ use jiff::tz::{self, TimeZone, TimeZoneDatabase};
 
 use super::error::{Problem, shorten};
 
-/// Entries of a database that are not IANA zones. Their rules are undefined or differ between hosts.
+/// Names in a time zone database that are not IANA zones. They are rejected because their rules are undefined
+/// or differ between hosts.
 const NOT_ZONES: [&str; 4] = ["localtime", "posixrules", "Factory", "Etc/Unknown"];
 
 const MIN_SIMILARITY: f64 = 0.6;
 
 #[derive(Clone)]
 pub(super) struct Zone {
-    /// The name as the database spells it.
+    /// The zone's name, as spelled in the time zone database.
     pub(super) name: String,
     pub(super) rules: TimeZone,
 }
@@ -21,7 +22,8 @@ impl Zone {
         Self::find_in(tz::db(), name)
     }
 
-    /// Prefers the system's database, which receives updates without a rebuild of the application.
+    /// Looks up a time zone in the `system` database, and falls back to the bundled one. The system database
+    /// is preferred because it is updated without rebuilding the application.
     pub(super) fn find_in(system: &TimeZoneDatabase, name: &str) -> Result<Self, Problem> {
         let name = name.trim();
         let rules = system.get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok();

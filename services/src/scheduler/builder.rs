@@ -20,7 +20,8 @@ use crate::services::Services;
 
 const DEFAULT_POLICY: Policy = Policy { retries: 10, catch_up: 1 };
 
-/// The maximum value of `catch_up`, which bounds the occurrences that each planning step visits.
+/// The maximum value of `catch_up`. It limits how many occurrences the scheduler examines each time it plans
+/// the next step.
 const MAX_CATCH_UP: u32 = 1000;
 
 /// The reason why a job could not be scheduled.
@@ -41,7 +42,8 @@ pub enum JobError {
     /// The interval is too short or too long.
     #[error(transparent)]
     Schedule(#[from] ScheduleError),
-    /// The shared map of the job's record cannot be opened, for example because its file is locked.
+    /// The shared map that stores the job's progress cannot be opened, for example because its file is
+    /// locked.
     #[error("cannot open the job's record: {0}")]
     Record(ShareError),
     /// The calling thread has no actix system.
@@ -54,7 +56,7 @@ pub enum JobError {
 
 actix_memberlist::debug_as_display!(JobError);
 
-/// The settings of a job, apart from where its record is stored.
+/// The settings of a scheduled job, excluding the storage options.
 #[derive(Debug)]
 pub(super) struct JobSettings {
     pub(super) name: Arc<str>,
@@ -73,7 +75,8 @@ impl JobSettings {
     }
 }
 
-/// A scheduled job that has not been started: see [`Services::schedule`] and [`Numbered::schedule`].
+/// A builder that configures and starts a scheduled job. Created by [`Services::schedule`] or
+/// [`Numbered::schedule`].
 #[must_use = "the job is not scheduled until `run` is called"]
 pub struct ScheduleBuilder<S> {
     services: S,
@@ -114,8 +117,9 @@ impl Services {
 }
 
 impl Numbered {
-    /// Schedules a job like [`Services::schedule`], with its record in the register. The job runs on one replica even
-    /// in a partition, its record survives a stop of all replicas, and each run gets a fencing token.
+    /// Schedules a job like [`Services::schedule`], but stores the job's progress in the register. The job
+    /// runs on only one replica even during a partition, its progress survives a shutdown of all replicas,
+    /// and each execution receives a fencing token.
     ///
     /// ```
     /// # use actix_memberlist_services::{MemoryRegister, Schedule, Services, Term};
@@ -141,28 +145,34 @@ impl<S> ScheduleBuilder<S> {
         Self { services, settings, record_options: MapOptions::new() }
     }
 
-    /// Sets how often an occurrence is retried after an error, a panic or a crash. The default is 10. The delay starts
-    /// at one second, or a tenth of the period if that is shorter, and doubles up to five minutes. Retries end when the
-    /// next occurrence is due.
+    /// Sets the maximum number of retries for an occurrence after an error, a panic or a crash. The default
+    /// is 10.
+    ///
+    /// The first retry is delayed by one second, or by a tenth of the schedule's period if that is shorter.
+    /// The delay then doubles with each retry, up to five minutes. Retries end when the next occurrence is
+    /// due.
     pub fn retries(mut self, retries: u32) -> Self {
         self.settings.policy.retries = retries;
         self
     }
 
-    /// Sets how many missed occurrences are run after downtime or an overrun. The latest occurrences are run,
-    /// and all earlier occurrences are skipped. The default is 1, and values above 1,000 count as 1,000.
+    /// Sets how many missed occurrences are made up after downtime, or after the job ran longer than its
+    /// period. The most recent occurrences are run, and earlier ones are skipped. The default is 1, and the
+    /// value is capped at 1,000.
     ///
-    /// A delay of up to a minute while a replica stands by does not count as downtime, so all occurrences in
-    /// that time are run.
+    /// A delay of up to a minute is not treated as downtime if a standby replica was running, so all
+    /// occurrences in that time are run.
     #[doc(alias = "misfire", alias = "backfill")]
     pub fn catch_up(mut self, occurrences: u32) -> Self {
         self.settings.policy.catch_up = occurrences.min(MAX_CATCH_UP);
         self
     }
 
-    /// Sets how long after an occurrence the job counts as overdue if no run has succeeded. This only affects metrics,
-    /// alerts and `doctor`. The default is the period, limited to between 1 and 15 minutes, plus twice the duration of
-    /// the last successful run.
+    /// Sets how long the job may take to succeed after an occurrence is due, before it is reported as
+    /// overdue. This only affects metrics, alerts and `doctor`.
+    ///
+    /// The default is the sum of two durations: the schedule's period, clamped to between 1 and 15 minutes,
+    /// and twice the duration of the last successful run.
     pub fn overdue_after(mut self, allowance: Duration) -> Self {
         self.settings.overdue_after = Some(allowance);
         self
@@ -170,9 +180,9 @@ impl<S> ScheduleBuilder<S> {
 }
 
 impl ScheduleBuilder<Services> {
-    /// Keeps the job's record in a file, so that it survives a stop of all replicas. The directory must
-    /// exist, and each replica needs its own file for each job. This method opens the record, and waits up to
-    /// ten seconds for the node to join.
+    /// Stores the job's progress record in a file, so that it survives a shutdown of all replicas. The
+    /// directory must exist, and each replica needs its own file for each job. This method opens the file,
+    /// and waits up to ten seconds for the node to join the cluster.
     ///
     /// # Errors
     /// Returns [`JobError::Record`] if the file is damaged, locked or not writable. Also returns the errors
@@ -181,8 +191,9 @@ impl ScheduleBuilder<Services> {
         self.persist_with(MapOptions::new().persist(path)).await
     }
 
-    /// Opens the record like [`persist`](Self::persist), with the options of its shared map. Tests in virtual
-    /// time use this with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire.
+    /// Works like [`persist`](Self::persist), but accepts options for the shared map that stores the job's
+    /// progress record. Tests in virtual time use this with `MapOptions::persist_in_memory`. Do not set a
+    /// TTL, because the record would expire.
     ///
     /// # Errors
     /// Returns the same errors as [`persist`](Self::persist).

@@ -9,9 +9,9 @@ use crate::keyed::{self, Numbered, OnLeave, Term};
 use crate::services::Services;
 
 pub(super) enum Mode {
-    /// A claim in the registry.
+    /// The job runs on the replica that has claimed its name in the registry.
     Claim(Services),
-    /// A lease in the register.
+    /// The job runs on the replica that holds its lease in the register.
     Lease(Numbered),
 }
 
@@ -33,14 +33,16 @@ impl Mode {
     }
 }
 
-/// This replica's candidacy for a job, both while it stands by and while it holds the job.
+/// This replica's participation in the election of the replica that runs a job. It exists both while the
+/// replica is a standby and while it is the job's owner.
 pub(super) enum Candidate<'m> {
     Claim { services: &'m Services, name: &'m str },
     Lease(keyed::FencedCandidate),
 }
 
 impl Candidate<'_> {
-    /// Waits until this replica holds the job, and then runs `turn`. Returns `None` if it lost the job first.
+    /// Waits until this replica becomes the job's owner, and then runs `turn`. Returns `None` if the replica
+    /// loses ownership before `turn` finishes.
     pub(super) async fn take_turn<T>(
         &mut self,
         turn: impl AsyncFnOnce(Option<Term>) -> T,
@@ -54,7 +56,8 @@ impl Candidate<'_> {
         }
     }
 
-    /// Waits until a successor can take over without delay. A claim has already ended with its turn.
+    /// Gives up the job's lease, and waits until another replica can take over without delay. Does nothing in
+    /// claim mode, because the claim is released when `take_turn` returns.
     pub(super) async fn resign(self) {
         if let Self::Lease(candidate) = self {
             candidate.resign().await;

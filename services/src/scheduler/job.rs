@@ -1,4 +1,4 @@
-//! The state of a scheduled job on one replica, whether it holds the job or stands by.
+//! The state of a scheduled job on one replica, which is either the job's owner or a standby.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -15,24 +15,25 @@ use crate::job::RunCounter;
 use crate::schedule::Schedule;
 use crate::state::now;
 
-/// The maximum time between two reads of the record. It is well below the default for `overdue_after`.
+/// The maximum time between two reads of the job's record. It is well below the default for `overdue_after`,
+/// so that a stale record does not make the job look overdue.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_secs(15);
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Job {
     pub(super) node: WeakCluster,
     pub(super) settings: JobSettings,
-    /// The schedule as the record stores it.
+    /// This replica's schedule, in the string form that the job's record uses.
     pub(super) schedule_text: String,
     pub(super) store: Store,
     pub(super) monitor: Monitor,
     pub(super) runs: RunCounter,
     pub(super) scheduled_at: Instant,
-    /// The result of this replica's last run, until it is saved. It outlives a lost lease, so that a short
-    /// register outage does not cause a completed run to be repeated.
+    /// The result of this replica's last run, if it has not been saved yet. The result is kept even after the
+    /// lease is lost, so that a short register outage does not cause a completed run to be repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
-    /// Whether this replica has the claim or the lease.
+    /// Whether this replica currently owns the job, through a claim or a lease.
     pub(super) is_holder: Cell<bool>,
 }
 
@@ -63,7 +64,8 @@ impl Job {
         Ok(wall_clock(&self.running_node()?))
     }
 
-    /// Returns the record's schedule, which differs from this replica's while a deploy changes it.
+    /// Returns the schedule stored in the job's record. It can differ from this replica's schedule during a
+    /// deploy that changes the schedule.
     pub(super) fn schedule_in_force(&self, record: &Record) -> Cow<'_, Schedule> {
         let other = (record.schedule != self.schedule_text).then(|| record.schedule.parse().ok()).flatten();
         other.map_or(Cow::Borrowed(&self.settings.schedule), Cow::Owned)
@@ -100,7 +102,8 @@ impl Job {
         }
     }
 
-    /// Keeps the metrics of a standby replica current, until the node stops.
+    /// Rereads the job's record periodically to keep the metrics of a standby replica up to date. Returns
+    /// when the node stops.
     pub(super) async fn follow_record(&self) -> Stopped {
         let interval = self.settings.overdue_after.map_or(MAX_READ_INTERVAL, |allowance| allowance / 4);
         while self.running_node().is_ok() {

@@ -14,7 +14,8 @@ use super::time::{MINUTE, Millis, display, millis, system_time};
 use crate::schedule::Schedule;
 use crate::state::now;
 
-/// The bounds on the default delay before a job is overdue, excluding the allowance for the job's duration.
+/// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
+/// bound. Time for running the job is added after these bounds are applied.
 const MIN_ALLOWANCE: Millis = MINUTE;
 const MAX_ALLOWANCE: Millis = 15 * MINUTE;
 
@@ -25,7 +26,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Failure {
     Error,
     Panic,
-    /// The run has ended without a result.
+    /// The run ended without recording a result, for example because its node crashed.
     Lost,
 }
 
@@ -98,7 +99,7 @@ impl Monitor {
         metrics.overdue_at = overdue_at.map(system_time);
     }
 
-    /// Withdraws the gauges that would raise alerts for a job that is no longer scheduled.
+    /// Resets the gauges that would otherwise raise alerts after the job has been unscheduled.
     pub(super) fn clear(&self) {
         let mut metrics = self.metrics();
         (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);

@@ -4,13 +4,16 @@ use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::time::{MINUTE, Millis, SECOND};
 use crate::schedule::Schedule;
 
-/// A due occurrence that waits longer than this, with no run in progress, indicates downtime.
+/// The longest delay that is still treated as a handoff between replicas. If a due occurrence waits longer
+/// and the job is not running, the delay is treated as downtime.
 const MAX_HAND_OVER: Millis = MINUTE;
 
-/// The tolerance for a quick deploy, in which the successor may start shortly after the handoff began.
+/// How long after a handoff began the new replica may start without the gap being treated as downtime. This
+/// allows for a quick redeploy.
 const START_SLACK: Millis = 5 * SECOND;
 
-/// A job that falls further behind than this many periods, and more than a minute, cannot keep up.
+/// The backlog, in occurrences, at which a job is considered unable to keep up, provided that it is also more
+/// than a minute behind.
 const MAX_BACKLOG: u64 = 10;
 
 const FIRST_BACKOFF: Millis = SECOND;
@@ -22,18 +25,19 @@ pub(super) struct Policy {
     pub(super) catch_up: u32,
 }
 
-/// The times on this replica's clock that a decision depends on.
+/// The timestamps that the scheduler needs to plan the next step, all read from this replica's clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Times {
     pub(super) now: Millis,
-    /// When this replica scheduled the job.
+    /// When the application scheduled the job on this replica.
     pub(super) scheduled: Millis,
-    /// When this replica took the job over.
+    /// When this replica became the job's owner.
     pub(super) took_over: Millis,
 }
 
 impl Times {
-    /// Returns whether a wait that began at `since` was downtime, and not just a handoff.
+    /// Returns whether the delay since `since` should be treated as downtime rather than as a handoff between
+    /// replicas.
     fn is_downtime(self, since: Millis) -> bool {
         self.now.saturating_sub(since) > MAX_HAND_OVER || self.scheduled.saturating_sub(since) > START_SLACK
     }
@@ -58,7 +62,7 @@ impl SkipReason {
     }
 }
 
-/// Occurrences that never get a complete run.
+/// A range of occurrences that are skipped, so the job never completes for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Skip {
     pub(super) reason: SkipReason,
@@ -70,7 +74,8 @@ pub(super) struct Skip {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Attempt {
     pub(super) occurrence: Millis,
-    /// A retry is cancelled at this time, so that it does not delay the next occurrence.
+    /// The time at which this execution is cancelled, so that it does not delay the next occurrence. Set only
+    /// for a retry after a failure.
     pub(super) deadline: Option<Millis>,
     pub(super) spans_downtime: bool,
 }
@@ -80,17 +85,19 @@ pub(super) enum Step {
     WaitUntil(Millis),
     Run(Attempt),
     Skip(Skip),
-    /// Count the occurrences in the record's gap, if it has any.
+    /// Clear the record's gap (a period that no replica has handled), and report any occurrences in it as
+    /// skipped.
     CloseGap(Option<Skip>),
-    /// The record shows a run that has ended without a result.
+    /// Record a failure, because the job is marked as running although its execution ended without a result.
     RecordLostRun,
     /// Undo a reset of the record that was caused by a clock that was behind.
     Undo(Jump),
-    /// The previous schedule has no occurrence left, and this replica's schedule applies after this time.
+    /// Switch to this replica's schedule for occurrences after the given time. The previous schedule has no
+    /// due occurrences left.
     ChangeSchedule(Millis),
 }
 
-/// The schedule of the record, and whether this replica has a different one.
+/// The schedule stored in the job's record, and whether this replica is configured with a different schedule.
 #[derive(Clone, Copy)]
 pub(super) struct InForce<'s> {
     pub(super) schedule: &'s Schedule,
@@ -112,7 +119,8 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
     match record.latest {
         Some(Occurrence { state: State::Running, .. }) => Step::RecordLostRun,
         Some(latest @ Occurrence { state: State::Unfinished, .. }) => repeat(latest, next, policy, times),
-        // Without the fixed limit, a job that is always due would keep its old schedule.
+        // Compare with the fixed takeover time, not the current time. Otherwise a job that is always due
+        // would keep its old schedule.
         _ if in_force.is_replaced && next > times.took_over => {
             let hand_over_began = times.scheduled.max(times.took_over.saturating_sub(MAX_HAND_OVER));
             Step::ChangeSchedule(hand_over_began.max(record.handled_until()))
@@ -154,7 +162,7 @@ fn backoff(failures: u32, period: Millis) -> Millis {
     FIRST_BACKOFF.min(period / 10).saturating_mul(2u64.saturating_pow(failures - 1)).min(MAX_BACKOFF)
 }
 
-/// Plans the oldest occurrence that is due, which is `next`.
+/// Decides whether to run or skip `next`, the oldest occurrence that is due.
 fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Policy, times: Times) -> Step {
     let (now, run) =
         (times.now, Step::Run(Attempt { occurrence: next, deadline: None, spans_downtime: false }));
@@ -232,7 +240,8 @@ mod tests {
         assert_eq!([1, 2].map(|n| backoff(n, SECOND)), [100, 200]);
     }
 
-    /// Operators can edit the row in a register.
+    /// Checks that planning copes with arbitrary records, because operators can edit a job's row in the
+    /// register.
     #[test]
     fn no_record_causes_a_panic_or_an_early_run() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);

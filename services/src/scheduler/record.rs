@@ -1,6 +1,8 @@
-//! The record of a scheduled job, which tells a successor what has been done.
+//! The progress record of a scheduled job. It tells the next replica that takes over the job which
+//! occurrences have been handled.
 //!
-//! It is stored as JSON in the register and in map files. Later releases may only add fields with defaults.
+//! The record is stored as JSON in the register and in map files. Later releases may only add fields with
+//! defaults.
 
 use std::cmp::Reverse;
 
@@ -9,24 +11,25 @@ use serde::{Deserialize, Serialize};
 use super::time::{DAY, HOUR, Millis};
 use crate::keyed::Term;
 
-/// A record that is further ahead of the local clock than this is reported.
+/// How far the timestamps in a job's record may be ahead of the local clock before a warning is logged.
 pub(super) const MAX_CLOCK_SKEW: Millis = HOUR;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) created: Millis,
-    /// The schedule that is in force, as a string.
+    /// The job's current schedule, in canonical string form.
     pub(super) schedule: String,
-    /// The schedule applies to the occurrences after this time.
+    /// The time from which the schedule applies. Only later occurrences are run.
     pub(super) since: Millis,
-    /// The number of changes that `latest` does not show.
+    /// A counter of the updates to this record that do not change `latest`. It orders such updates when
+    /// records are merged.
     pub(super) revision: u32,
-    /// The highest occurrence that was started or skipped.
+    /// The latest occurrence that was started or skipped.
     pub(super) latest: Option<Occurrence>,
-    /// The highest occurrence that was completed.
+    /// The latest occurrence that completed successfully.
     pub(super) last_success: Option<Success>,
     pub(super) jump: Option<Jump>,
-    /// A period whose occurrences no replica has run or counted yet.
+    /// A period whose occurrences no replica has run or reported as skipped yet.
     pub(super) gap: Option<Gap>,
     /// The fencing token of the last writer, if the record is stored in a register.
     pub(super) term: Option<Term>,
@@ -36,14 +39,15 @@ pub(super) struct Record {
 pub(super) struct Occurrence {
     pub(super) time: Millis,
     pub(super) state: State,
-    /// The number of runs that were started.
+    /// How many times the job has been started for this occurrence.
     pub(super) attempts: u32,
-    /// The number of failed runs. A run interrupted by a leave does not count.
+    /// How many times the job has failed for this occurrence. An interruption by a graceful leave is not a
+    /// failure.
     pub(super) failures: u32,
-    /// When the last run ended, and how long it took.
+    /// When the last execution for this occurrence ended. `duration` is how long it took.
     pub(super) ended: Millis,
     pub(super) duration: Millis,
-    /// Whether the job was down between two of the runs.
+    /// Whether there was downtime between two attempts to run this occurrence.
     pub(super) spans_downtime: bool,
 }
 
@@ -64,8 +68,9 @@ pub(super) struct Success {
     pub(super) duration: Millis,
 }
 
-/// The last time that the record moved forwards or backwards by more than [`MAX_CLOCK_SKEW`], and its state before
-/// that. If the cause was a wrong clock, a replica with a correct clock undoes the jump.
+/// The most recent jump of the record's time, forwards or backwards, by more than [`MAX_CLOCK_SKEW`]. It
+/// includes the record's state before the jump, so that a replica with a correct clock can undo a jump caused
+/// by a wrong clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Jump {
     pub(super) from: Millis,
@@ -80,7 +85,7 @@ pub(super) struct Gap {
     pub(super) until: Millis,
 }
 
-/// The end of a run.
+/// The outcome of one execution of a scheduled job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunOutcome {
     Completed,
@@ -119,10 +124,10 @@ impl Record {
         (self.latest.map(Occurrence::progress), self.revision, Reverse(self.since))
     }
 
-    /// Combines the records of several writers.
+    /// Merges the job records written by several replicas.
     ///
-    /// A replica that reached no holder creates its own record. If that record has overtaken an older one, the
-    /// occurrences between the two become a gap.
+    /// A replica that cannot reach any existing copy of the record creates a new one. If the new record has
+    /// progressed further than an older one, the period between the two is stored as a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
         let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;
         let after = records.iter().filter(|record| record.created < until).map(Self::handled_until).max();
@@ -131,7 +136,8 @@ impl Record {
         Some(Self { gap: gap.or(merged.gap), ..merged })
     }
 
-    /// Combines two records by their occurrences. The times at which they were written do not matter.
+    /// Merges two records, preferring the one whose latest occurrence has progressed further. The times at
+    /// which the records were written are ignored.
     pub(super) fn merge(self, other: Self) -> Self {
         let (created, last_success, term) = (
             self.created.min(other.created),
@@ -141,7 +147,7 @@ impl Record {
         Self { created, last_success, term, ..if other.rank() > self.rank() { other } else { self } }
     }
 
-    /// Returns the time up to which no new occurrence will be started.
+    /// Returns the time up to which all occurrences have been started or skipped.
     pub(super) fn handled_until(&self) -> Millis {
         self.latest.map_or(self.since, |latest| latest.time.max(self.since))
     }
@@ -172,7 +178,7 @@ impl Record {
         }
     }
 
-    /// Records that the occurrences up to `time` get no further run.
+    /// Marks the occurrences up to `time` as skipped, so that they are not run or retried.
     pub(super) fn skip_until(&mut self, time: Millis) {
         if time.saturating_sub(self.handled_until()) > MAX_CLOCK_SKEW {
             self.jump = Some(self.jump_to(time));
@@ -196,7 +202,7 @@ impl Record {
         Jump { from: self.handled_until(), to, latest: self.latest, last_success: self.last_success }
     }
 
-    /// Returns the record as it was before its jump.
+    /// Returns the record as it was before the given time jump.
     pub(super) fn undo(&self, Jump { from, latest, last_success, .. }: Jump) -> Self {
         let mut record = Self { latest, last_success, jump: None, ..self.clone() };
         record.set_since(from);
@@ -208,8 +214,9 @@ impl Record {
         self.handled_until().saturating_sub(now) > MAX_CLOCK_SKEW
     }
 
-    /// Moves a record that is ahead back to the present. Returns `None` if it is more likely that the clock is behind,
-    /// because occurrences would then be repeated.
+    /// Returns a copy of a record whose timestamps are in the future, rewound to `now`. Returns `None` if the
+    /// local clock is more likely to be wrong than the record, because rewinding would then repeat
+    /// occurrences.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
         if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
             return Some(self.undo(jump));

@@ -1,4 +1,4 @@
-//! The argument and the result of a scheduled job.
+//! The types that a scheduled job's closure receives and returns.
 
 use std::fmt::Display;
 use std::time::{Instant, SystemTime};
@@ -14,38 +14,42 @@ pub(super) struct Stop {
 
 pub(super) type StopSignal = watch::Receiver<Option<Stop>>;
 
-/// One run of a scheduled job. Clones can be sent to other tasks and threads.
+/// Information about one execution of a scheduled job, passed to the job's closure. Clones can be sent to
+/// other tasks and threads.
 #[derive(Clone, Debug)]
 pub struct Run {
     pub(super) scheduled_for: SystemTime,
     pub(super) attempt: u32,
     pub(super) previous_success: Option<SystemTime>,
-    /// Closed when the replica loses the job.
+    /// Signals a stop request. The channel is closed when this replica loses ownership of the job.
     pub(super) stop: StopSignal,
 }
 
 impl Run {
-    /// Returns the time of the occurrence. It is the same on every replica and in every retry, so use it as the
-    /// idempotency key.
+    /// Returns the time for which this run was scheduled. The time is the same on every replica and in every
+    /// retry, so use it as the idempotency key.
     pub fn scheduled_for(&self) -> SystemTime {
         self.scheduled_for
     }
 
-    /// Returns 1 for the first run of an occurrence, and a higher number after a failure or an interruption.
+    /// Returns the attempt number for this occurrence. It starts at 1, and increases each time the job is
+    /// restarted after a failure or an interruption.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// Returns the [`scheduled_for`](Self::scheduled_for) of the last complete run, on any replica. A job that
-    /// processes everything since that time also covers skipped occurrences.
+    /// Returns the [`scheduled_for`](Self::scheduled_for) time of the last successful run on any replica. A
+    /// job that processes everything since that time also covers skipped occurrences.
     pub fn previous_success(&self) -> Option<SystemTime> {
         self.previous_success
     }
 
-    /// Returns true once the node is leaving, the job is being stopped, or this replica has lost the job.
+    /// Returns `true` once the node is leaving, the job is being stopped, or this replica has lost ownership
+    /// of the job.
     ///
-    /// A run that cannot finish soon should then return an error. That does not count as a failure, and the successor
-    /// repeats the run. Returning `Ok` or `()` always completes the occurrence.
+    /// A job that cannot finish soon should then return an error. That error is not recorded as a failure,
+    /// and the next owner runs the occurrence again. Returning `Ok` or `()` always marks the occurrence as
+    /// completed.
     pub fn is_stop_requested(&self) -> bool {
         self.stop.borrow().is_some() || self.stop.has_changed().is_err()
     }
@@ -57,9 +61,10 @@ impl Run {
     }
 }
 
-/// The return type of a scheduled job: `()`, or a `Result` whose error makes the run fail.
+/// The return type of a scheduled job: either `()`, or a `Result` in which `Err` marks the run as failed.
 ///
-/// Results can be nested, as those of `tokio::time::timeout` and `spawn_blocking` are. An error at any level counts.
+/// Results can be nested, like those returned by `tokio::time::timeout` and `spawn_blocking`. An error at any
+/// level fails the run.
 #[diagnostic::on_unimplemented(
     message = "a scheduled job must return `()` or `Result<(), E>`, but this job returns `{Self}`",
     note = "discard the value of a `Result` with `.map(drop)`"

@@ -12,10 +12,11 @@ mod row;
 pub(super) use self::map::MapStore;
 pub(super) use self::row::RowStore;
 
-/// The prefix that precedes the job's name in the name of its shared map or register row.
+/// The prefix that is added to a job's name to form the name of its shared map or register row.
 const PREFIX: &str = "schedule/";
 
-/// The maximum length of a job's name, because the name of a shared map is limited to 64 bytes.
+/// The maximum length of a job's name, in bytes. The name and its prefix must fit the 64-byte limit on shared
+/// map names.
 pub(super) const MAX_JOB_NAME: usize = 64 - PREFIX.len();
 
 /// The version number of the register row when it was read. It is always 0 for a shared map.
@@ -29,7 +30,8 @@ pub(super) enum Store {
 }
 
 impl Store {
-    /// Opens the record. A replica must do this before it stands by, so that it can receive a handoff.
+    /// Opens the storage for the job's record. A replica must call this before it becomes a standby, so that
+    /// it receives the record from the current owner.
     pub(super) async fn open(&self) -> Result<(), String> {
         match self {
             Self::Map(map) => map.open().await.map(drop).map_err(|error| error.to_string()),
@@ -37,7 +39,8 @@ impl Store {
         }
     }
 
-    /// Fetches what earlier holders of the job have written. After an error, the record may be incomplete.
+    /// Fetches the job's record from the other replicas, to learn what previous owners have written. After an
+    /// error, the local record may be incomplete.
     pub(super) async fn read_holders(&self) -> Result<(), String> {
         match self {
             Self::Map(map) => map.read_holders().await,
@@ -52,8 +55,8 @@ impl Store {
         }
     }
 
-    /// Saves a record that has advanced. Returns false if another replica has written since `version`. After an error,
-    /// the same call can be repeated.
+    /// Saves a record that has progressed beyond the stored one. Returns `false` if another replica has
+    /// written the record since `version` was read. The call can safely be retried after an error.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.save(record).await.map(|()| true).map_err(|error| error.to_string()),
@@ -61,7 +64,8 @@ impl Store {
         }
     }
 
-    /// Saves a record that has moved backwards, and that a merge would therefore discard.
+    /// Overwrites the stored record with one that has been rewound. `save` cannot be used for this, because
+    /// merging would discard the rewound record.
     pub(super) async fn replace(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.replace(record).await.map(|()| true).map_err(|error| error.to_string()),

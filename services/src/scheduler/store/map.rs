@@ -1,7 +1,8 @@
-//! A job's record in a shared map.
+//! Stores a job's record in a shared map.
 //!
-//! The last write to a key wins, by the clock of its writer. Each writer therefore has its own key, and readers merge
-//! all values by occurrence.
+//! A shared map resolves conflicts by last-writer-wins, using the writers' clocks. To avoid depending on
+//! clocks, each node writes to its own key, and readers merge all values according to how far the job has
+//! progressed.
 
 use std::cell::RefCell;
 use std::future::pending;
@@ -17,13 +18,16 @@ use crate::inner::Inner;
 use crate::scheduler::record::Record;
 use crate::state::now;
 
-/// How long a write waits for the other holders, and for the file.
+/// How long a write waits to be replicated to the other nodes that hold the shared map, and to be saved to
+/// the map's file.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a takeover waits for holders that do not answer.
+/// How long a replica that takes over the job waits for unresponsive peers to send their copies of the
+/// record.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reading starts again after this time, so that it stops waiting for a holder that has become unreachable.
+/// The timeout for one attempt to read the record from peers. Each new attempt stops waiting for peers that
+/// have become unreachable.
 const READ_ROUND: Duration = Duration::from_millis(2500);
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -82,7 +86,7 @@ impl MapStore {
     pub(super) async fn save(&self, record: &Record) -> Result<(), ShareError> {
         let map = self.open().await?;
         self.insert(&map, record)?;
-        // Until the holders have the new value, they need the old ones. A failed flush is retried by the map.
+        // Keep the old values until all replicas have the new value. The map retries a failed flush.
         if map.flush(FLUSH_TIMEOUT).await.is_complete() {
             let view = self.node()?.view();
             for (writer @ (name, run), old) in &map.to_vec() {

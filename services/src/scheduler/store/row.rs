@@ -1,4 +1,5 @@
-//! A job's record in a row of the register. The placement has another row, so runs do not disturb the lease.
+//! Stores a job's record in a row of the register. The job's lease is in a separate row, so saving the record
+//! does not interfere with the lease.
 
 use std::panic::AssertUnwindSafe;
 
@@ -32,7 +33,8 @@ impl RowStore {
     pub(super) async fn save(&self, Version(number): Version, record: &Record) -> Result<bool, String> {
         let register = &self.numbering.register;
         let value = serde_json::to_vec(record).map_err(|error| error.to_string())?;
-        // An earlier call may have written the value although it failed. The term makes the value unique.
+        // An earlier call may have written the value although it returned an error. The fencing token makes
+        // the value unique.
         Ok(self.call(register.compare_and_swap(&self.name, number, value.clone())).await?
             || self.call(register.read(&self.name)).await?.1 == value)
     }
