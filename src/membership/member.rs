@@ -20,8 +20,9 @@ pub use crate::membership::{
 /// Maximum length of a node name, in bytes.
 pub const MAX_NAME: usize = 255;
 
-/// Maximum incarnation of a member when it is first seen. A well-behaved node never reaches this limit, which
-/// leaves enough higher numbers for refutations.
+/// The highest incarnation that is accepted from a previously unknown member. A well-behaved node never
+/// reaches this limit. The limit guarantees that the member can still increase its incarnation to refute
+/// suspicions.
 pub const MAX_FIRST_INCARNATION: u32 = 1 << 30;
 
 /// Identifies one instance of a node by its name and a random instance number (the "run").
@@ -40,11 +41,11 @@ impl NodeId {
         Self { name: name.into(), run }
     }
 
-    /// The wildcard instance number, which addresses a ping to any instance of a name. Random instance
-    /// numbers never have this value.
+    /// The wildcard instance number. A ping with this number is answered by the named node, whichever
+    /// instance of it is running. Randomly chosen instance numbers never have this value.
     pub const ANY_RUN: u64 = 0;
 
-    /// Creates an ID for the node `name` with a random instance number.
+    /// Creates an ID with the given name and a random instance number.
     #[doc(alias = "random")]
     pub fn drawn(name: impl Into<Name>, rng: &mut impl Rng) -> Self {
         let run: NonZeroU64 = rng.random();
@@ -63,10 +64,10 @@ impl NodeId {
         self.name.is_empty()
     }
 
-    /// Returns `true` if this node should respond to a ping addressed to `target`.
+    /// Returns `true` if the node with this ID should respond to a ping addressed to `target`.
     ///
-    /// The target matches if it equals this ID, has the same name and [`NodeId::ANY_RUN`], or is
-    /// [`NodeId::anybody`].
+    /// That is the case if `target` equals this ID, has the same name and the instance number
+    /// [`NodeId::ANY_RUN`], or is [`NodeId::anybody`].
     #[doc(alias = "matches")]
     pub fn answers_to(&self, target: &Self) -> bool {
         let is_match = self.name == target.name && (target.run == Self::ANY_RUN || self.run == target.run);
@@ -108,8 +109,8 @@ impl fmt::Debug for NodeId {
 pub enum MemberState {
     /// The member is believed to be running.
     Alive,
-    /// The member failed a probe but still has time to refute the suspicion. A suspect still counts as a
-    /// member of the cluster.
+    /// The member failed a probe but still has time to refute the suspicion. A suspect is still a member of
+    /// the cluster.
     Suspect,
     /// The member failed a probe and did not refute the suspicion in time.
     Dead,
@@ -118,7 +119,7 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    /// All states, ordered by their number in both wire formats.
+    /// All states, in the order of the numeric codes that represent them in both wire formats.
     pub(crate) const ALL: [Self; 4] = [Self::Alive, Self::Suspect, Self::Dead, Self::Left];
 
     /// Returns `true` if the state is `Alive` or `Suspect`.
@@ -199,21 +200,23 @@ impl Member {
 
     /// Returns the time at which the member started, according to its own clock.
     ///
-    /// Returns `None` if the member runs release 0.1.0, uses HashiCorp's wire format, or has tags and
-    /// metadata that leave no space for the start time.
+    /// Returns `None` if the member runs version 0.1.0 of this library or uses HashiCorp's wire format. Also
+    /// returns `None` if the member's tags and metadata are so large that the start time does not fit into
+    /// its alive message.
     pub fn started(&self) -> Option<SystemTime> {
         let seconds = self.start();
         (seconds != 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into()))
     }
 
-    /// Returns the start time to broadcast, in seconds since the Unix epoch, or 0 if it is unknown or does
-    /// not fit.
+    /// Returns the start time to broadcast, in seconds since the Unix epoch. Returns 0 if the time is
+    /// unknown, or if the tags and metadata leave no space for it.
     pub(crate) fn start(&self) -> u32 {
         let room = meta_len(&self.meta, &self.tags) + START <= MAX_META && !self.tags.contains_key("");
         if room { self.started } else { 0 }
     }
 
-    /// Returns the address in the form in which it was received.
+    /// Returns the member's address as it was received. An IPv4 address that arrived in IPv4-mapped IPv6 form
+    /// is returned in that form.
     pub(crate) fn addr_as_told(&self) -> SocketAddr {
         match self.addr.ip() {
             IpAddr::V4(ip) if self.in_sixteen => (ip.to_ipv6_mapped(), self.addr.port()).into(),
@@ -293,8 +296,8 @@ pub fn check_name(name: &str) -> Result<(), MemberError> {
 
 /// Validates that `addr` is a unicast address with a non-zero port.
 ///
-/// A loopback address is valid only if the `local` address is loopback too. Otherwise, every node that used
-/// the address would contact itself.
+/// A loopback address is valid only if the `local` address is a loopback address too. If a remote member
+/// advertised a loopback address, each node that tried to reach it would contact its own host instead.
 ///
 /// # Errors
 /// Returns [`MemberError::Address`] if the address is invalid.

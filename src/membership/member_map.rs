@@ -21,14 +21,14 @@ use smallvec::SmallVec;
 
 use crate::membership::{Member, MemberState};
 
-/// The page count doubles when the average number of members per page exceeds this value. Each entry uses 16
-/// bytes.
+/// Maximum average number of members per page (hash bucket). Above this load, the number of pages is doubled.
+/// Each entry in a page uses 16 bytes.
 const MAX_LOAD: usize = 16;
 
 /// Member count at which [`MemberMap::is_large`] becomes `true`.
 const LARGE_THRESHOLD: usize = 512;
 
-/// An entry in a page. An empty entry has no member.
+/// An entry in a page (hash bucket). The entry is unused if `member` is `None`.
 #[derive(Clone, Default)]
 struct Entry {
     /// Hash of the member's name.
@@ -39,10 +39,11 @@ struct Entry {
 
 type Page = Arc<[Entry]>;
 
-/// Number of entries by which a full page grows.
+/// Number of entries to add to a page (hash bucket) when it is full.
 const PAGE_GROWTH: usize = 4;
 
-/// Number of pages per shelf. A map with fewer pages has a single, shorter shelf.
+/// Number of pages (hash buckets) that are grouped into one shared allocation, called a shelf. A map with
+/// fewer pages has a single, shorter shelf.
 const PAGES_PER_SHELF: usize = 32;
 
 /// A map from names to member records that is cheap to clone.
@@ -93,10 +94,10 @@ impl MemberMap {
         self.count(MemberState::Alive) + self.count(MemberState::Suspect)
     }
 
-    /// Returns a digest of the names, instances and incarnations of all alive and suspect members.
+    /// Returns a hash of the names, instance numbers and incarnations of all alive and suspect members.
     ///
-    /// Maps that agree on these values have the same digest. Maps that differ have the same digest with a
-    /// probability of 1 in 2^32.
+    /// Two maps that agree on these values have the same digest. If they differ, the probability that their
+    /// digests still match is 1 in 2^32.
     pub fn digest(&self) -> u32 {
         self.digest
     }
@@ -108,13 +109,13 @@ impl MemberMap {
         same_hash.filter_map(|entry| entry.member.as_ref()).find(|m| m.name() == name)
     }
 
-    /// Returns the "mark" of a name: a 32-bit hash that is the same in this map and its clones. Collisions
-    /// are rare but possible.
+    /// Returns a 32-bit hash of `name`, called its mark, which can be stored as a compact reference to a
+    /// member. This map and its clones compute the same mark for a name. Collisions are rare but possible.
     pub fn mark(&self, name: &str) -> u32 {
         self.hash(name)
     }
 
-    /// Returns the members whose names have the given [mark](Self::mark), sorted by name.
+    /// Returns the members whose names hash to the given [mark](Self::mark), sorted by name.
     pub fn marked(&self, mark: u32) -> SmallVec<[&Arc<Member>; 1]> {
         let mut members: SmallVec<_> = self
             .page(mark)
@@ -170,17 +171,18 @@ impl MemberMap {
         self.fingerprinted().map(|(_, member)| member)
     }
 
-    /// Iterates over all members, each with a fingerprint of its name, instance, incarnation and state.
+    /// Iterates over all members, each with a fingerprint: a hash of its name, instance number, incarnation
+    /// and state.
     ///
-    /// Nodes that agree on these values compute the same fingerprint. Nodes that disagree do so with a
-    /// probability of 1 in 2^32.
+    /// Nodes that agree on these values compute the same fingerprint. If they disagree, the probability that
+    /// their fingerprints still match is 1 in 2^32.
     pub(crate) fn fingerprinted(&self) -> impl Iterator<Item = (u32, &Arc<Member>)> {
         let entries = self.pages().flat_map(|page| page.iter());
         entries.filter_map(|entry| Some((entry.fingerprint, entry.member.as_ref()?)))
     }
 
-    /// Returns the records that were removed and added since the clone `old`, examining only the pages that
-    /// the maps do not share.
+    /// Compares this map with `old`, an earlier clone of it, and returns the removed records and the added
+    /// records. The comparison is fast because it skips the pages that the two maps still share.
     ///
     /// Returns `None` if there are more than `max` changes or the map has been rehashed.
     pub(crate) fn changes_since<'a>(
@@ -304,7 +306,8 @@ fn grow_page(page: &mut Page) -> Page {
     }
 }
 
-/// Returns a member's contribution to the digest. The digest does not distinguish suspect from alive.
+/// Returns the value that a member contributes to the map's digest. The value is the same whether the member
+/// is alive or suspect, and is zero if it is dead or has left.
 fn digest_part(state: MemberState, fingerprint: u32) -> u32 {
     if state.is_gone() { 0 } else { fingerprint ^ state as u32 }
 }

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// Maximum number of members with an alternative source address. An evicted member is pinged again the next
-/// time that it sends a message.
+/// Maximum number of members for which an alternative source address is remembered. If a member's entry is
+/// evicted, the member's next message triggers a ping that verifies the address again.
 const MAX_ENTRIES: usize = 16_384;
 
 /// The source addresses of members that send from an address other than their advertised address.
@@ -31,7 +31,8 @@ impl SenderAddresses {
         self.others.insert(pinged, from);
     }
 
-    /// Returns `true` if messages from `from` belong to the member whose advertised address is `member`.
+    /// Returns `true` if a message from the IP address `from` can be attributed to the member whose
+    /// advertised address is `member`.
     pub fn speaks(&self, member: SocketAddr, from: IpAddr) -> bool {
         member.ip() == from || self.others.get(&member) == Some(&from)
     }

@@ -1,9 +1,10 @@
-//! The suspicion timeout, which is the time that a suspect has to refute (Lifeguard, section IV.B).
+//! The suspicion timeout: how long a suspected member has to refute the suspicion before it is declared dead
+//! (Lifeguard, section IV.B).
 //!
 //! The timeout starts long and shrinks with each independent confirmation. If enough members find the
-//! suspect's host [unreachable](Evidence::Silent), the timeout becomes the maximum tolerated host pause,
-//! [`Config::frozen_host_limit`]. The timeout is never shorter than that limit unless the host has refused a
-//! connection.
+//! suspect's host [unreachable](Evidence::Silent), the timeout drops to [`Config::frozen_host_limit`], the
+//! longest time for which a host may be paused without being declared dead. The timeout is never shorter than
+//! that limit unless the host has refused a connection.
 
 use std::time::{Duration, Instant};
 
@@ -21,10 +22,11 @@ pub struct Bounds {
     pub min: Duration,
     /// The timeout without any confirmations.
     pub max: Duration,
-    /// Whether additional confirmations with [full evidence](Evidence::is_full) reduce the timeout below
-    /// `min`.
+    /// Whether the timeout can drop below `min` when more members than needed confirm the suspicion with
+    /// [conclusive evidence](Evidence::is_full).
     pub early: bool,
-    /// Whether the suspicion ends immediately once enough members report a refused connection.
+    /// Whether the suspect is declared dead immediately once enough members report that its host refused
+    /// their connections.
     pub refusals: bool,
 }
 
@@ -66,17 +68,17 @@ impl Bounds {
         Duration::from_millis(millis as u64).max(self.min)
     }
 
-    /// Returns the maximum number of accusers that can shorten the timeout, assuming that all have full
-    /// evidence.
+    /// Returns the number of accusing members beyond which further accusers do not shorten the timeout, even
+    /// if they all have conclusive evidence.
     fn max_effective_accusers(&self) -> u32 {
         if self.early && self.needed > 0 { 2 * (self.needed + 1) } else { self.needed + 1 }
     }
 
-    /// Returns the shortened timeout if more than `needed + 1` accusers, including the first, have full
-    /// evidence.
+    /// Returns a timeout below `min` if more than `needed + 1` members have reported conclusive evidence, or
+    /// `None` otherwise. `witnesses` is the number of such members, including the first accuser.
     ///
-    /// The timeout is `min * (needed + 1) / witnesses`, but at least half of `min`. The floor exists because
-    /// a wrongly suspected member needs time to receive the suspicion and spread its refutation.
+    /// The timeout is `min * (needed + 1) / witnesses`, but at least half of `min`. This lower bound gives a
+    /// wrongly suspected member time to learn of the suspicion and spread its refutation.
     fn early(&self, witnesses: u32) -> Option<Duration> {
         let enough = self.needed + 1;
         let counted = witnesses.min(self.max_effective_accusers());
@@ -89,7 +91,7 @@ impl Bounds {
     }
 }
 
-/// Maximum number of accusers that are counted, regardless of evidence.
+/// Maximum number of accusing members that one suspicion records, whatever their evidence.
 const MAX_ACCUSERS: u32 = 32;
 
 /// The state of one active suspicion.
@@ -101,24 +103,27 @@ pub struct Suspicion {
     last_confirmed: Instant,
     accuser: Name,
     confirmed_by: SmallVec<[Name; 4]>,
-    /// Number of accusers with full evidence, including the first accuser.
+    /// Number of members that have reported conclusive evidence, including the first accuser.
     witnesses: u32,
-    /// Bit set of the accusers whose connection was refused. Bit 0 is the first accuser.
+    /// Bit set of the accusers whose connection attempt was refused by the suspect's host. Bit 0 is the first
+    /// accuser.
     refused: u128,
     /// Bit set of the accusers that found the suspect's host unreachable.
     silent: u128,
-    /// Largest number of helpers that confirmed one accuser's report of an unreachable host.
+    /// The largest number of peers that have corroborated any single accuser's report that the host is
+    /// unreachable.
     silent_helpers: u8,
     /// Time of the first report of an unreachable host. The host may have accepted connections until then.
     silent_since: Instant,
-    /// The value of [`Config::frozen_limit`].
+    /// How long the suspect's host may be paused without being declared dead. Copied from
+    /// [`Config::frozen_limit`].
     frozen_limit: Option<Duration>,
-    /// Whether another instance claims the suspect's name.
+    /// Whether another node is trying to join under the suspect's name.
     claimed: bool,
 }
 
-/// Returns the bit for the accuser at index `place`. The limit on `suspicion_mult` keeps the number of
-/// accusers below 128.
+/// Returns the bit mask for the accuser at index `place`. A `u128` is wide enough because the upper limit on
+/// `suspicion_mult` keeps the number of accusers below 128.
 fn bit(place: usize) -> u128 {
     1_u128.checked_shl(place as u32).unwrap_or(0)
 }
@@ -126,10 +131,10 @@ fn bit(place: usize) -> u128 {
 /// The effect of an additional suspect message on a suspicion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Confirmation {
-    /// The message counts as a confirmation and should be broadcast.
+    /// The message is a new confirmation of the suspicion and should be broadcast.
     New,
-    /// The message does not count. Either its sender has already confirmed and has no new evidence, or there
-    /// are enough confirmations.
+    /// The message has no effect. Either its sender has already confirmed the suspicion and has no new
+    /// evidence, or the suspicion already has enough confirmations.
     Known,
 }
 
@@ -154,14 +159,15 @@ impl Suspicion {
         new
     }
 
-    /// Sets the maximum tolerated host pause. With `None`, reports of an unreachable host have no special
-    /// effect.
+    /// Sets how long the suspect's host may be paused without being declared dead. With `None`, reports of an
+    /// unreachable host are treated like ordinary confirmations.
     #[must_use]
     pub fn with_frozen_limit(self, limit: Option<Duration>) -> Self {
         Self { frozen_limit: limit, ..self }
     }
 
-    /// Records the result of an accuser's connection attempt.
+    /// Records whether the accuser at index `place` had its connection refused or found the suspect's host
+    /// unreachable.
     fn note_dial(&mut self, place: usize, evidence: Evidence) {
         match evidence {
             Evidence::Refused => self.refused |= bit(place),
@@ -197,7 +203,8 @@ impl Suspicion {
         if counts { Confirmation::New } else { Confirmation::Known }
     }
 
-    /// Adds a confirmation by `from` if it counts, and returns its effect.
+    /// Records a confirmation by the member `from`, unless the confirmation adds nothing new. Returns whether
+    /// it was recorded.
     pub fn confirm(&mut self, from: Name, evidence: Evidence, now: Instant) -> Confirmation {
         let weight = self.weigh(&from, evidence);
         if weight == Confirmation::New {
@@ -212,10 +219,10 @@ impl Suspicion {
         weight
     }
 
-    /// Records that another instance at a different address claims the suspect's name.
+    /// Records that another node at a different address is trying to join under the suspect's name.
     ///
-    /// The claim stands in for all missing confirmations, because nodes that know the new instance will not
-    /// confirm the suspicion.
+    /// The suspicion is then treated as fully confirmed, because peers that already know the new node will
+    /// never confirm a suspicion of the old one.
     pub fn claim(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.claimed, true) {
             self.last_confirmed = now;
@@ -243,30 +250,32 @@ impl Suspicion {
 
     /// Returns `true` if enough members found the suspect's host unreachable.
     ///
-    /// This requires more than `needed` members, including helpers. A single member is never enough, because
-    /// that member may be at fault itself.
+    /// More than `needed` members must agree, counting both the accusers and the peers that checked on their
+    /// behalf. A single member is never enough, because its own network may be at fault.
     pub fn is_silent(&self) -> bool {
         let members = self.silent.count_ones() + u32::from(self.silent_helpers);
         self.frozen_limit.is_some() && self.silent > 0 && members > self.bounds.needed.max(1)
     }
 
-    /// Returns [`Evidence::Silent`] for a single accuser if the host counts as unreachable.
+    /// Returns [`Evidence::Silent`] if enough members found the suspect's host unreachable, or `None`
+    /// otherwise. The evidence describes the single best-corroborated report.
     pub(crate) fn silence(&self) -> Option<Evidence> {
         self.is_silent().then_some(Evidence::Silent { helpers: self.silent_helpers })
     }
 
-    /// Returns `true` if the suspect's host has refused connections from enough accusers to end the
-    /// suspicion.
+    /// Returns `true` if the suspect's host has refused connections from so many accusers that the suspect
+    /// can be declared dead immediately.
     pub fn is_refused(&self) -> bool {
         self.bounds.refusals && self.bounds.needed > 0 && self.refused.count_ones() > self.bounds.needed
     }
 
-    /// Returns `true` if at least one accuser has [full evidence](Evidence::is_full).
+    /// Returns `true` if at least one accuser has [conclusive evidence](Evidence::is_full).
     pub fn is_witnessed(&self) -> bool {
         self.witnesses > 0
     }
 
-    /// Returns `true` if the accusers with full evidence alone would reduce the timeout to `min`.
+    /// Returns `true` if enough accusers have conclusive evidence to reduce the timeout to `min` without
+    /// counting any other confirmations.
     pub fn is_proven(&self) -> bool {
         self.bounds.needed > 0 && self.witnesses > self.bounds.needed
     }
@@ -286,9 +295,10 @@ impl Suspicion {
         (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
     }
 
-    /// Extends the deadline after a local stall that lasted `stall` and ended at `now`, and adds `grace`.
+    /// Extends the deadline after the local node was stalled for the duration `stall`, ending at `now`. The
+    /// deadline is extended by a further `grace`.
     ///
-    /// Events that happened during the stall are shifted only by the part of the stall that followed them.
+    /// A timestamp that was recorded during the stall is moved forward only by the remainder of the stall.
     pub fn postpone(&mut self, stall: Duration, grace: Duration, now: Instant) {
         for at in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
             *at += stall.min(now.saturating_duration_since(*at)) + grace;
@@ -375,13 +385,13 @@ mod tests {
         // Three accusers reduce the timeout to `min`, six reduce it to half of `min`, and a seventh has no
         // effect.
         assert_eq!(times[1..], [9000, 6750, 5400, 4500, 4500].map(ms));
-        // Accusers without full evidence cannot reduce the timeout below `min`.
+        // Accusers without conclusive evidence cannot reduce the timeout below `min`.
         let mut suspicion = Suspicion::new(bounds, "a".into(), HEARSAY, now);
         for from in ["b", "c", "d", "e", "f", "g"] {
             suspicion.confirm(from.into(), HEARSAY, now);
         }
         assert_eq!((suspicion.deadline() - now, suspicion.confirmed_by().len()), (ms(9000), 2));
-        // With `early` disabled, full evidence has no additional effect.
+        // With `early` disabled, conclusive evidence has no additional effect.
         let mut suspicion = Suspicion::new(Bounds { early: false, ..bounds }, "a".into(), FULL, now);
         for from in ["b", "c", "d", "e", "f", "g"] {
             suspicion.confirm(from.into(), FULL, now);
@@ -417,7 +427,8 @@ mod tests {
 
     const SILENT: Evidence = Evidence::Silent { helpers: 3 };
 
-    /// Starts a suspicion in a 100-member cluster with the LAN preset and a frozen limit of `limit` ms.
+    /// Starts a suspicion in a 100-member cluster with the LAN preset. A host may be paused for `limit`
+    /// milliseconds without being declared dead.
     fn suspicion(evidence: Evidence, limit: u64) -> (Suspicion, Instant) {
         let (now, bounds) = (Instant::now(), Bounds::new(&Config::lan(), 100));
         (Suspicion::new(bounds, "a".into(), evidence, now).with_frozen_limit(Some(ms(limit))), now)
@@ -429,7 +440,7 @@ mod tests {
         assert_eq!((silent.is_silent(), silent.deadline() - now), (true, ms(3000)));
         let off = silent.with_frozen_limit(None);
         assert_eq!((off.is_silent(), off.deadline() - now), (false, ms(48_000)));
-        // Even full evidence cannot reduce the timeout below the frozen limit.
+        // Even conclusive evidence cannot reduce the timeout below `frozen_limit`.
         let (mut stalled, now) = suspicion(FULL, 20_000);
         for name in ["b", "c", "d", "e", "f"] {
             assert_eq!(stalled.confirm(name.into(), FULL, now), Confirmation::New);

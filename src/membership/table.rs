@@ -57,7 +57,8 @@ use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
 
-/// Minimum interval between reports of the same name conflict, and between corrections sent to the same node.
+/// Rate limit for two kinds of message: the minimum interval between reports of the same name conflict, and
+/// between replies that correct the same node's outdated state.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between scans for expired tombstones.
@@ -73,7 +74,7 @@ pub struct Members {
     members: MemberMap,
     oldest: OldestMember,
     suspicions: Suspicions,
-    /// Timers for reaping dead and left members.
+    /// Timers that remove dead and left members from the table once their retention time has passed.
     reaping: TimerQueue<Name>,
     tombstones: Tombstones,
     unconfirmed_deaths: UnconfirmedDeaths,
@@ -81,13 +82,13 @@ pub struct Members {
     conflict_reports: KeyedRateLimit<Name>,
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
-    /// Time of the most recent leave. Cleared once the leaves have been rebroadcast for a member that missed
-    /// them.
+    /// Time at which a member most recently left the cluster. Reset to `None` after the leave messages have
+    /// been rebroadcast for a member that missed them.
     last_leave: Option<Instant>,
     leaving: bool,
     rev: u64,
     version: u64,
-    /// Time by which the last change to the present members should have spread to all nodes.
+    /// Time by which the latest change to the alive and suspect members should have spread to all nodes.
     settled: Instant,
     next_sweep: Instant,
 }
@@ -100,7 +101,7 @@ impl Members {
         let local = Arc::new(local);
         let mut members = MemberMap::new(key);
         members.put(local.clone());
-        // The interval is short enough that a node that repeats its suspicion after one probe interval gets
+        // Keep the interval short, so that a peer that repeats its suspicion after one probe interval gets
         // another response.
         let answers = KeyedRateLimit::new(ANSWER_INTERVAL.min(config.suspicion_base() / 2));
         Self {
@@ -236,7 +237,8 @@ impl Members {
         let accusation = running.accusation();
         let evidence = match accusation.evidence {
             _ if running.suspicion.is_refused() => Evidence::Refused,
-            // Too few accusers were refused for the dead message to cite refusal as its evidence.
+            // Too few accusers had their connections refused, so the dead message must not cite a refusal as
+            // evidence.
             Evidence::Refused => Evidence::Hearsay,
             other => other,
         };
@@ -245,19 +247,22 @@ impl Members {
         self.dead(&verdict, now, rng)
     }
 
-    /// Returns the decision to send a suspect its next reminder.
+    /// Returns a decision that sends the suspect `name` its next reminder, which prompts it to refute the
+    /// suspicion.
     fn remind_suspect(&mut self, name: &Name, now: Instant) -> Option<Decision> {
         let record = self.members.get(name).filter(|_| !self.leaving)?;
         let mut suspect = self.suspicion_message(record);
         if self.suspicions.remind(name, now)? == Reminder::Question {
-            // Every release responds to an outdated suspect message with its current incarnation.
+            // Ask for the current incarnation: all library versions send it in response to an outdated
+            // suspect message.
             suspect.incarnation = suspect.incarnation.saturating_sub(1);
         }
         let send = Some((record.addr, record.id.run(), Message::Suspect(suspect)));
         Some(Decision { send, ..Decision::default() })
     }
 
-    /// Returns the time at which a dead or left member is reaped.
+    /// Returns the time at which a dead or left member is removed from the table, or `None` for any other
+    /// member.
     fn reap_at(&self, member: &Member) -> Option<Instant> {
         let kept_for = match member.state {
             MemberState::Dead => self.config.dead_retention,
@@ -267,10 +272,10 @@ impl Members {
         Some(member.since + kept_for)
     }
 
-    /// Records that the instance `id` has acknowledged a ping.
+    /// Records that the node `id` has acknowledged a ping.
     ///
-    /// Returns `true` if the instance claims the name of a member that is still alive or suspect. The claim
-    /// then stands in for all confirmations of that member's suspicion.
+    /// Returns `true` if that node is trying to join under the name of a member that is still alive or
+    /// suspect. Any suspicion of the existing member is then treated as fully confirmed.
     pub fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
         let is_claimant = self.name_conflicts.answered(id, now);
         if is_claimant {

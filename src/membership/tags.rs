@@ -15,7 +15,7 @@ pub type Tags = BTreeMap<String, String>;
 
 /// A compact wrapper for a value that is usually empty.
 ///
-/// A default value uses only 8 bytes and no allocation. `Rare<Tags>` and `Rare<Bytes>` dereference to the
+/// An empty value takes only 8 bytes and does not allocate. `Rare<Tags>` and `Rare<Bytes>` dereference to the
 /// wrapped type.
 ///
 /// ```
@@ -166,7 +166,8 @@ impl PackedTags {
     }
 }
 
-/// Splits the start time from encoded tags. The time is 0 if absent.
+/// Splits encoded tags into the start time and the remaining tags. The start time is 0 if there is no start
+/// time tag.
 fn split_start(bytes: &[u8]) -> (u32, &[u8]) {
     // Parsed by hand for speed, because this runs for every alive message.
     let start = |bytes: &[u8; START]| {

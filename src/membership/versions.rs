@@ -32,8 +32,8 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// The versions that this library supports. It uses protocol version 1 with every node, and sends
-    /// messages from versions 2 to 4 only to nodes that support them.
+    /// The versions that this library supports. Protocol version 1 is used with every node. Messages that
+    /// were introduced in versions 2 to 4 are sent only to nodes that support them.
     pub const CURRENT: Self = Self {
         protocol: VersionRange { min: 1, max: 4, current: 1 },
         delegate: VersionRange { min: 0, max: 0, current: 0 },
@@ -45,7 +45,7 @@ impl Versions {
         delegate: VersionRange { min: 0, max: 0, current: 0 },
     };
 
-    /// Returns `true` if both ranges are valid.
+    /// Returns `true` if both the membership protocol range and the application protocol range are valid.
     #[doc(alias = "is_valid")]
     pub fn is_sound(self) -> bool {
         self.protocol.min > 0 && self.protocol.is_sound() && self.delegate.is_sound()

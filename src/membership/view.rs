@@ -18,12 +18,13 @@ pub struct View {
     rev: u64,
     local: Arc<Member>,
     members: MemberMap,
-    /// The members on probation, with the time at which each probation ends.
+    /// The members that flap damping has put on probation, each with the time at which its probation ends.
     probations: Arc<BTreeMap<Name, Instant>>,
     /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
     oldest: Option<Arc<Member>>,
-    /// Time from which the table has been stable long enough for digests to be comparable.
+    /// Time after which the membership has been unchanged for long enough that its digest can be compared
+    /// with a peer's digest.
     settled: Option<Instant>,
 }
 
@@ -34,13 +35,14 @@ impl View {
         Self { rev, local, members, probations, unreachable, oldest: None, settled: None }
     }
 
-    /// Sets the time from which [`View::digest`] returns a digest. `None` disables the digest.
+    /// Sets the earliest time at which [`View::digest`] returns a digest. `None` disables the digest.
     #[must_use]
     pub fn settled(self, at: Option<Instant>) -> Self {
         Self { settled: at, ..self }
     }
 
-    /// Sets the members on probation, with the time at which each probation is due to end.
+    /// Sets the members that flap damping has put on probation, each with the time at which its probation is
+    /// due to end.
     #[must_use]
     pub fn with_probations(self, probations: Arc<BTreeMap<Name, Instant>>) -> Self {
         Self { probations, ..self }
@@ -52,7 +54,8 @@ impl View {
         Self { unreachable, ..self }
     }
 
-    /// Sets the members on probation by name only. Use [`View::with_probations`] to set the end times too.
+    /// Sets the names of the members that flap damping has put on probation. Use [`View::with_probations`] to
+    /// also set the times at which the probations end.
     #[must_use]
     pub fn with_watched(self, watched: Arc<BTreeSet<Name>>) -> Self {
         let over = self.local.since;
@@ -127,8 +130,8 @@ impl View {
 
     /// Returns `true` if flap damping has put the named member on probation.
     ///
-    /// A member goes on probation if it dies again soon after returning, or is suspected too often. Although
-    /// the member is running, it stays dead until
+    /// A member goes on probation if it is declared dead again soon after returning, or is suspected too
+    /// often. Although the member is running, it remains listed as dead until
     /// [`Config::flap_probation`](crate::config::Config::flap_probation) has passed without a well-founded
     /// suspicion.
     #[doc(alias("flap damping", "quarantine"))]
@@ -136,8 +139,8 @@ impl View {
         self.probations.contains_key(name)
     }
 
-    /// Returns the time at which the named member's probation ends, or `None` if the member is not on
-    /// probation. A new suspicion extends the probation.
+    /// Returns the time at which the named member's flap damping probation ends, or `None` if the member is
+    /// not on probation. A new suspicion extends the probation.
     pub fn probation_end(&self, name: &str) -> Option<Instant> {
         self.probations.get(name).copied()
     }
@@ -178,11 +181,11 @@ impl View {
         })
     }
 
-    /// Returns the [digest](MemberMap::digest) of the members, or `None` if they changed within the last
-    /// [`Config::settling_time`](crate::config::Config::settling_time).
+    /// Returns the [digest](MemberMap::digest) of the membership, or `None` if the membership changed within
+    /// the last [`Config::settling_time`](crate::config::Config::settling_time).
     ///
-    /// Updates have finished spreading after that time. If two nodes still have different digests, gossip
-    /// alone will not reconcile them.
+    /// After that time, all updates should have finished spreading. If two nodes still have different
+    /// digests, gossip alone will not reconcile them.
     pub fn digest(&self, now: Instant) -> Option<u32> {
         self.settled.filter(|at| now >= *at).map(|_| self.members.digest())
     }

@@ -1,5 +1,5 @@
-//! Rules for alive messages, by which a member joins, returns, refutes, changes its address or claims a name
-//! that is in use.
+//! Rules for handling alive messages. A node sends an alive message to join or rejoin, to refute a suspicion,
+//! or to change its address. The message may also claim a name that is already in use.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -60,7 +60,8 @@ impl Members {
         if !higher && !restarted && (same_run || record.state.is_present()) {
             return self.answer_outdated(record, &m, now);
         }
-        // The cause of the flapping may not apply to a new instance or address.
+        // Flap damping applies only to the same instance at the same address, because a restart or move may
+        // have fixed the problem.
         let stays = same_run && record.addr == addr;
         if record.state == MemberState::Dead && stays && self.needs_probation(&m.id, now) {
             return self.hold_on_probation(m.into_owned());
@@ -125,7 +126,7 @@ impl Members {
         Some((self.rev, member))
     }
 
-    /// Returns `true` if an alive message may change the address that belongs to a name.
+    /// Returns `true` if the alive message `m` is allowed to change the address stored in `record`.
     fn may_move(&self, record: &Member, m: &Alive, now: Instant) -> bool {
         let same_run = record.id.run() == m.id.run();
         // The same instance announces a new address with a higher incarnation.
@@ -148,8 +149,8 @@ impl Members {
         Bounds::new(&self.config, present).needed > 0 && self.flaps.is_relapse(id, present, now)
     }
 
-    /// Broadcasts the alive message of a member on probation, but defers applying it until the probation
-    /// ends.
+    /// Handles an alive message from a member that flap damping keeps out of the cluster (on probation). The
+    /// message is broadcast immediately, but is applied to the table only when the probation ends.
     pub(super) fn hold_on_probation(&self, m: Alive) -> RuleResult {
         if self.flaps.last_alive(&m.id).is_some_and(|last| last.incarnation >= m.incarnation) {
             return Err(UpdateDropReason::Stale);
@@ -215,8 +216,8 @@ impl Members {
         decision
     }
 
-    /// Handles an outdated alive message. If the message has the member's known address, replies with the
-    /// table's state, so that the member can refute it.
+    /// Handles an outdated alive message. If the message has the member's known address, this node replies
+    /// with its current record of the member, so that the member can refute that record.
     fn answer_outdated(&self, record: &Arc<Member>, m: &Alive, now: Instant) -> RuleResult {
         let outdated = record.id != m.id || record.state != MemberState::Alive;
         let name = record.id.shared_name().clone();
@@ -242,11 +243,12 @@ impl Members {
         Ok(Decision { send: Some((record.addr, m.id.run(), message)), rate_limited, ..Decision::default() })
     }
 
-    /// Handles an alive message from an instance that has a tombstone because it was replaced or reaped.
+    /// Handles an alive message from a node instance that was replaced or removed from the table, and
+    /// therefore has a tombstone.
     ///
-    /// If no other instance with that name is present, the sender may still be running after a partition that
-    /// outlasted its record. Replies with a dead message, so that the instance returns with a higher
-    /// incarnation.
+    /// The sender may still be running, for example if a partition lasted longer than its record was kept.
+    /// Unless another alive or suspect member uses the name, this node replies with a dead message, which
+    /// prompts the sender to rejoin with a higher incarnation.
     fn answer_tombstoned(&self, m: &Alive, now: Instant) -> RuleResult {
         let name = m.id.shared_name();
         let taken = self.members.get(name).is_some_and(|record| record.state.is_present());
@@ -260,10 +262,11 @@ impl Members {
         Ok(Decision { send, rate_limited, ..Decision::default() })
     }
 
-    /// Handles a claim to the name of a present member.
+    /// Handles an alive message that uses the name of an alive or suspect member but has a different address.
     ///
-    /// A claim by another instance is remembered, because the member may have died without this node's
-    /// knowledge. A claim by an instance with a tombstone is only reported.
+    /// The conflict is reported. If the message comes from another instance, it is also remembered, because
+    /// the existing member may have died without this node's knowledge. A message from an instance that has a
+    /// tombstone is not remembered.
     pub(super) fn claim_name(&self, holder: &Arc<Member>, m: Alive, now: Instant) -> RuleResult {
         let mut decision = self.report_conflict(holder, canonical(m.addr), now)?;
         if m.id != holder.id && !self.tombstones.covers(&m.id, m.incarnation) {

@@ -33,23 +33,26 @@ pub enum MembershipAction {
     Send {
         /// The destination address.
         to: SocketAddr,
-        /// The destination instance.
+        /// The instance number of the node that should receive the message.
         run: u64,
         /// The message to send.
         message: Message,
     },
-    /// Worsen the local health score, because having to refute suggests that this node responds slowly.
+    /// Worsen the local health score. This node had to refute a suspicion, which suggests that it is
+    /// responding slowly.
     LowerHealth,
     /// Record a confirmation in the [accusation history](crate::membership::accusation::AccusationHistory).
     RecordConfirmation(NodeId, Accusation),
-    /// Start probing a returning dead member that flap damping has put on probation.
+    /// Start probing a member that has come back after being declared dead, but that flap damping has not
+    /// readmitted yet.
     ProbeOnProbation(Name),
-    /// Run a liveness check on a member, because another instance claims its name.
+    /// Check whether an existing member is still alive, because another node is trying to join under its
+    /// name.
     ProbeHolder(NodeId),
-    /// Count a suspicion that timed out with fewer than the needed confirmations.
+    /// Increment the counter of suspicions that timed out with fewer confirmations than needed.
     CountDegradedSuspicion,
-    /// Run a liveness check on an instance that claims the name of a suspect or recently dead member. If the
-    /// instance responds, call [`Members::answered`], and let the instance join if the name is free.
+    /// Ping a node that is trying to join under the name of a suspect or recently dead member. If the node
+    /// responds, call [`Members::answered`], and let the node join if the name is free.
     ProbeClaimant(Alive),
 }
 
@@ -69,11 +72,12 @@ pub struct Effects {
     /// Whether a suspicion timed out with too few confirmations. See
     /// [`MembershipAction::CountDegradedSuspicion`].
     pub degraded: bool,
-    /// The member that was put on probation. See [`MembershipAction::ProbeOnProbation`].
+    /// The member that flap damping has just put on probation. See [`MembershipAction::ProbeOnProbation`].
     pub watched: Option<Name>,
-    /// The member whose name is claimed. See [`MembershipAction::ProbeHolder`].
+    /// The existing member whose name another node is trying to use. See [`MembershipAction::ProbeHolder`].
     pub claimed: Option<NodeId>,
-    /// The instance that claims a name. See [`MembershipAction::ProbeClaimant`].
+    /// The alive message of a node that is trying to join under an existing member's name. See
+    /// [`MembershipAction::ProbeClaimant`].
     pub claimant: Option<Alive>,
 }
 
@@ -229,7 +233,8 @@ impl Members {
         }
     }
 
-    /// Remembers a claim to the name of a present member, and requests a liveness check of that member.
+    /// Remembers that another node wants to join under an existing member's name, and requests a liveness
+    /// check of the existing member.
     fn keep_claim(
         &mut self,
         claim: Alive,

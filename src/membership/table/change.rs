@@ -21,9 +21,11 @@ reasons! {
         Stale "stale",
         /// The update is about a node that is not in the table.
         Unknown "unknown_member",
-        /// The update is about an instance that has been replaced.
+        /// The update is about a different instance of the member, such as the instance from before a
+        /// restart.
         OtherRun "other_run",
-        /// The update is covered by the tombstone of a replaced instance or reaped member.
+        /// The update is about a member that was replaced or removed, and is no newer than that member's
+        /// tombstone.
         Tombstone "tombstone",
         /// The incarnation is implausibly far above the known incarnation.
         IncarnationStep "incarnation_step",
@@ -39,7 +41,7 @@ reasons! {
         TableFull "table_full",
         /// The local node is leaving and sends no more updates about itself.
         Leaving "leaving",
-        /// Another instance with the same name is present at a different address.
+        /// An alive or suspect member at a different address already uses this name.
         NameTaken "name_taken",
         /// Too many push/pull states are waiting to be merged.
         Merging "merging",
@@ -108,7 +110,7 @@ pub enum Change {
     },
     /// A dead or left member was removed from the table.
     Reaped(NodeId),
-    /// Another instance claims a member's name.
+    /// Another node is trying to use the name of an existing member.
     Conflict {
         /// The member that keeps the name.
         kept: Arc<Member>,
@@ -117,8 +119,8 @@ pub enum Change {
     },
 }
 
-/// The pending effects of a message. The table does not change until the decision is passed to
-/// [`Members::carry_out`](super::Members::carry_out).
+/// The changes that handling a message would make to the membership table. The table does not change until
+/// the decision is passed to [`Members::carry_out`](super::Members::carry_out).
 #[derive(Debug, Default)]
 pub struct Decision {
     pub(super) put: Option<Arc<Member>>,
@@ -128,19 +130,22 @@ pub struct Decision {
     /// `Some(true)` if the local node leaves, and `Some(false)` if it rejoins.
     pub(super) leaving: Option<bool>,
     pub(super) rate_limited: Option<RateLimited>,
-    /// Another instance's claim to the name of a present member, and how long to remember the claim.
+    /// The alive message of a node that wants to join under an existing member's name, and how long to
+    /// remember that message.
     pub(super) claim: Option<(Box<Alive>, Duration)>,
     pub(super) changes: SmallVec<[Change; 2]>,
     pub(super) broadcast: Option<(Name, Message)>,
     pub(super) send: Option<(SocketAddr, u64, Message)>,
     pub(super) refuted: bool,
-    /// Whether the refuted message declared this node dead.
+    /// Whether this decision refutes a message that declared the local node dead, as opposed to merely
+    /// suspect.
     pub(super) death_refuted: bool,
     /// A peer's report that a member is dead, although the member is alive in this table.
     pub(super) unconfirmed: Option<(Name, UnconfirmedDeath)>,
     /// A change to a member's flap damping state.
     pub(super) flap: Option<flap_damping::ProbationChange>,
-    /// Whether the member is declared dead for being suspected too often, despite refuting each time.
+    /// Whether the member is being declared dead because it was suspected too often, even though it refuted
+    /// each suspicion.
     pub(super) flapping: bool,
 }
 
@@ -160,7 +165,7 @@ impl Decision {
         self.refuted
     }
 
-    /// Removes the broadcast from the decision if the decision only adds a member.
+    /// Suppresses the decision's broadcast if the decision does nothing except add a member.
     #[must_use]
     pub fn without_joins(mut self) -> Self {
         if matches!(self.changes[..], [Change::Joined(_)]) {
@@ -170,7 +175,7 @@ impl Decision {
     }
 }
 
-/// A rate-limited message about a name.
+/// The kind of rate-limited message that a decision sends, with the member name that the limit applies to.
 #[derive(Debug)]
 pub(super) enum RateLimited {
     /// A report of a name conflict.

@@ -71,11 +71,11 @@ impl Members {
         })
     }
 
-    /// Treats a peer's dead message about a present member as suspect messages from the accusers that it
-    /// lists.
+    /// Handles a peer's dead message about an alive or suspect member as if each accuser listed in the
+    /// message had sent a suspect message.
     ///
-    /// The message is not trusted outright. After an outage, a node sends its suspect and dead messages
-    /// together, so the member has had no time to refute.
+    /// The member is not declared dead immediately, because it may have had no time to refute. For example, a
+    /// node that recovers from an outage sends its suspect and dead messages together.
     fn dead_as_suspicions(
         &self,
         record: &Arc<Member>,
@@ -83,7 +83,8 @@ impl Members {
         now: Instant,
         rng: &mut impl Rng,
     ) -> RuleResult {
-        // A dead message cites `Refused` only if enough of its accusers were refused. See `expire`.
+        // A dead message cites `Refused` only if enough of its accusers had their connections refused. See
+        // `expire`.
         let of_others = if m.evidence == Evidence::Refused { m.evidence } else { Evidence::Hearsay };
         let broadcast = Some((record.id.shared_name().clone(), Message::Dead(m.clone())));
         let mut accusers =
@@ -115,7 +116,7 @@ impl Members {
         Ok(Decision { suspicion, broadcast, ..Decision::default() })
     }
 
-    /// Builds the local node's dead message for a member.
+    /// Builds the message with which the local node declares a member dead.
     pub(super) fn own_dead_message(&self, record: &Member, accusation: Accusation, incarnation: u32) -> Dead {
         let Accusation { by, mut confirmed_by, evidence, .. } = accusation;
         confirmed_by.truncate(Dead::MAX_CONFIRMATIONS);
@@ -163,7 +164,8 @@ impl Members {
         Ok(decision)
     }
 
-    /// Broadcasts a force-leave for a dead member that is only in other nodes' tables.
+    /// Returns a decision that broadcasts a force-leave message for `member` without changing the local
+    /// table. Use this for a dead member that other nodes know about but this node does not.
     pub fn force_leave_unmet(&self, member: &Member) -> Decision {
         let (local, id) = (self.local.id.shared_name(), &member.id);
         let left = Dead::by(local, id, member.incarnation, Evidence::ForceLeave);
@@ -171,7 +173,8 @@ impl Members {
         Decision { broadcast, ..Decision::default() }
     }
 
-    /// Builds the dead message that notifies an outdated member that it is considered dead or left.
+    /// Builds the message that tells a member that this node considers it dead or left, so that the member
+    /// can refute.
     pub(super) fn death_notice(&self, id: &NodeId, incarnation: u32) -> Dead {
         Dead::by(self.local.id.shared_name(), id, incarnation, Evidence::Hearsay)
     }

@@ -26,28 +26,30 @@ use crate::config::Config;
 use crate::membership::{Member, MemberState, Name, NodeId};
 use crate::wire::message::Alive;
 
-/// Maximum number of members with a flap record.
+/// Maximum number of members whose recent deaths and refutations are tracked for flap damping.
 const MAX_RECORDS: usize = 256;
 
-/// When the records are full, one in this many is evicted. Members that have been stable the longest go
-/// first, and members on probation are kept.
+/// When the flap history is full, `1 / EVICTION_DIVISOR` of its records are evicted. The members that have
+/// been stable the longest are evicted first, and members on probation are never evicted.
 const EVICTION_DIVISOR: usize = 8;
 
-/// A death counts as a relapse if it follows the previous death within this many probation periods.
+/// A member is considered to be flapping if it is declared dead twice within this many probation periods.
 const RELAPSE_PERIODS: u32 = 10;
 
 /// Length of the window in which refutations are counted, in probe intervals.
 const REFUTATION_WINDOW: u32 = 60;
 
-/// A suspicion of a member on probation is broadcast only after a quiet time, which is the probation period
-/// divided by this number.
+/// Rate limit for broadcasting suspicions of a member on probation. A suspicion is broadcast only if at least
+/// `1 / GOSSIP_DIVISOR` of the probation period has passed since the previous suspicion.
 const GOSSIP_DIVISOR: u32 = 6;
 
-/// A member counts as flapping only if its refutations exceed the other members' average by this factor.
+/// A member is considered to be flapping only if it has refuted more than this many times as many suspicions
+/// as the average member.
 const OUTLIER_FACTOR: usize = 4;
 
-/// If more than one in this many members relapse, the network is assumed to be at fault. A single member may
-/// always be put on probation.
+/// If more than `1 / RELAPSE_DIVISOR` of all members are repeatedly declared dead, the network is assumed to
+/// be at fault and nobody is put on probation. However small the cluster is, a single flapping member can
+/// still be put on probation.
 const RELAPSE_DIVISOR: usize = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -59,7 +61,7 @@ struct FlapRecord {
     probation: Option<Probation>,
 }
 
-/// The probation of a dead member that has announced that it is alive again.
+/// The quarantine state of a flapping member that was declared dead and has announced that it is alive again.
 #[derive(Clone, Debug)]
 struct Probation {
     alive: Box<Alive>,
@@ -82,7 +84,7 @@ pub(super) struct FlapDamping {
     window: Duration,
     limit: usize,
     known: BTreeMap<Name, FlapRecord>,
-    /// End time of each probation.
+    /// The time at which each member's probation ends, by member name.
     probations: Arc<BTreeMap<Name, Instant>>,
 }
 
@@ -129,7 +131,8 @@ impl FlapDamping {
         }
     }
 
-    /// Records a member's death. `flapping` is `true` if the cause was too many suspicions.
+    /// Records that a member was declared dead. `flapping` is `true` if the reason was that it had been
+    /// suspected too often.
     pub(super) fn died(&mut self, id: &NodeId, flapping: bool, now: Instant) {
         if self.probation.is_zero() {
             return;
@@ -140,7 +143,7 @@ impl FlapDamping {
         flap.refuted.clear();
     }
 
-    /// Records that a member refuted a suspicion that had full evidence.
+    /// Records that a member refuted a suspicion that was backed by conclusive evidence.
     pub(super) fn refuted(&mut self, id: &NodeId, now: Instant) {
         let (window, limit) = (self.window, self.limit);
         if limit == 0 {
@@ -155,8 +158,9 @@ impl FlapDamping {
         flap.refuted.push(now);
     }
 
-    /// Returns `true` if the member's next suspicion should declare it dead immediately. This requires that
-    /// its recent refutations reach the limit and far exceed the average of the `present` members.
+    /// Returns `true` if the member is flapping, in which case it should be declared dead as soon as it is
+    /// suspected again. A member is flapping if its number of recent refutations has reached the configured
+    /// limit and is far above the average. `present` is the number of alive and suspect members.
     pub(super) fn is_flapping(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let recent = |flap: &FlapRecord| {
             flap.refuted.iter().filter(|at| now.saturating_duration_since(**at) < self.window).count()
@@ -168,7 +172,8 @@ impl FlapDamping {
         own * present.max(1) > OUTLIER_FACTOR * others
     }
 
-    /// Returns `true` if a returning dead member must go on probation, in a cluster of `present` members.
+    /// Returns `true` if a dead member that announces its return must first go on probation. `present` is the
+    /// number of alive and suspect members.
     pub(super) fn is_relapse(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let fresh = |flap: &FlapRecord| {
             let died = flap.died.filter(|_| flap.relapsed);
@@ -192,7 +197,8 @@ impl FlapDamping {
         since.is_some_and(|since| now.saturating_duration_since(since) >= self.probation / GOSSIP_DIVISOR)
     }
 
-    /// Applies a change. Returns the member's name if the change starts its probation.
+    /// Applies a change to a member's probation state. Returns the member's name if the member has just been
+    /// put on probation.
     pub(super) fn step(&mut self, step: ProbationChange, now: Instant) -> Option<Name> {
         match step {
             ProbationChange::Alive(alive) => {
@@ -215,8 +221,8 @@ impl FlapDamping {
         }
     }
 
-    /// Ends a member's probation when its record changes, unless the record still shows the death that led to
-    /// the probation.
+    /// Updates the probation state after a member's record has changed. The probation is cancelled unless the
+    /// member is still dead and its deferred alive message is still newer than the record.
     pub(super) fn settle(&mut self, member: &Member) {
         if self.probations.contains_key(member.name()) {
             let waits = self.last_alive(&member.id).is_some_and(|alive| {
@@ -228,7 +234,8 @@ impl FlapDamping {
         }
     }
 
-    /// Ends a probation and returns the deferred alive message.
+    /// Ends the probation of the member `name`, and returns the alive message that was held back during the
+    /// probation.
     pub(super) fn forget(&mut self, name: &str) -> Option<Alive> {
         Arc::make_mut(&mut self.probations).remove(name);
         Some(*self.known.get_mut(name)?.probation.take()?.alive)
@@ -239,7 +246,8 @@ impl FlapDamping {
         self.probations.values().min().copied()
     }
 
-    /// Ends one expired probation and returns the deferred alive message.
+    /// Ends one probation whose time is up, and returns the alive message that was held back during that
+    /// probation.
     pub(super) fn next(&mut self, now: Instant) -> Option<Alive> {
         let (name, _) = self.probations.iter().find(|(_, end)| **end <= now)?;
         self.forget(&name.clone())

@@ -20,14 +20,15 @@ use super::{Members, MembershipAction};
 use crate::membership::{Evidence, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Dead, Message, Remembered};
 
-/// Maximum number of leaves to rebroadcast in one batch. The periodic push/pull delivers the rest.
+/// Maximum number of leave messages to rebroadcast in one batch. The periodic push/pull delivers the
+/// remaining ones.
 const MAX_REPEATED_LEAVES: usize = 16;
 
 impl Members {
     /// Decides how to merge one member from a peer's push/pull state.
     ///
-    /// If the peer lists a locally alive member as suspect or dead, this node does not adopt that state. It
-    /// suspects the member only if no refutation arrives soon.
+    /// If the peer lists a member as suspect or dead but the local table lists it as alive, this node does
+    /// not adopt the peer's state. It suspects the member only if no refutation arrives soon.
     ///
     /// # Errors
     /// Returns the reason if the entry is dropped.
@@ -49,17 +50,18 @@ impl Members {
         }
     }
 
-    /// Builds a leave message from a record. The record does not show whether the leave was graceful or
-    /// forced.
+    /// Builds a leave message for a member that a table lists as left. The table does not record whether the
+    /// member left gracefully or was forced to leave.
     fn reported_leave(&self, id: &NodeId, incarnation: u32) -> Dead {
         let by = self.local.id.shared_name().clone();
         Dead { by, ..Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull) }
     }
 
-    /// If `new` revives a dead member, rebroadcasts the leaves that happened while that member was dead.
+    /// If the record `new` marks a dead member as alive again, rebroadcasts the leave messages that this
+    /// member may have missed while it was considered dead.
     ///
-    /// A partition may heal through a recently joined node, whose state omits the members that left before it
-    /// joined.
+    /// Push/pull alone may not deliver them: a partition can heal through a recently joined node, which knows
+    /// nothing about the members that left before it joined.
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
         if new.state == MemberState::Left {
             self.last_leave = self.last_leave.max(Some(new.since));
@@ -80,7 +82,8 @@ impl Members {
         }
     }
 
-    /// Returns `true` if a reported death concerns a member that is alive in this table.
+    /// Returns `true` if a peer's report that `id` is dead or suspect at `incarnation` applies to a member
+    /// that this table still lists as alive.
     fn is_unconfirmed(&self, id: &NodeId, incarnation: u32) -> bool {
         self.members.get(id.name()).is_some_and(|record| {
             record.id == *id
@@ -99,7 +102,8 @@ impl Members {
         Ok(Decision { unconfirmed: Some((id.shared_name().clone(), death)), ..Decision::default() })
     }
 
-    /// Handles the timer of an unconfirmed death. Returns `None` if the member has refuted.
+    /// Takes the next step for a member that a peer reported as dead: first notifies the member, and on the
+    /// next call suspects it. Returns `None` if the member has refuted the report in the meantime.
     pub(super) fn resolve_unconfirmed(
         &self,
         name: &Name,

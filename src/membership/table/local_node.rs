@@ -34,8 +34,8 @@ impl Members {
         self.refute(m.incarnation, rng)
     }
 
-    /// Refutes by announcing an incarnation above `accused`. On overflow, the node becomes a new instance
-    /// with incarnation 1.
+    /// Refutes a suspect or dead message about the local node by announcing an incarnation higher than
+    /// `accused`. If the incarnation would overflow, the node becomes a new instance with incarnation 1.
     fn refute(&self, accused: u32, rng: &mut impl Rng) -> RuleResult {
         let above = accused.max(self.local.incarnation);
         if above - self.local.incarnation > self.config.max_incarnation_step {
@@ -45,8 +45,9 @@ impl Members {
         Ok(Decision { refuted: true, ..self.announce(local) })
     }
 
-    /// Refutes, and also sends the refutation directly to the accuser. After a partition, gossip would not
-    /// reach the accuser, because its side still counts as dead.
+    /// Refutes a suspect or dead message about the local node, and also sends the refutation directly to the
+    /// accuser. After a partition, gossip would not reach the accuser, because this node still considers the
+    /// members on the other side dead.
     pub(super) fn refute_to(
         &self,
         accuser: &Name,
@@ -63,7 +64,8 @@ impl Members {
         Ok(decision)
     }
 
-    /// Returns `true` if `id` is the local node and it has already refuted `incarnation`.
+    /// Returns `true` if `id` is the local node and its current incarnation is higher than `incarnation`, so
+    /// that an accusation at that incarnation has already been refuted.
     pub(super) fn has_refuted(&self, id: &NodeId, incarnation: u32) -> bool {
         *id == self.local.id && incarnation < self.local.incarnation && !self.leaving
     }

@@ -1,4 +1,4 @@
-//! Tracks name conflicts: claims to names whose holders still count as present.
+//! Tracks name conflicts, in which a node claims the name of a member that is still alive or suspect.
 //!
 //! A node that restarts at a new address may join through a peer that knows that the old instance is dead.
 //! The alive and dead messages then spread concurrently, and some members receive the alive message first.
@@ -7,8 +7,9 @@
 //!
 //! Some members miss the dead message entirely. Their peers know only the new instance, and so never confirm
 //! a suspicion of the old instance. A node that receives a claim therefore runs a liveness check on the old
-//! instance, and also on the claimant if the old instance is suspect. If the claimant responds, its claim
-//! stands in for all missing confirmations. Otherwise, the claim is treated as stale and has no effect.
+//! instance. If the old instance is suspect, the node also checks the new instance. If the new instance
+//! responds, the suspicion is treated as fully confirmed. Otherwise, the claim is treated as stale and has no
+//! effect.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,10 +17,12 @@ use std::time::{Duration, Instant};
 use crate::membership::{Name, NodeId};
 use crate::wire::message::Alive;
 
-/// Maximum number of claims to remember. With maximum-size metadata, the claims use about 300 KiB.
+/// Maximum number of name conflicts to remember. If every stored alive message has metadata of the maximum
+/// size, the table uses about 300 KiB.
 const MAX_CLAIMS: usize = 256;
 
-/// The most recent claim to each name. Claims expire and are limited in number.
+/// For each contested name, the most recent alive message from a node that wants to use that name. Entries
+/// expire, and their number is limited.
 #[derive(Debug, Default)]
 pub(super) struct NameConflicts(BTreeMap<Name, NameConflict>);
 
@@ -27,10 +30,12 @@ pub(super) struct NameConflicts(BTreeMap<Name, NameConflict>);
 struct NameConflict {
     alive: Alive,
     until: Instant,
-    /// Time until which the claimant's ack is valid. The ack must expire, because an alive message may keep
-    /// circulating after its instance has stopped.
+    /// Time until which the node that wants the name is considered running, because it has acknowledged a
+    /// ping. This status must expire, because an alive message can keep circulating after its sender has
+    /// stopped.
     verified_until: Option<Instant>,
-    /// Earliest time at which another claim triggers a probe of the name's holder.
+    /// Earliest time at which a further conflict can trigger another probe of the member that currently has
+    /// the name.
     next_probe: Instant,
 }
 
@@ -41,10 +46,11 @@ impl NameConflict {
 }
 
 impl NameConflicts {
-    /// Remembers a claim for the duration `within`, unless the table is full.
+    /// Remembers an alive message that conflicts with an existing member's name, for the duration `within`.
+    /// Does nothing if the table is full.
     ///
-    /// Returns `true` if the name's holder should be probed now. This happens on the first claim, and then at
-    /// most once per `within`.
+    /// Returns `true` if the existing member should be probed now. This happens on the first conflict, and
+    /// then at most once per `within`.
     pub(super) fn note(&mut self, alive: Alive, within: Duration, now: Instant) -> bool {
         let name = alive.id.shared_name().clone();
         if self.0.len() >= MAX_CLAIMS && !self.0.contains_key(&name) {
@@ -71,23 +77,26 @@ impl NameConflicts {
         probe_due.is_none()
     }
 
-    /// Records an ack from the instance `id`. Returns `true` if that instance has a claim.
+    /// Records an ack from the node `id`. Returns `true` if that node is waiting to take over an existing
+    /// member's name.
     pub(super) fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
         let claim = self.0.get_mut(id.name()).filter(|claim| claim.until > now && claim.alive.id == *id);
         claim.map(|claim| claim.verified_until = Some(claim.until)).is_some()
     }
 
-    /// Returns `true` if another instance claims `name`.
+    /// Returns `true` if another node is trying to join under the existing name `name`.
     pub(super) fn is_claimed(&self, name: &str, now: Instant) -> bool {
         self.0.get(name).is_some_and(|claim| claim.until > now)
     }
 
-    /// Returns `true` if an instance that has responded to a ping claims `name`.
+    /// Returns `true` if another node is trying to join under `name` and has proved that it is running by
+    /// responding to a ping.
     pub(super) fn has_live_claimant(&self, name: &str, now: Instant) -> bool {
         self.0.get(name).is_some_and(|claim| claim.is_verified(now))
     }
 
-    /// Returns the claim to `name` if the claimant has not responded to a ping yet.
+    /// Returns the alive message of the node that is trying to join under `name`, if that node has not
+    /// responded to a ping yet.
     pub(super) fn unverified_claimant(&self, name: &str, now: Instant) -> Option<&Alive> {
         self.0
             .get(name)
@@ -95,7 +104,8 @@ impl NameConflicts {
             .map(|claim| &claim.alive)
     }
 
-    /// Removes and returns the claim to a name that has become free.
+    /// Removes and returns the alive message of the node that was waiting to use `name`. Called when the name
+    /// becomes free.
     pub(super) fn take(&mut self, name: &str, now: Instant) -> Option<Alive> {
         self.0.remove(name).filter(|claim| claim.until > now).map(|claim| claim.alive)
     }

@@ -4,18 +4,19 @@ use std::sync::Arc;
 
 use crate::membership::{Member, MemberMap};
 
-/// Returns the sort key for age. Ties within the same second are broken by name.
+/// Returns a key that sorts members from oldest to youngest. Members that started in the same second are
+/// ordered by name.
 fn age(member: &Member) -> (u32, &str) {
     (member.start(), member.name())
 }
 
-/// Returns `true` if the member is present and has a known start time.
+/// Returns `true` if the member is alive or suspect and has a known start time.
 fn is_eligible(member: &Member) -> bool {
     member.state.is_present() && member.start() != 0
 }
 
-/// The oldest member, maintained incrementally. The table is scanned only when the current oldest member
-/// stops qualifying.
+/// Caches the member with the earliest start time. The whole table is scanned only when the cached member
+/// dies, leaves or is replaced.
 #[derive(Debug, Default)]
 pub(super) struct OldestMember(Option<Arc<Member>>);
 

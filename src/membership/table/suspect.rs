@@ -59,8 +59,8 @@ impl Members {
                 // This suspicion is not broadcast, so send it directly to let the suspect refute.
                 let unshared = m.from == *self.local.id.shared_name() && !self.is_shared(m.evidence);
                 let send = unshared.then(|| (record.addr, record.id.run(), Message::Suspect(m.clone())));
-                // An unreachable host is a separate event, which follows once enough members have confirmed
-                // it.
+                // Report an ordinary suspicion for now. The unreachable host is reported in a separate event,
+                // once enough members have confirmed it.
                 let evidence = m.evidence.without_dial();
                 let why = Accusation { evidence, ..accusation.clone() };
                 let change = Change::Suspected { member: member.clone(), why };
@@ -126,16 +126,17 @@ impl Members {
         Ok(record)
     }
 
-    /// Returns the active suspicion for this incarnation.
+    /// Returns the active suspicion of the member, provided that the suspicion is at exactly this
+    /// incarnation.
     ///
-    /// A suspicion at a lower incarnation does not match. This node missed its refutation, so the member gets
-    /// a new, full timeout.
+    /// A suspicion at a lower incarnation is not returned. In that case the member has refuted it and this
+    /// node missed the refutation, so the member is entitled to a new, full timeout.
     pub(super) fn suspicion_of(&self, record: &Member, incarnation: u32) -> Option<&RunningSuspicion> {
         self.suspicions.get(record.name()).filter(|_| incarnation == record.incarnation)
     }
 
-    /// Restarts a suspected member's probation period if the suspicion has full evidence. Returns `None` if
-    /// the member is not on probation or has already refuted.
+    /// Restarts the probation period of a flapping member that is suspected again with conclusive evidence.
+    /// Returns `None` if the member is not on probation or has already refuted this suspicion.
     fn restart_probation(&self, m: &Suspect, now: Instant) -> Option<RuleResult> {
         let last = self.flaps.last_alive(&m.id).filter(|last| m.incarnation >= last.incarnation)?;
         if !m.evidence.is_full() {
@@ -150,8 +151,9 @@ impl Members {
         }))
     }
 
-    /// Returns `true` if a suspicion with this evidence should be broadcast. Without `early_nacks`, nacks
-    /// arrive too late for their absence to mean anything.
+    /// Returns `true` if a suspicion with this evidence should be broadcast. A suspicion is normally withheld
+    /// if the accuser received no nacks. That check is skipped if `weigh_accusers` is disabled, or if
+    /// `early_nacks` is disabled, because nacks then arrive too late to be counted.
     pub(super) fn is_shared(&self, evidence: Evidence) -> bool {
         evidence.is_heard() || !(self.config.weigh_accusers && self.config.early_nacks)
     }
@@ -161,7 +163,7 @@ impl Members {
         self.config.weigh_accusers && self.members.get(name).is_some_and(|member| member.state.is_gone())
     }
 
-    /// Builds the message that notifies a suspect, so that it can refute.
+    /// Builds the message that tells a member that it is suspected, so that it can refute the suspicion.
     pub(super) fn suspicion_message(&self, suspect: &Member) -> Suspect {
         Suspect::of(suspect, self.local.id.shared_name(), Evidence::Hearsay)
     }

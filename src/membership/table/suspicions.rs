@@ -9,9 +9,9 @@ use crate::membership::suspicion::Suspicion;
 use crate::membership::{Accusation, Name};
 use crate::util::timer_queue::TimerQueue;
 
-/// Maximum number of suspects for which all reminders are sent. More suspects indicate a network outage,
-/// which extra packets would worsen. Reminders then go only to unreachable hosts and to members that no other
-/// node suspects.
+/// Maximum number of concurrent suspicions for which this node sends every reminder. A larger number
+/// indicates a network outage, which extra packets would worsen. Above the limit, reminders go only to
+/// suspects whose hosts are unreachable and to suspects that no other node has accused.
 pub(super) const MAX_REMINDED: usize = 64;
 
 /// Maximum time between two reminders, in probe intervals.
@@ -33,7 +33,8 @@ pub(super) struct RunningSuspicion {
     accusation: Accusation,
     /// Whether the suspicion was restarted because this node itself was unreachable.
     renewed: bool,
-    /// Deadline for the suspect's response to the final reminders, once they have started.
+    /// Time until which this node waits for the suspect to respond to the final reminders. `None` until those
+    /// reminders have started.
     answer_due: Option<Instant>,
     /// The last reminder that was sent.
     pub(super) reminded: Option<Reminder>,
@@ -63,9 +64,9 @@ impl RunningSuspicion {
 
     /// Returns the time of the next reminder for a suspicion that started at `since`.
     ///
-    /// Reminders are frequent at first, then back off, and become frequent again before the deadline while
-    /// there is still time to respond. The backoff is capped, because a partition may heal and a reminder or
-    /// its response may be lost.
+    /// Reminders are frequent at first and then back off. They become frequent again shortly before the
+    /// deadline, while the suspect still has time to respond. The backoff is capped, because a partition may
+    /// heal at any time and because a reminder or its response may be lost.
     fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
         let (interval, elapsed) = (config.suspicion_base(), now.saturating_duration_since(since));
         let left = self.deadline().saturating_duration_since(now);
@@ -78,8 +79,8 @@ impl RunningSuspicion {
         has_more.then(|| now + left.saturating_sub(2 * pause).max(pause))
     }
 
-    /// Returns `true` if the suspect gets two reminders just before the deadline, in case this node missed
-    /// its refutation.
+    /// Returns `true` if the suspect should be sent two final reminders just before the deadline. These give
+    /// the suspect a chance to repeat a refutation that this node has missed.
     fn has_final_reminders(&self, config: &Config) -> bool {
         !self.suspicion.is_refused() && (self.suspicion.is_silent() || config.own_verdicts)
     }
@@ -108,8 +109,9 @@ impl Suspicions {
         &self.unreachable
     }
 
-    /// Marks a suspect as unreachable and returns its accusation, if its host has newly been found
-    /// unreachable.
+    /// If enough members have just found the suspect's host unreachable, marks the suspect as unreachable and
+    /// returns the accusation against it. Returns `None` if the host is not known to be unreachable or was
+    /// already marked.
     pub(super) fn became_unreachable(&mut self, name: &Name) -> Option<Accusation> {
         let running = self.running.get(name).filter(|running| running.suspicion.is_silent())?;
         (!self.unreachable.contains(name)).then(|| {
@@ -172,8 +174,8 @@ impl Suspicions {
         });
     }
 
-    /// Restarts each suspicion, at most once. This node was unreachable for a while, which may be why it
-    /// received no responses.
+    /// Restarts the timeout of every suspicion that has not been restarted before. Called when this node
+    /// learns that it was itself unreachable, which may explain why the suspects did not respond.
     pub(super) fn renew(&mut self, now: Instant) {
         self.restart_each(now, |running| {
             let first = !std::mem::replace(&mut running.renewed, true);
@@ -198,7 +200,7 @@ impl Suspicions {
         restarted.iter().for_each(|name| self.schedule_first_reminder(name, now));
     }
 
-    /// Returns how long ago the earliest deadline passed.
+    /// Returns how long ago the earliest suspicion deadline passed, or `None` if no deadline has passed.
     pub(super) fn overdue(&self, now: Instant) -> Option<Duration> {
         now.checked_duration_since(self.deadlines.next_due()?)
     }
@@ -215,8 +217,8 @@ impl Suspicions {
         }
     }
 
-    /// Extends the deadline so that the suspect can respond to its final reminders, however late they start.
-    /// Returns `true` if they start now.
+    /// If the suspect's final reminders are about to start, extends its deadline so that it has time to
+    /// respond even when the reminders are late. Returns `true` in that case.
     fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
         let begin = running.answer_due.is_none()
@@ -229,7 +231,7 @@ impl Suspicions {
         begin
     }
 
-    /// Cancels a deadline that did not produce a decision.
+    /// Cancels the deadline timer of a suspicion that expired without the member being declared dead.
     pub(super) fn drop_deadline(&mut self, name: &Name) {
         self.deadlines.cancel(name);
     }
@@ -244,9 +246,10 @@ impl Suspicions {
     /// If this node is the only accuser, it keeps repeating the suspect message. Peers may be ignoring this
     /// node, the message may have been lost, or the failed probe may have been this node's fault.
     ///
-    /// A suspect with enough full-evidence confirmations gets only [`Reminder::Question`]. Few nodes can
-    /// reach such a member, and it would otherwise keep refuting through those few. For the same reason, an
-    /// unreachable host, which may only have been paused, gets the suspect message only from its accusers.
+    /// If enough members have confirmed the suspicion with conclusive evidence, the suspect gets only
+    /// [`Reminder::Question`]. Few nodes can reach such a member, and repeating the accusation would let it
+    /// stay in the cluster by refuting through those few. For the same reason, only the accusers repeat the
+    /// suspect message to a member whose host is unreachable (the host may merely have been paused).
     pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
         self.await_answer(name, now);
         let (is_sole_accuser, too_many) = (self.is_sole_accuser(name), self.running.len() > MAX_REMINDED);
@@ -272,16 +275,17 @@ impl Suspicions {
         })
     }
 
-    /// Schedules the first reminder of a suspicion that starts now.
+    /// Schedules the first reminder for a suspicion that starts now.
     ///
-    /// A suspect with other accusers is notified by them, but this node may miss its refutation. Such a
-    /// suspect is therefore reminded only shortly before the deadline, and several times in case of packet
-    /// loss.
+    /// If other nodes have accused the suspect, they notify it, but this node may still miss the refutation.
+    /// In that case this node sends reminders only shortly before the deadline, and repeats them in case of
+    /// packet loss.
     fn schedule_first_reminder(&mut self, name: &Name, now: Instant) {
         let Some(running) = self.running.get(name) else { return };
         let left = running.suspicion.deadline().saturating_duration_since(now);
         let first = if running.suspicion.is_silent() {
-            // Accusers send first, so that the gossiped response saves most other nodes from asking.
+            // The accusers send their reminders first. The suspect's response spreads by gossip, so most
+            // other nodes do not need to ask.
             let share = if running.is_accuser(&self.local) { 1 } else { 2 };
             Some(now + left.saturating_sub(self.config.nack_delay() / share))
         } else if self.is_sole_accuser(name) {

@@ -1240,7 +1240,7 @@ fn instance_that_rejoins_replaces_the_old_one_everywhere() {
     }
 }
 
-/// Makes the member `other{by}` suspect `x` with full evidence.
+/// Makes the member `other{by}` suspect `x` with conclusive evidence.
 fn accuse_x(fixture: &mut Fixture, incarnation: u32, by: usize) -> Outcome {
     let from = format!("other{by}").into();
     let m = Suspect { id: NodeId::new("x", RUN), incarnation, from, evidence: FULL };
@@ -1265,7 +1265,7 @@ fn member_that_dies_again_soon_is_on_probation() {
     assert!(matches!(&effects.broadcast, Some((_, Message::Alive(m))) if m.incarnation == 7));
     assert_eq!((fixture.state("x"), fixture.table.view().is_on_probation("x")), (Some((D, 6)), true));
     assert_eq!(fixture.alive(alive("x", RUN, 7, 2)).unwrap_err(), UpdateDropReason::Stale);
-    // A suspicion with full evidence extends the probation, and its broadcast is rate-limited. A weak
+    // A suspicion with conclusive evidence extends the probation, and its broadcast is rate-limited. A weak
     // suspicion is ignored.
     assert!(fixture.wait(secs(29)).is_empty());
     assert!(accuse_x(&mut fixture, 7, 1).unwrap().broadcast.is_some());
@@ -1360,7 +1360,7 @@ fn repeatedly_suspected_member_is_dead_and_on_probation() {
         fixture.wait(Duration::from_secs(2));
         assert_eq!(names(&fixture.alive(alive("x", RUN, 6 + n, 2)).unwrap()), ["refuted"]);
     }
-    // A suspicion without full evidence is handled as usual.
+    // A suspicion without conclusive evidence is handled as usual.
     assert_eq!(names(&fixture.suspect("x", RUN, 5 + limit, "a").unwrap()), ["suspected"]);
     fixture.alive(alive("x", RUN, 6 + limit, 2)).unwrap();
     let effects = accuse_x(&mut fixture, 6 + limit, 1).unwrap();
@@ -1437,7 +1437,8 @@ fn accusation_without_any_nack_is_not_broadcast() {
     assert!(fixture.next_due().broadcast.is_some());
 }
 
-/// Runs for ten seconds, and returns the seconds at which `x` is sent a suspect message.
+/// Runs the table for ten seconds, and returns the times, in seconds, at which a suspect message is sent to
+/// `x`.
 fn sent(fixture: &mut Fixture) -> Vec<u64> {
     let start = fixture.now;
     let mut sent = Vec::new();
@@ -1478,8 +1479,8 @@ fn suspect_is_reminded_by_its_accuser_until_others_accuse_it() {
     assert!(sent(&mut fixture).is_empty(), "another node raised the suspicion");
 }
 
-/// Runs until the first death, and returns the reminders and the death with their times in seconds. Timers
-/// fire slightly late, as in a real node.
+/// Runs the table until a member is declared dead. Returns each reminder and the final dead event, with their
+/// times in seconds. Timers fire slightly late, as in a real node.
 fn until_a_death(fixture: &mut Fixture) -> Vec<(u64, String)> {
     let (start, mut seen) = (fixture.now, Vec::new());
     loop {
@@ -1532,7 +1533,7 @@ fn member_suspected_by_peers_is_reminded_before_its_deadline() {
     let m = Dead { id, incarnation: 5, from, by, confirmed_by, evidence: Evidence::Hearsay };
     fixture.dead_message(&m).unwrap();
     assert_eq!(until_a_death(&mut fixture), what(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
-    // With enough full-evidence confirmations, the suspect is only asked whether it has already refuted.
+    // With enough conclusive confirmations, the suspect is only asked whether it has already refuted.
     let mut fixture = Fixture::with_x_and(config.clone());
     for by in 0..3 {
         accuse_x(&mut fixture, 5, by).unwrap();

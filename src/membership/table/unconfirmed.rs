@@ -6,16 +6,16 @@ use std::time::Instant;
 use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
 
-/// A member's death as reported by a peer.
+/// A peer's report that a member is dead or suspect, although this node still considers the member alive.
 #[derive(Clone, Debug)]
 pub(super) struct UnconfirmedDeath {
     pub(super) id: NodeId,
     pub(super) incarnation: u32,
-    /// Whether the member has been notified.
+    /// Whether this node has told the member about the report, so that the member can refute it.
     pub(super) informed: bool,
 }
 
-/// The unconfirmed deaths, at most one per member.
+/// The peers' reports of dead members that this node has not acted on yet, at most one per member.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths {
     open: BTreeMap<Name, UnconfirmedDeath>,
