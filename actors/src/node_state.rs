@@ -55,16 +55,17 @@ pub(crate) struct MembershipState {
     merging: VecDeque<Merging>,
     /// The changes since the last view was published.
     unpublished: Vec<(u64, Change)>,
-    /// The suspicions that are timed for the metrics, by member.
+    /// The start times of the open suspicions, keyed by member name. Used for the suspicion duration metrics.
     suspected: BTreeMap<Name, Suspected>,
-    /// The version of the table in the published view.
+    /// The version of the membership table from which the last published view was built.
     published: u64,
     schedule: PushPullSchedule,
     reconnect: Reconnect,
     /// Tracks whether peers can reach this node.
     reachability: Reachability,
     network: Arc<dyn Network>,
-    /// A reference count. A running reconnect attempt holds a clone.
+    /// Tracks whether an attempt to reconnect to a missing member is in progress. The attempt holds a clone
+    /// of this `Rc`.
     attempt: Rc<()>,
 }
 
@@ -112,7 +113,8 @@ pub(crate) struct NodeState {
     timer: Timer,
     /// The source of the update that is being handled.
     source: Cell<UpdateSource>,
-    /// The highest incarnation in which peers declared this node dead, so that each death is logged once.
+    /// The highest incarnation of this node that peers have declared dead. Used to log the warning only once
+    /// per incarnation.
     last_death: Cell<u32>,
 }
 
@@ -131,7 +133,8 @@ impl NodeState {
         self.note_source(&item);
         match item {
             ToState::Alive { alive, answered } => {
-                // If a node that claims a member's name answers a probe, the answer only confirms the claim.
+                // A probe answer from a node that is claiming an existing member's name only confirms that
+                // claim, and is not applied as an update.
                 if !answered || !self.state.borrow_mut().members.answered(&alive.id, now) {
                     let quiet = self.state.borrow().schedule.is_learning(now);
                     self.apply(Remembered { alive: *alive, state: MemberState::Alive }, quiet, None, now);
@@ -186,7 +189,8 @@ impl NodeState {
         }
     }
 
-    /// Evaluates a membership rule without changing the table. The rule may panic.
+    /// Runs `rule` against the membership table and returns its decision without applying it. The table is
+    /// not modified, so a panic in `rule` leaves it intact.
     fn decide(
         &self,
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,
@@ -194,8 +198,8 @@ impl NodeState {
         rule(&self.state.borrow().members, &mut self.node.rng.borrow_mut())
     }
 
-    /// Evaluates a membership rule and applies its decision. Returns whether this node refuted a report about
-    /// itself.
+    /// Runs `rule` against the membership table and applies its decision. Returns whether the decision
+    /// refutes a report that this node is suspect or dead.
     fn decide_and_apply(
         &self,
         now: Instant,
@@ -214,7 +218,8 @@ impl NodeState {
         }
     }
 
-    /// Applies a decision to the table and performs the resulting actions. Nothing in this function may fail.
+    /// Applies a decision to the membership table and performs the resulting actions. All code in this
+    /// function must be infallible.
     fn carry_out(&self, decision: Decision, now: Instant) {
         let (actions, local, members) = {
             let members = &mut self.state.borrow_mut().members;
@@ -290,8 +295,8 @@ impl NodeState {
         }
     }
 
-    /// Prepares a message for the gossip queue. If a dead message is too large for a packet, the list of
-    /// confirming members is omitted.
+    /// Prepares a membership message for the gossip queue. If a `Dead` message is too large for a packet, its
+    /// list of confirming members is omitted.
     fn encode_for_gossip(&self, name: &Name, message: Message) -> Option<ToQueue> {
         if let Message::Alive(alive) = &message
             // A record with tags is encoded once here, to avoid encoding the tags for each packet.
@@ -330,7 +335,7 @@ impl NodeState {
         self.check_reachability(now);
     }
 
-    /// Publishes a new view, and then the changes that led to it.
+    /// Publishes a new membership view, and then sends subscribers the changes since the previous view.
     fn publish(&self) {
         let mut state = self.state.borrow_mut();
         if state.members.version() == state.published && state.unpublished.is_empty() {

@@ -51,11 +51,11 @@ use inbound::Inbounds;
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
 
-/// The state of one of a link's two connections, which survives a restart of the actor.
+/// The reconnection state of one of a link's two connections. This state survives a restart of the actor.
 #[derive(Default)]
 struct ConnectionState {
     redial: RedialBackoff,
-    /// The time since which queued messages have made no progress.
+    /// The time at which this connection stopped making progress in delivering the queued messages.
     unreachable_since: Option<Instant>,
 }
 
@@ -64,14 +64,14 @@ pub(crate) struct LinkNode {
     node: Rc<NodeLocal>,
     handlers: Rc<Handlers>,
     senders: Rc<Senders>,
-    /// The receiving sides of links.
+    /// The receive-side state of the links from peers to this node.
     inbounds: Inbounds,
-    /// The last time that a peer was refused because of the link limit. For a short time afterwards, idle
-    /// connections are closed.
+    /// The last time that a peer's connection was rejected because the link limit was reached. For a short
+    /// time afterwards, idle connections are closed to make room.
     last_refused_at_limit: Cell<Option<Instant>>,
     /// Permits for concurrent dials.
     dials: Semaphore,
-    /// Permits for outbound connections, limited by `max_links`.
+    /// Limits the number of outbound connections to `max_links`.
     room: Semaphore,
 }
 
@@ -140,7 +140,7 @@ impl PeerLink {
                 }
                 let connection = &mut state[carrier as usize];
                 connection.redial.failed(up, now(), &mut *self.node.rng.borrow_mut());
-                // A connection that delivered no message does not reset the timer.
+                // The timeout is reset only if the connection delivered a message.
                 connection.unreachable_since = connection
                     .unreachable_since
                     .filter(|_| !self.link.has_progressed(carrier))

@@ -26,18 +26,21 @@ pub(crate) struct NodeShared {
     pub(crate) datagrams: UserDatagrams,
     /// The links to peers, which carry user messages over streams.
     pub(crate) links: Links,
-    /// A reference count. Each of this node's broadcasts holds a clone while it is queued for gossip.
+    /// Counts this node's own broadcasts that are queued for gossip. Each of them holds a clone of this
+    /// `Arc`.
     pub(crate) broadcasts: Arc<()>,
-    /// Keys, labels and encryption.
+    /// The node's encryption keys, cluster labels and encryption mode.
     pub(crate) credentials: Credentials,
-    /// Dead members that peers listed when last queried, but that are missing from this node's table.
+    /// Dead members that this node knows of only because peers listed them in the last query. They are not in
+    /// this node's membership table.
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
     /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
-    /// The payload of this node's acks.
+    /// The application-defined payload that this node includes when it acknowledges a ping.
     ping_payload: Mutex<Bytes>,
     pub(crate) max_broadcast: AtomicUsize,
-    /// The last result of [`all_have_version_4`](Self::all_have_version_4), and the revision of its view.
+    /// The cached result of [`all_have_version_4`](Self::all_have_version_4), with the revision of the
+    /// membership view for which it was computed.
     all_have_version_4: Mutex<Option<(u64, bool)>>,
     /// Whether the application controls the admission of joining nodes.
     pub(crate) gated: bool,
@@ -73,8 +76,8 @@ impl NodeShared {
         Self { faults, ..self }
     }
 
-    /// Records that a stream from `seen` belongs to the peer at `addr`, and waits until the injected faults let
-    /// that peer through.
+    /// Tells the test fault injector that the stream from the remote address `seen` belongs to the peer that
+    /// advertises `addr`. Then waits until no injected fault blocks that peer.
     #[cfg(feature = "testing")]
     pub(crate) async fn pass_injected_faults(&self, seen: SocketAddr, addr: SocketAddr) {
         if let Some(faults) = &self.faults {
@@ -101,7 +104,8 @@ impl NodeShared {
         self.ping_payload.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a command for its actor. If the inbox is full, the command is dropped, counted and logged.
+    /// Queues a command in the inbox of the actor that handles it. If the inbox is full, the command is
+    /// dropped, and the drop is counted and logged.
     pub(crate) fn command<T: Addressed>(&self, item: T) {
         if T::inbox(&self.mailboxes).command(item) == Err(InboxRefusal::Busy) {
             self.counters.drop(DropReason::InboxControl);
@@ -110,8 +114,8 @@ impl NodeShared {
         }
     }
 
-    /// Queues an update for its actor. If the inbox is full, the oldest updates are dropped, counted and
-    /// logged.
+    /// Queues an update in the inbox of the actor that handles it. If the inbox is full, the oldest updates
+    /// are dropped, and the drop is counted and logged.
     pub(crate) fn push_update<T: Addressed>(&self, item: T) {
         if T::inbox(&self.mailboxes).push_update(item) {
             self.counters.drop(DropReason::InboxNews);
@@ -150,7 +154,8 @@ impl NodeShared {
         self.datagrams.push_bytes(to, bytes, self.max_broadcast.load(Relaxed), self.longest_datagram())
     }
 
-    /// Checks that `kind` is empty or that the cluster's wire protocol supports typed messages.
+    /// Returns an error if the message is typed (`kind` is not empty) but the cluster's wire protocol does
+    /// not support typed messages.
     pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
         let known = kind.is_empty() || self.config.wire.has_typed_messages();
         if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
@@ -161,8 +166,8 @@ impl NodeShared {
         [member, self.view.borrow().local()].iter().all(|node| self.config.wire.has_version_4(node.versions))
     }
 
-    /// Returns whether all present members support version 4 of the wire protocol. The result is cached,
-    /// because each broadcast needs it.
+    /// Returns whether this node and all live members support version 4 of the wire protocol. The result is
+    /// cached, because it is needed for every broadcast.
     pub(crate) fn all_have_version_4(&self) -> bool {
         let view = self.view();
         let mut cached = self.all_have_version_4.lock().unwrap_or_else(PoisonError::into_inner);
@@ -171,8 +176,8 @@ impl NodeShared {
         cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
     }
 
-    /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops larger
-    /// messages.
+    /// Returns the maximum size of a user message, in bytes. When HashiCorp's wire protocol is used, its
+    /// limit also applies, because HashiCorp's memberlist silently drops larger messages.
     pub(crate) fn max_message(&self) -> usize {
         let has_keys = self.credentials.keyring.is_some();
         // Allow for encryption even while it is off, because it may be enabled before the message is sent.

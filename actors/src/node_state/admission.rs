@@ -14,7 +14,8 @@ use crate::runtime::{LogLine, log, logs};
 use super::NodeState;
 
 impl NodeState {
-    /// Counts an update by the member's current state, for tests.
+    /// Counts a membership update in the test hooks, grouped by the current state of the member that it is
+    /// about.
     pub(super) fn count_update(&self, kind: &'static str, id: &NodeId) {
         self.node.hooks.count_update(kind, || {
             let state = self.state.borrow();
@@ -32,8 +33,8 @@ impl NodeState {
         });
     }
 
-    /// Applies an update about a member. An update about a new member waits for the application's approval,
-    /// unless the member is `admitted`. A `quiet` update is not gossiped.
+    /// Applies an update about a member. If the update introduces a new member other than `admitted`, it is
+    /// deferred until the application approves that member. If `quiet` is true, the update is not gossiped.
     pub(super) fn apply(&self, update: Remembered, quiet: bool, admitted: Option<&NodeId>, now: Instant) {
         if update.state == MemberState::Dead {
             self.report_own_death(&update.alive.id, update.alive.incarnation, None);

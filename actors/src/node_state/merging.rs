@@ -1,4 +1,5 @@
-//! Merges the full states that peers send, in batches that keep each turn short.
+//! Merges the full states that peers send. The work is split into batches, so that the actor stays
+//! responsive.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -13,17 +14,20 @@ use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 
 use super::{MembershipState, NodeState, UpdateSource};
 
-/// Number of member records merged per turn, which is about a millisecond of work.
+/// Number of member records that are merged before the actor yields. A batch of this size takes about a
+/// millisecond.
 const MERGED_PER_TURN: usize = 1024;
 
-/// A full state that is being merged.
+/// A peer's full membership state that is being merged into the local table.
 pub(super) struct Merging {
     peer: Box<State>,
-    /// The sending peer, if the application has admitted it.
+    /// The ID of the peer that sent the state, if the application has already admitted that peer.
     admitted: Option<NodeId>,
-    /// The reason for the push/pull and its duration in milliseconds. `None` if the peer dialled.
+    /// The reason for the push/pull and its duration in milliseconds. `None` if the peer initiated the
+    /// push/pull.
     why: Option<(PushPull, u32)>,
-    /// The member count, the digest of present members, and the table's version before the merge.
+    /// A summary of the local table before the merge: its member count, the digest of its live members, and
+    /// its version.
     before: (usize, u32, u64),
     reply: Option<Reply<Result<NodeId, Refusal>>>,
 }
@@ -44,7 +48,8 @@ impl MembershipState {
     }
 }
 
-/// Returns the name under which tests count an update from a full state.
+/// Returns the label that the test hooks use to count a member record in the given state that arrived in a
+/// push/pull.
 fn update_kind(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "told-alive",
@@ -64,8 +69,8 @@ impl NodeState {
         own
     }
 
-    /// Returns the reply to a peer's state, which is this node's full state or the part that the peer
-    /// requested.
+    /// Returns this node's reply to a push/pull that a peer initiated. The reply is either this node's full
+    /// state or the part of it that the peer requested.
     pub(super) fn answer_state(&self, peer: &State) -> OwnBytes {
         match peer.question() {
             Some(Question::Known(known)) => push_pull::rest(&self.state.borrow().members, known),
@@ -89,10 +94,10 @@ impl NodeState {
         }
     }
 
-    /// Checks that a peer's state is acceptable and fits into the merge queue, which is limited to four times
-    /// `max_state_size`.
+    /// Checks whether a peer's state may be merged. The state must pass the admission checks and fit into the
+    /// merge queue, whose size limit is four times `max_state_size`.
     ///
-    /// `why` is the reason for the push/pull, or `None` if the peer dialled.
+    /// `why` is the reason for the push/pull, or `None` if the peer initiated it.
     pub(super) fn admit(&self, peer: &State, why: Option<PushPull>) -> Result<(), Refusal> {
         let state = self.state.borrow();
         push_pull::admit(&state.members, &peer.header)?;
@@ -149,8 +154,9 @@ impl NodeState {
         }
     }
 
-    /// Fast path that adds an alive member that is new only to this node. Returns false if the record needs
-    /// the full rules. When a node joins a large cluster, nearly all records take this path.
+    /// Fast path for adding a live member that the rest of the cluster already knows. Returns false if the
+    /// record must go through the regular membership rules instead. When a node joins a large cluster, nearly
+    /// all records take this path.
     fn learn(&self, remembered: &Remembered, now: Instant) -> bool {
         if remembered.state != MemberState::Alive || self.node.gated {
             return false;
@@ -177,7 +183,8 @@ impl NodeState {
         }
     }
 
-    /// Schedules follow-up work after a merge, and replies once the published view includes the merged state.
+    /// Completes a merge by scheduling any follow-up push/pulls. If a caller is waiting, replies after
+    /// publishing a view that includes the merged state.
     fn finish_merge(&self, merging: Merging, now: Instant) {
         let (len, digest, version) = merging.before;
         let changes = self.state.borrow().members.version() - version;

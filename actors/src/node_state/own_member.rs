@@ -36,7 +36,8 @@ impl NodeState {
         updated
     }
 
-    /// Marks a dead member as having left. The member may be known only to peers or to the rejoin file.
+    /// Marks a dead member as having left. This also works for a member that is not in the local table, if a
+    /// peer or the rejoin file lists it.
     pub(super) fn force_leave(&self, name: &str, now: Instant) -> Result<(), UpdateError> {
         let is_dead =
             self.node.view.borrow().get(name).is_some_and(|member| member.state == MemberState::Dead);
@@ -89,7 +90,7 @@ impl NodeState {
         self.publish();
     }
 
-    /// Leaves, and returns the encoded leave message.
+    /// Marks this node as having left the cluster, and returns the encoded leave message.
     pub(super) fn leave(&self, now: Instant) -> Bytes {
         if let Ok(decision) = self.decide(|members, _| members.leave(now)) {
             self.carry_out(decision, now);

@@ -16,22 +16,26 @@ use crate::metrics::up;
 
 use super::{MembershipState, NodeState};
 
-/// Maximum number of follow-up push/pulls after a join. After a follow-up that finds no new member, only one
-/// more runs.
+/// Maximum number of follow-up push/pulls after a join. Once a follow-up finds no new members, only one more
+/// follow-up is performed.
 const MAX_FOLLOW_UPS: u32 = 8;
 
-/// Number of returning members that triggers an early push/pull, if `compare_views` is off.
+/// Number of suspected or dead members that must become alive again to trigger an early push/pull. Applies
+/// only if `compare_views` is off.
 const RETURN_THRESHOLD: u32 = 3;
 
-/// Minimum delay before a follow-up push/pull, in gossip rounds. Follow-ups find the nodes that joined at the
-/// same time.
+/// Minimum delay before a follow-up push/pull, in gossip rounds. A node performs follow-up push/pulls after
+/// joining to discover other nodes that joined at the same time.
 const MIN_FOLLOW_UP_ROUNDS: f64 = 1.0;
 
-/// Number of gossip rounds after which an update has spread, so that a push/pull finds only missed updates.
+/// Number of gossip rounds within which an update is expected to spread through the cluster. A push/pull that
+/// waits this long finds only the updates that gossip missed.
 const SETTLE_ROUNDS: f64 = 10.0;
 
-/// While gossip has a backlog, an exchange with this many changes shortens the delay before the next exchange
-/// by the factor [`FAST_CATCH_UP_FACTOR`]. A node must learn of a restart before it declares the previous instance dead.
+/// Number of membership changes in one push/pull that causes the next catch-up push/pull to run sooner. While
+/// gossip has a backlog, reaching this number multiplies the delay by [`FAST_CATCH_UP_FACTOR`]. Catching up
+/// quickly matters because a node must learn that a peer has restarted before it declares the peer's previous
+/// instance dead.
 const MANY_CHANGES: u64 = 16;
 const FAST_CATCH_UP_FACTOR: f64 = 0.2;
 
@@ -40,18 +44,19 @@ pub(super) struct PushPullSchedule {
     pub(super) next: Option<Instant>,
     /// Number of follow-up push/pulls that remain after a join.
     pub(super) follow_ups: u32,
-    /// The member through which this node joined. It is the partner for the next push/pull, because it knows
-    /// all other nodes that joined through it.
+    /// The member through which this node joined. The next push/pull is with this member, because it knows
+    /// all other nodes that used it as their seed.
     seed: Option<Name>,
-    /// The start of the last join.
+    /// The time at which this node's most recent join started.
     joined: Instant,
     /// The end of the period after a join in which this node is still learning the cluster's members.
     learning: Option<Instant>,
     pub(super) anti_entropy: AntiEntropyBackoff,
-    /// The time of the next exchange of differences, while gossip has a backlog.
+    /// The time of the next catch-up push/pull, which exchanges only the differences between two membership
+    /// tables. Set only while gossip has a backlog.
     pub(super) catch_up: Option<Instant>,
-    /// Number of members that have returned since returns last triggered an early push/pull. `next_return` is
-    /// the earliest time for the next trigger.
+    /// Number of suspected or dead members that have become alive again since this count last triggered an
+    /// early push/pull. The count cannot trigger another push/pull before `next_return`.
     returned: u32,
     next_return: Instant,
 }
@@ -104,9 +109,10 @@ impl NodeState {
         }
     }
 
-    /// Exchanges differences with a random member every few seconds while gossip has a backlog, for example
-    /// after thousands of restarts. Digests cannot detect missed updates in that situation, because they
-    /// never stabilize.
+    /// Runs a catch-up push/pull with a random member every few seconds while gossip has a backlog, for
+    /// example after thousands of restarts. Only the differences between the two membership tables are
+    /// exchanged. Comparing digests cannot detect missed updates in that situation, because the digests keep
+    /// changing.
     pub(super) fn catch_up(&self, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
         let is_due = schedule.catch_up.take_if(|at| *at <= now).is_some();
@@ -131,7 +137,7 @@ impl NodeState {
         }
     }
 
-    /// Brings the next catch-up exchange forward if an exchange produced many changes.
+    /// Schedules the next catch-up push/pull earlier if the last push/pull produced many membership changes.
     pub(super) fn note_changes(&self, changes: u64, now: Instant) {
         if let Some(at) =
             self.state.borrow_mut().schedule.catch_up.as_mut().filter(|_| changes >= MANY_CHANGES)
@@ -157,7 +163,7 @@ impl NodeState {
         self.follow_up_with_seed(from, MAX_FOLLOW_UPS, now);
     }
 
-    /// Schedules the next of `left` follow-up push/pulls with the seed.
+    /// Schedules a follow-up push/pull with the seed `from`. `left` is the number of follow-ups that remain.
     ///
     /// The delay is half of the time since the join started, because a slow join suggests that many other
     /// nodes are joining through the same seed.
@@ -192,7 +198,7 @@ impl NodeState {
         }
     }
 
-    /// Brings the next push/pull forward to `rounds` gossip rounds from now, plus up to 50 % jitter.
+    /// Ensures that the next push/pull starts within `rounds` gossip rounds from now, plus up to 50 % jitter.
     fn push_pull_within(&self, rounds: f64, now: Instant) {
         if !self.is_push_pull_enabled() {
             return;
@@ -203,8 +209,9 @@ impl NodeState {
         *next = Some(next.map_or(at, |next| next.min(at)));
     }
 
-    /// Starts anti-entropy with a member whose digest differs although there have been no recent updates. In
-    /// that case, an update was missed and gossip will not repeat it.
+    /// Starts an anti-entropy push/pull with the named member. Called when the member's digest differs from
+    /// this node's although there have been no recent updates, which means that one of the two nodes missed
+    /// an update that is no longer being gossiped.
     pub(super) fn start_anti_entropy(&self, name: &str, now: Instant) {
         let mut state = self.state.borrow_mut();
         let MembershipState { members, schedule, .. } = &mut *state;
@@ -219,10 +226,11 @@ impl NodeState {
         }
     }
 
-    /// Schedules a push/pull when several members return together, as after a partition.
+    /// Counts members that have become alive again, and schedules an early push/pull once several have, as
+    /// happens when a partition heals.
     ///
-    /// Each gossiped update misses a few members in ten thousand. If views are not compared, anti-entropy
-    /// does not detect these misses.
+    /// The push/pull is needed because each gossiped update fails to reach a few members in ten thousand. If
+    /// `compare_views` is off, anti-entropy does not detect these missed updates.
     pub(super) fn count_returned(&self, members: u32, now: Instant) {
         {
             let schedule = &mut self.state.borrow_mut().schedule;
@@ -237,15 +245,16 @@ impl NodeState {
     }
 }
 
-/// Returns the fraction `part` of the minimum anti-entropy delay, with jitter.
+/// Returns the delay before a catch-up push/pull, which is the minimum anti-entropy delay multiplied by
+/// `part`, with jitter.
 fn catch_up_delay(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
     shortest_pause(config).mul_f64(part * (0.5 + rng.random::<f64>()))
 }
 
-/// Returns the number of members that these changes bring back.
+/// Returns the number of suspected or dead members that `changes` report as alive again.
 ///
-/// An incarnation that was `raised` without any change counts as one member, because this node missed the
-/// preceding suspicion or death.
+/// `raised` indicates that a member's incarnation number increased. If that happened without any change, the
+/// result is 1, because this node must have missed the member's earlier suspicion or death.
 pub(super) fn returned_members<'a>(changes: impl Iterator<Item = &'a Change>, raised: bool) -> u32 {
     let (mut all, mut back) = (0, 0);
     for change in changes {

@@ -12,7 +12,7 @@ use crate::runtime::{LogLine, log};
 use super::{MembershipState, NodeState};
 
 impl NodeState {
-    /// Records a suspicion, if `id` is this node.
+    /// Records that peers suspect this node. Does nothing if `id` is another node.
     pub(super) fn note_suspicion(&self, id: &NodeId, now: Instant) {
         let mut state = self.state.borrow_mut();
         if *id == state.members.local().id && !state.members.is_leaving() {
@@ -20,7 +20,7 @@ impl NodeState {
         }
     }
 
-    /// Records that member `by` has declared `id` dead, if `id` is this node.
+    /// Records that the member `by` has declared this node dead. Does nothing if `id` is another node.
     pub(super) fn note_death(&self, id: &NodeId, by: &Name, now: Instant) {
         let mut state = self.state.borrow_mut();
         if *id == state.members.local().id && !state.members.is_leaving() {

@@ -47,8 +47,8 @@ impl NodeState {
     }
 }
 
-/// Runs a reconnect attempt. Most attempts end early, because the missing member does not answer or returns
-/// in the meantime.
+/// Tries once to reconnect to a missing member. Most attempts end before the push/pull, because the member
+/// either does not answer or has become alive again in the meantime.
 async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
     let addr = attempt.addr;
     if let (ReconnectMethod::Ping, ReconnectTarget::Member(name)) = (attempt.way, &attempt.whom) {

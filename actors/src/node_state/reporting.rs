@@ -42,7 +42,7 @@ impl UpdateSource {
     }
 }
 
-/// The timing of an open suspicion, for the metrics.
+/// The start times of an unresolved suspicion, used for the duration metrics.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspected {
     at: Instant,
@@ -50,7 +50,7 @@ pub(super) struct Suspected {
     probed: Option<Instant>,
 }
 
-/// Maximum number of suspicions that are timed concurrently, which bounds memory use.
+/// Maximum number of concurrent suspicions whose duration is measured. The limit bounds memory use.
 const MAX_TIMED: usize = 4096;
 
 impl MembershipState {
@@ -117,7 +117,8 @@ impl NodeState {
         }
     }
 
-    /// Logs a change and adds it to the suspicion history. Notifies FailureDetector of a new member.
+    /// Logs a membership change and adds it to the suspicion history. If a member has joined, also notifies
+    /// FailureDetector.
     pub(super) fn report(&self, change: &Change, members: usize, now: Instant) {
         let (node, source) = (&self.node, self.source.get().name());
         macro_rules! log_change {
@@ -184,10 +185,11 @@ impl NodeState {
         log!(node, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
-    /// Logs that peers have declared this node dead, if `id` is this node. The line is logged once per
-    /// incarnation, even if the node already refuted a suspicion in that incarnation.
+    /// Logs that peers have declared this node dead. Does nothing if `id` is another node. The line is logged
+    /// once per incarnation, even if the node already refuted a suspicion in that incarnation.
     ///
-    /// `accuser` is `None` for a full state, which does not record who declared the death.
+    /// `accuser` is `None` if the report came from a push/pull, because a full state does not say who
+    /// declared the death.
     pub(super) fn report_own_death(&self, id: &NodeId, incarnation: u32, accuser: Option<(&Name, Evidence)>) {
         let node = &self.node;
         let is_self = {
@@ -235,12 +237,12 @@ pub(super) fn kind(change: &Change) -> String {
     }
 }
 
-/// Returns the instance that an update is about. An update replaces older queued updates about the same
-/// instance.
+/// Returns the ID of the node instance that a membership update is about. In the gossip queue, an update
+/// replaces older updates with the same ID.
 ///
-/// If a node restarts under the same name, the old instance's death is therefore gossiped alongside the new
-/// instance's alive message. Otherwise, members that still list the old instance would report a name
-/// conflict.
+/// Because the ID identifies an instance rather than a name, a restarted node's alive message does not
+/// replace the report of its old instance's death. Without that report, members that still list the old
+/// instance would detect a name conflict.
 pub(super) fn subject(name: &Name, message: &Message) -> NodeId {
     match message {
         Message::Alive(m) => m.id.clone(),

@@ -35,7 +35,7 @@ const MAX_WRITE_SLICES: usize = 64;
 #[derive(Default)]
 pub(super) struct WriteBuffer {
     small: Vec<u8>,
-    /// Large payloads, each with the offset in `small` at which it belongs.
+    /// The large payloads, each with the offset in `small` at which it must be inserted into the output.
     large: VecDeque<(usize, Bytes)>,
     large_bytes: usize,
     /// Number of bytes already written from `small` and from the first large payload.
@@ -136,7 +136,8 @@ pub(super) struct ReadBuffer {
     discard_len: usize,
     /// Whether the last read filled the buffer, in which case the buffer should grow.
     was_filled: bool,
-    /// Maximum frame length, in bytes. Frames longer than `long` are read only if the link end accepts them.
+    /// Maximum frame length, in bytes. A frame whose length is between `long` and `max` is read only if the
+    /// connection's `LinkEnd` accepts it.
     max: usize,
     long: usize,
 }
@@ -208,7 +209,8 @@ impl ReadBuffer {
         Ok(self.length()?.map(|len| (at, at + len)).filter(|(_, to)| *to <= self.to))
     }
 
-    /// Makes space for the next read. If the last read filled the buffer, the buffer doubles, up to a limit.
+    /// Makes space in the buffer for the next read. If the last read filled the buffer, its size is doubled,
+    /// up to a limit.
     fn make_room(&mut self) -> Result<(), WireError> {
         if self.from == self.to {
             (self.from, self.to) = (0, 0);
@@ -231,7 +233,8 @@ impl ReadBuffer {
         Ok(())
     }
 
-    /// Returns the start and the total length of a long frame, once its header has been received.
+    /// If the next frame is longer than `long` and its header has arrived, returns the part received so far
+    /// and the frame's total length.
     pub(super) fn partial_frame(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
         let there = &self.buffer[self.from..self.to];
         match self.length()? {

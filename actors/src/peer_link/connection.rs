@@ -23,7 +23,7 @@ const MAX_ITERATIONS: usize = 8;
 /// Time without incoming data after which the peer is pinged.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Number of consecutive silent intervals after which the connection times out.
+/// Number of consecutive keepalive intervals without incoming data after which the connection times out.
 pub(super) const MAX_SILENCES: u32 = 3;
 
 /// Maximum time that an acknowledgement is delayed so that it can share a packet with other frames.
@@ -64,8 +64,8 @@ pub(super) trait LinkEnd {
     /// Appends frames to `out` until the buffer is full. Called again when `cx` is woken or data arrives.
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError>;
 
-    /// Returns the deadline for delayed frames. [`fill`](Self::fill) must be called by then, even without
-    /// other activity.
+    /// Returns the time by which any frames that this end is holding back, such as acknowledgements, must be
+    /// sent. [`fill`](Self::fill) must be called by that time, even if the connection is otherwise idle.
     fn due(&self) -> Option<Instant> {
         None
     }
@@ -190,8 +190,8 @@ fn handle_extension_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), St
     }
 }
 
-/// Returns whether the deadline for delayed frames has passed. The timer is set once for all frames that are
-/// due within one [`ACK_DELAY`].
+/// Returns whether `due`, the deadline for sending delayed acknowledgements, has passed. To avoid resetting
+/// the timer for every frame, one timer covers all frames that are due within one [`ACK_DELAY`].
 fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'_>) -> bool {
     let Some(due) = due else { return false };
     if delay.is_elapsed() || delay.deadline() > due {

@@ -1,7 +1,7 @@
 //! Links to nodes that run HashiCorp's memberlist.
 //!
 //! That protocol has neither links nor acknowledgements. Messages are sent sequentially, each over its own
-//! stream, and count as delivered once they are written.
+//! stream, and are reported as delivered once they are written.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use crate::send_queues::link::message::{MessageKind, OutboundMessage, assumed_we
 use crate::send_queues::link::peer_queue::Link;
 use crate::streams::{FramedStream, StreamError, dial};
 
-/// Sends queued messages to a peer until the link is idle. The first message uses `connection`. Sets `up` to
-/// the start time.
+/// Sends queued messages to a peer until the link is idle. The first message is sent over `connection`, and
+/// each later message over a new connection. Stores the time at which sending started in `up`.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,

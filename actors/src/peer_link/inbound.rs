@@ -33,7 +33,8 @@ use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::StreamError;
 
-/// Maximum number of peers whose state is kept. At the limit, a peer without a connection is evicted.
+/// Maximum number of peers for which inbound link state is kept. At the limit, the state of a peer that has
+/// no open connection is evicted.
 const MAX_INBOUND: usize = 8192;
 
 /// The receiver's state of the link from one peer.
@@ -43,7 +44,7 @@ pub(super) struct Inbound {
     pub(super) paused: PausedKinds,
     /// Notified when a new connection replaces an older connection.
     pub(super) connection_replaced: Notify,
-    /// Number of open connections. `closed` is the time at which the last connection closed.
+    /// Number of connections from the peer that are currently open.
     pub(super) open: Cell<usize>,
     pub(super) closed: Cell<Option<Instant>>,
 }
@@ -74,8 +75,8 @@ impl InboundConnection {
         self.trace.set(frame.ok().map(|frame| frame.0));
     }
 
-    /// Clears the trace context. Must be called after each message, including a duplicate, so that the next
-    /// message does not inherit the context.
+    /// Clears the trace context. Must be called after every message, even a duplicate, so that the context is
+    /// not applied to the next message.
     pub(super) fn clear_trace(&self) {
         self.trace.set(None);
     }
@@ -92,8 +93,9 @@ pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Re
     }
 }
 
-/// The receiver's state for all links. A peer that is authenticated, by encryption or by its address, shares
-/// no state with a sender that only claims the same name.
+/// The receive-side state of all links from peers. State is kept separately for authenticated and
+/// unauthenticated senders, so a sender cannot affect a peer's link by claiming its name. A peer is
+/// authenticated by encryption or by its address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
     all: RefCell<BTreeMap<(NodeId, bool), Rc<Inbound>>>,
@@ -190,7 +192,7 @@ impl Inbound {
     }
 }
 
-/// The queue of answers to one peer.
+/// The queue of responses to one peer's requests.
 pub(super) struct AnswerBox(Mutex<AnswerQueue>, Arc<Core>);
 
 struct AnswerQueue {
@@ -222,8 +224,8 @@ impl AnswerBox {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prepares the queue for a new connection. The hello reports which answers the peer has received, and
-    /// its maximum answer size.
+    /// Prepares the response queue for a new connection. `hello` states which responses the peer has already
+    /// received, and the maximum response size that it accepts.
     pub(super) fn begin(&self, hello: &Hello) -> Result<(), InvalidAck> {
         let mut now = self.lock();
         let next = hello.answers;

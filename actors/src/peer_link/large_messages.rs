@@ -39,8 +39,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum transfer rate, in bytes per second. Slower transfers are aborted. At this rate, 20 MiB take 80 s.
 const MIN_TRANSFER_RATE: u32 = 256 * 1024;
 
-/// Number of bytes that are sent before waiting for acknowledgements. This affects only small messages, which
-/// are broadcasts relayed to a member that gossip does not reach.
+/// Number of bytes that may be sent before the sender waits for acknowledgements. A large message exceeds
+/// this limit by itself, so the value matters only for small messages. On this connection, those are
+/// broadcasts for a member that gossip does not reach.
 const MAX_UNACKED_BYTES: usize = 64 << 10;
 
 /// Sends the large messages of a link until the link is idle.
@@ -107,7 +108,7 @@ fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<NextMessage> 
     found.map_or(Poll::Pending, Poll::Ready)
 }
 
-/// Receives the large messages of a peer.
+/// Receives large messages from a peer over the bulk connection, and acknowledges each one.
 pub(super) async fn serve(
     node: &LinkNode,
     permit: &StreamPermit,

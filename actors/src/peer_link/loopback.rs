@@ -30,8 +30,8 @@ use crate::streams::StreamError;
 /// Maximum number of messages delivered before yielding to other tasks.
 const MAX_MESSAGES_PER_TURN: usize = 64;
 
-/// Delivers the messages of one carrier to their handlers until the link is idle. Sets `up` to the start
-/// time.
+/// Delivers the messages that this node has queued for itself on `carrier` to their handlers, until the link
+/// is idle. Stores the time at which delivery started in `up`.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
@@ -81,7 +81,7 @@ struct Loopback<'a> {
     carrier: Carrier,
     from: Sender,
     answers: Arc<LoopbackAnswers>,
-    /// The state that both carriers share.
+    /// The receive-side state, which the link's main and bulk connections share.
     inbound: Rc<Inbound>,
     /// The message types, as tracked by the sending side and by the receiving side.
     sent: RefCell<SentTypes>,
@@ -166,7 +166,7 @@ impl Loopback<'_> {
     }
 }
 
-/// Passes handlers' answers to the link's pending requests.
+/// Passes the responses of local handlers directly to the requests that this node sent to itself.
 struct LoopbackAnswers {
     link: Arc<Link>,
     core: Arc<Core>,

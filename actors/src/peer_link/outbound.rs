@@ -30,7 +30,8 @@ use crate::send_queues::link::peer_queue::Link;
 use crate::send_queues::link::types::SentTypes;
 use crate::streams::{FramedStream, StreamError, count, dial};
 
-/// Maximum size of a welcome, in bytes. A welcome lists the refused messages of two priority classes.
+/// Maximum size of a welcome, the peer's reply in the link handshake, in bytes. The limit is large because a
+/// welcome lists the rejected messages of two priority classes.
 const MAX_WELCOME: usize = 256 * 1024;
 
 /// Number of unacknowledged answers that triggers an immediate acknowledgement. The peer buffers answers
@@ -42,7 +43,8 @@ const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
 /// Interval at which an active connection requests a new reading of the peer's clock.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time after which a slow dial releases its permit, so that the next dial can start.
+/// Time after which a slow connection attempt no longer counts towards the limit on concurrent dials, so that
+/// the next attempt can start.
 const DIAL_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A guard that notifies PeerLink when the connection ends, for any reason.
@@ -146,19 +148,19 @@ async fn connected(
     }
 }
 
-/// The sending end of a main connection.
+/// The sending end of a link's main connection, which carries all messages except bulk messages.
 struct SendingEnd<'a> {
     node: &'a Rc<LinkNode>,
     link: &'a Link,
     addr: SocketAddr,
     /// The number of answers received, and the number of answers acknowledged.
     answers: (u64, u64),
-    /// Total size of the unacknowledged answers, in bytes. They must be acknowledged by `answers_due`.
+    /// Total size of the responses that this node has received but not yet acknowledged, in bytes.
     unacknowledged: usize,
     answers_due: Option<tokio::time::Instant>,
     /// The token and send time of the outstanding ping.
     ping: Option<(u64, Instant)>,
-    /// Send time of the last ping. `round_trip` is the round-trip time that this ping measured.
+    /// The time at which the last ping was sent.
     pinged: Option<Instant>,
     round_trip: Option<Duration>,
     /// The last time that the peer acknowledged something, or had nothing to acknowledge.

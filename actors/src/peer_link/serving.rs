@@ -32,10 +32,10 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Maximum size of a hello, in bytes.
+/// Maximum size of a hello, the first message of the link handshake, in bytes.
 const MAX_HELLO: usize = 1024;
 
-/// How long a connection from an unknown peer waits for a membership update about that peer.
+/// How long to wait for gossip about an unknown peer that has connected, before rejecting its connection.
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that counts a connection as open until it is dropped.
@@ -110,7 +110,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Admits a connection and looks up the state of its link.
+/// Decides whether to accept an incoming link connection. If it is accepted, returns the connection's state
+/// and the handshake reply.
 async fn admit(
     node: &LinkNode,
     sealed: bool,
@@ -172,7 +173,7 @@ async fn admit(
     ))
 }
 
-/// The receiving end of a main connection.
+/// The receiving end of a link's main connection, which carries all messages except bulk messages.
 struct ReceivingEnd<'a> {
     node: &'a LinkNode,
     inbound: &'a Inbound,
@@ -180,8 +181,8 @@ struct ReceivingEnd<'a> {
     pong: Option<u64>,
     /// Whether an acknowledgement must be sent immediately.
     ack_now: bool,
-    /// Deadline for acknowledging requests. Until then, the acknowledgement waits to share a packet with the
-    /// answers.
+    /// The deadline for acknowledging received requests. The acknowledgement is delayed until then, so that
+    /// it can share a packet with the responses.
     ack_due: Option<Instant>,
 }
 

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::public_types::{AskError, readable};
 use crate::supervisor::catch;
 
-/// A node and its pending answer.
+/// The ID of a node, paired with a future that resolves to that node's answer.
 pub(crate) type PendingAnswer<'a, A> = (NodeId, Pin<Box<dyn Future<Output = A> + Send + 'a>>);
 
 /// Removes and returns the first answer that is ready.
@@ -88,7 +88,8 @@ pub(crate) trait AnswerSink: Send + Sync {
     fn answer(&self, question: u64, answered: HandlerResult);
 }
 
-/// The pending answer to one request. Dropping it reports to the peer that the handler is gone.
+/// A handle for answering one request. If it is dropped without being used, the peer is told that the handler
+/// is gone.
 pub(crate) struct Answer {
     to: Option<Arc<dyn AnswerSink>>,
     question: u64,
@@ -105,8 +106,8 @@ impl Answer {
         }
     }
 
-    /// Drops the pending answer without sending anything. The receipt reports the request's outcome to the
-    /// peer.
+    /// Drops this handle without sending a response. Use this when the peer learns the request's outcome from
+    /// the delivery receipt instead.
     pub(crate) fn discard(mut self) {
         self.to = None;
     }

@@ -45,7 +45,7 @@ pub(crate) struct Target {
     pub(crate) addr: SocketAddr,
     /// The intended node. `None` means any node at the address.
     pub(crate) id: Option<NodeId>,
-    /// The instance for which the datagram is encrypted, if known.
+    /// The instance number of the recipient, if known. The datagram is encrypted for that instance.
     pub(crate) run: u64,
 }
 
@@ -63,7 +63,7 @@ struct NodeQueue {
     bytes: usize,
 }
 
-/// The destination address and instance.
+/// Identifies a destination by its address and instance number.
 type Key = (SocketAddr, u64);
 
 /// The packets for all nodes.
@@ -84,7 +84,7 @@ struct DatagramQueue {
 /// The queue of user datagrams.
 pub(crate) struct UserDatagrams {
     waiting: Mutex<DatagramQueue>,
-    /// The length of this node's name.
+    /// The length of this node's name in bytes, which is needed to compute the size of a packet header.
     name: usize,
 }
 
@@ -94,8 +94,8 @@ impl UserDatagrams {
         Self { waiting: Mutex::default(), name: name.len() }
     }
 
-    /// Queues a message in the last packet for its target if it fits, or in a new packet of at most `max`
-    /// bytes.
+    /// Queues a message for `to`. The message is appended to the last queued packet for that target if it
+    /// fits. Otherwise, it starts a new packet of at most `max` bytes.
     pub(crate) fn push(&self, to: &Target, kind: &str, bytes: &[u8], max: usize) -> Result<(), SendError> {
         let room = self.check(to, kind, bytes.len(), max)?;
         let mut waiting = self.lock();
@@ -160,7 +160,7 @@ impl UserDatagrams {
         packets
     }
 
-    /// Returns a packet that could not be sent to the front of its queue.
+    /// Puts a packet back at the front of its queue after it could not be sent.
     pub(crate) fn put_back(&self, packet: DatagramPacket) {
         let mut waiting = self.lock();
         if waiting.closed {
@@ -240,7 +240,8 @@ impl DatagramQueue {
             && node.1 + bytes <= MAX_BYTES_PER_NODE
     }
 
-    /// Adds a message. Returns true if its node was idle, in which case the sending task must be woken.
+    /// Adds a message to the queue. Returns true if this makes the destination ready for sending, in which
+    /// case the caller must wake the sending task.
     fn put(&mut self, to: &Target, kind: &str, bytes: &[u8], room: usize) -> bool {
         let Self { nodes, held, spare, .. } = self;
         let key = key(to);

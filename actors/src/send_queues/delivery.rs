@@ -12,16 +12,17 @@ use crate::metrics::Counters;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Reply, now};
 
-/// The destination for one message's outcome. Dropping the report tells the sender that the message was lost.
+/// Specifies where the delivery outcome of one message is reported. If this value is dropped without
+/// reporting an outcome, the sender is told that the message was lost.
 pub(crate) enum DeliveryReport {
-    /// Report to the sender of a single message.
+    /// The outcome is sent to the caller that sent a one-way message.
     One(Reply<Result<(), NotSent>>),
-    /// Report to the sender of a request. The link takes the reply channel when the request gets its sequence
-    /// number.
+    /// A delivery failure is sent to the caller that made a request. The link takes over the reply channel
+    /// when it assigns the request a sequence number.
     Ask(Option<Reply<Result<Bytes, AskError>>>),
-    /// Report to a broadcast that is sent to many peers.
+    /// The outcome contributes to the combined result of a broadcast that is sent to many peers.
     Part(FanoutPart),
-    /// Only log the loss of the message.
+    /// The outcome is not reported to a caller. If the message is lost, the loss is logged.
     Log,
 }
 
@@ -39,8 +40,8 @@ impl DeliveryReport {
         }
     }
 
-    /// Returns how many bytes a message of `len` bytes counts against the budget for all links. Broadcast
-    /// parts count as zero, because they share one buffer that has a separate limit.
+    /// Returns how many bytes of the links' shared memory budget a message of `len` bytes uses. The per-peer
+    /// copies of a broadcast use none, because they share one buffer that has a separate limit.
     pub(crate) fn queue_bytes(&self, len: usize) -> usize {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
@@ -59,7 +60,8 @@ impl DeliveryReport {
 pub(crate) struct QueuedBroadcast {
     pub(crate) at: Instant,
     pub(crate) spread: Reply<Result<(), NotSent>>,
-    /// A reference count that lets a leave wait until all of this node's broadcasts are sent.
+    /// A reference that is held while the broadcast is queued, so that a leaving node can wait until all of
+    /// its own broadcasts have been sent.
     pub(crate) _own: Arc<()>,
 }
 
@@ -76,8 +78,8 @@ impl QueuedBroadcast {
         }
     }
 
-    /// Reports the outcome of a gossiped update or user broadcast. If it reached the retransmit limit,
-    /// records how long that took.
+    /// Reports the outcome of a gossiped membership update or user broadcast. If the message was transmitted
+    /// the full number of times, also records in the metrics how long that took.
     pub(crate) fn sent(counters: &Counters, ticket: Ticket<Self>, end: BroadcastOutcome) {
         let (at, spread) = match &ticket {
             Ticket::News(at) => (Some(*at), &counters.spread_news),
@@ -97,10 +99,11 @@ pub(crate) fn is_refusal(why: NotSent) -> bool {
     matches!(why, NotSent::Never(Cause::TooLarge | Cause::Undecodable | Cause::Busy))
 }
 
-/// Ranks one member's outcome. The highest-ranked outcome becomes the result of the whole broadcast.
+/// Returns the precedence of one member's delivery outcome. The outcome with the highest precedence becomes
+/// the result of the whole broadcast.
 ///
-/// Refusals rank highest, because the sender can act on them. A missing handler ranks low, because a
-/// broadcast is meant only for members with a handler.
+/// Rejections have the highest precedence, because the sender can act on them. A missing handler has low
+/// precedence, because a broadcast is meant only for members that have a handler.
 fn rank(outcome: Result<(), NotSent>) -> u8 {
     match outcome {
         Err(NotSent::Never(Cause::TooLarge)) => 6,
@@ -114,12 +117,13 @@ fn rank(outcome: Result<(), NotSent>) -> u8 {
     }
 }
 
-/// A broadcast that is too large for gossip and is sent over the link to each member. The result is reported
-/// on drop, after all parts have completed.
+/// Tracks a broadcast that is too large for gossip and is therefore sent to each member over its link. The
+/// combined result is reported when this value is dropped, which happens after all deliveries have completed.
 pub(crate) struct BroadcastFanout {
-    /// The highest-ranked outcome so far.
+    /// The delivery outcome with the highest precedence so far, according to `rank`.
     highest: Mutex<Option<Result<(), NotSent>>>,
-    /// Length of the payload that all parts share, in bytes.
+    /// Length of the broadcast's payload in bytes. The deliveries to all members share one copy of the
+    /// payload.
     pub(crate) len: usize,
     cancelled: AtomicBool,
     spread: Mutex<Option<Reply<Result<(), NotSent>>>>,

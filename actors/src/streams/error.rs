@@ -45,7 +45,8 @@ impl From<io::Error> for StreamError {
     }
 }
 
-/// Converts the error for an ack of messages that were not sent over this connection.
+/// Converts the error that occurs when the peer acknowledges messages that were not sent over this
+/// connection.
 impl From<InvalidAck> for StreamError {
     fn from(_: InvalidAck) -> Self {
         Self::Refused(Refusal::Overtaken)

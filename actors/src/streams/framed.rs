@@ -39,21 +39,21 @@ pub(crate) struct StreamCredentials {
     pub(crate) label: Option<Envelope>,
 }
 
-/// While other streams are waiting to be accepted, a silent stream is closed after its timeout divided by
-/// this number.
+/// The factor by which the timeout of an idle stream is shortened while other streams are waiting to be
+/// accepted.
 const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 
 /// One stream to or from a peer.
 pub(crate) struct FramedStream<'a> {
     pub(crate) node: &'a Rc<NodeLocal>,
     channel: Channel,
-    /// The timeout for each phase.
+    /// The timeout for each phase of the stream, such as the handshake or the transfer of one frame.
     pub(crate) limit: Duration,
     /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `limit`.
     pub(crate) pace: Option<u32>,
     /// Bytes to write before the first frame.
     first: SmallVec<[u8; 16]>,
-    /// Bytes read before the peer was admitted.
+    /// Number of bytes that were read before the peer was admitted.
     received: usize,
     /// The key that the stream is encrypted with.
     key: Option<KeyId>,
@@ -63,13 +63,14 @@ pub(crate) struct FramedStream<'a> {
     label: SmallVec<[u8; 32]>,
     /// Whether the peer closed the stream in the middle of a frame.
     pub(crate) ended: bool,
-    /// For HashiCorp's protocol, the first byte of a message if it was read early. `next` is the message that
-    /// was read to determine the stream's purpose.
+    /// The first byte of the next message, if it has already been read. Used only with HashiCorp's protocol,
+    /// as is `next`, which stores the message that was read to determine the stream's purpose.
     early: Vec<u8>,
     next: Option<Bytes>,
     /// Memory reserved for the last frame.
     held: Option<SemaphorePermit<'a>>,
-    /// Memory reserved for the last frame from the budget of the peer's address. Only for accepted streams.
+    /// The memory reserved for the last frame from the per-address budget of the peer. Used only for incoming
+    /// streams.
     held_source_memory: Option<OwnedSemaphorePermit>,
     pub(crate) source_memory: Option<Arc<Semaphore>>,
 }
@@ -101,8 +102,8 @@ impl<'a> FramedStream<'a> {
         &mut self.channel
     }
 
-    /// Reports a dialling peer's advertised address to the test's fault injector, and waits until the
-    /// injector lets the peer through.
+    /// Tells the test fault injector that the stream from the remote address `seen` belongs to the peer that
+    /// advertises `addr`. Then waits until no injected fault blocks that peer.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
         timeout(self.limit, self.node.pass_injected_faults(seen, addr))
             .await
@@ -128,7 +129,7 @@ impl<'a> FramedStream<'a> {
         &self.label
     }
 
-    /// Returns the dialling side's label and key, as far as they have been read.
+    /// Returns the label and key ID that the dialling side has presented so far.
     pub(crate) fn claims(&self) -> PacketClaims<'_> {
         PacketClaims { label: Some(&self.label), key: self.key }
     }
@@ -144,8 +145,8 @@ impl<'a> FramedStream<'a> {
         !self.node.config.wire.has_framed_streams()
     }
 
-    /// Returns whether the peer only checked that the port is open, as `nc -z`, load balancers and other
-    /// nodes do.
+    /// Returns whether the peer closed the stream without sending anything. Port checks by `nc -z`, load
+    /// balancers and other nodes behave this way.
     pub(crate) fn was_port_check(&self) -> bool {
         self.ended && self.received == 0 && !self.is_hashicorp()
     }
@@ -248,7 +249,8 @@ impl<'a> FramedStream<'a> {
         read.map_err(|_| StreamError::Timeout)?.map(drop).map_err(|error| self.map_read_error(error))
     }
 
-    /// Converts a read error. The end of the stream in the middle of a frame counts as truncated input.
+    /// Converts a read error into a stream error. If the stream ended in the middle of a frame, the error
+    /// reports truncated input.
     fn map_read_error(&mut self, error: io::Error) -> StreamError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             self.ended = true;

@@ -8,15 +8,17 @@ messages! {
     /// A message to the PeerLink of one peer.
     ToLink;
 
-    /// From the handle: a queued message needs a connection.
+    /// Requests a connection, because a message has been queued for it. Sent by the code that queues the
+    /// message.
     "wanted" Wanted(Carrier),
-    /// From a connection: the connection is established.
+    /// Reports that a connection has been established. Sent by the connection's task.
     "up" Up(Carrier),
-    /// From a connection: the connection has ended. `up` is the time at which it was established, if ever.
+    /// Reports that a connection has ended. `up` is the time at which it was established, or `None` if it
+    /// never was. Sent by the connection's task.
     "ended" Ended { carrier: Carrier, up: Option<std::time::Instant> },
-    /// From NodeState: the peer is alive, or has a new address.
+    /// Reports that the peer is alive or has a new address. Sent by NodeState.
     "alive" Alive,
-    /// From NodeState: the peer is dead or has left.
+    /// Reports that the peer is dead or has left the cluster. Sent by NodeState.
     "gone" Gone,
 }
 

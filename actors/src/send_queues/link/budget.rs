@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use tokio::sync::Notify;
 
-/// The number of bytes queued in all links of a node, and the limit.
+/// Tracks the total number of bytes queued in all of a node's links, and enforces a limit on that total.
 #[derive(Debug)]
 pub(crate) struct QueueBudget {
     used: AtomicUsize,

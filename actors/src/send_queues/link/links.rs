@@ -74,8 +74,8 @@ impl Links {
         self.lock().links.values().cloned().collect()
     }
 
-    /// Applies a membership change. A link ends when its peer is gone, and redials immediately when its peer
-    /// is back.
+    /// Updates the links after a membership change. If a peer has died, left or been replaced, its link is
+    /// ended. If a peer is alive again, its link reconnects immediately.
     pub(crate) fn apply(&self, change: &Change) {
         let (name, member, gone) = match change {
             Change::Joined(member) | Change::Updated { member, .. } | Change::Refuted(member) => {
@@ -96,10 +96,10 @@ impl Links {
         }
     }
 
-    /// Refuses sends to peers until [`Links::open`], and waits until all messages are acknowledged or
-    /// `deadline` passes. The remaining messages are abandoned.
+    /// Waits until all queued messages are acknowledged or `deadline` passes, and then abandons any that
+    /// remain. New sends to peers are rejected until [`Links::open`] is called.
     ///
-    /// Returns the numbers of acknowledged and abandoned messages.
+    /// Returns the number of acknowledged messages and the number of abandoned messages.
     pub(crate) async fn drain(&self, deadline: Instant) -> (u64, u64) {
         self.lock().leaving = true;
         let leaving = Leaving(self);
@@ -155,7 +155,7 @@ impl Links {
     }
 }
 
-/// A guard that reopens the registry if the caller cancels a leave before the links are drained.
+/// A guard that allows sends to peers again if a leave is cancelled before the links have been drained.
 struct Leaving<'a>(&'a Links);
 
 impl Drop for Leaving<'_> {

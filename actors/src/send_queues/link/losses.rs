@@ -12,7 +12,8 @@ use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::send_queues::delivery::{DeliveryReport, is_refusal};
 
-/// Logs an undelivered message of `len` bytes, unless its sender receives the error.
+/// Logs an undelivered message of `len` bytes. Nothing is logged if the error is returned to the code that
+/// sent the message.
 pub(super) fn log_lost(
     core: &Core,
     to: &NodeId,

@@ -19,11 +19,13 @@ use crate::send_queues::delivery::DeliveryReport;
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageKind {
-    /// A one-way message for this handler. An empty KIND means untyped bytes.
+    /// A one-way message for the named handler. If the name's KIND is empty, the message consists of untyped
+    /// bytes.
     Tell(HandlerName<'static>),
-    /// A request for this handler, with the deadline for the answer.
+    /// A request for the named handler, with the deadline for the response.
     Ask(HandlerName<'static>, Instant),
-    /// A broadcast, whose bytes begin with an address.
+    /// A broadcast. Its payload begins with a header that identifies the origin, the broadcast ID and the
+    /// KIND.
     Broadcast,
 }
 
@@ -64,9 +66,10 @@ pub(crate) struct OutboundMessage {
     pub(super) of: Option<FindType>,
     pub(crate) bytes: Bytes,
     pub(crate) report: DeliveryReport,
-    /// Boxed, so that queues stay small when tracing is off.
+    /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
     pub(super) trace: Option<Box<TraceContext>>,
-    /// The time at which the message's kind was paused, in seconds since the link was created.
+    /// The time at which flow control started holding back this message, in seconds since the link was
+    /// created.
     pub(super) paused: Option<u32>,
 }
 
@@ -103,7 +106,7 @@ pub(super) struct EndedMessage {
     pub(super) outcome: Result<(), Box<LostMessage>>,
 }
 
-/// The reason why a message was not delivered, with the data for the log.
+/// The reason why a message was not delivered, together with the details needed to log the loss.
 pub(super) struct LostMessage {
     pub(super) why: NotSent,
     pub(super) what: MessageKind,
@@ -127,8 +130,8 @@ pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
     }
 }
 
-/// Returns the welcome to assume for a peer that sends no acknowledgements. The outcome of messages that were
-/// in flight is unknown.
+/// Creates a stand-in handshake reply for a peer that does not perform the link handshake or send
+/// acknowledgements. Messages that were still in flight get an unknown outcome.
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
     let heard = |next| ReceivedRange { next, refused: Vec::new() };
     let lanes = hello.lanes.iter().map(|sent| heard((sent.first == sent.next).then_some(sent.next)));

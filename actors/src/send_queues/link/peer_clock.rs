@@ -5,11 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-/// Two clocks may drift apart by one part in `DRIFT`, assuming that each runs up to 0.05 % fast or slow.
+/// Two clocks are assumed to drift apart by at most `1 / DRIFT` of the elapsed time. This allows each clock
+/// to run up to 0.05 % fast or slow.
 const DRIFT: u32 = 1000;
 
-/// A lower bound on a peer's clock, in milliseconds. The real value may be higher, because each reading
-/// spends time in transit.
+/// A lower bound on the current value of a peer's clock, in milliseconds. The real value may be higher,
+/// because each clock reading takes time to reach this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerClock {
     reading: u64,
@@ -31,8 +32,9 @@ impl PeerClock {
         self.reading.saturating_add(since as u64).saturating_sub(before as u64)
     }
 
-    /// Applies a reading that arrived with the answer to a ping. The old bound is clamped to the range that
-    /// the reading allows, because the peer's clock may have stopped while its host was suspended.
+    /// Updates the estimate with a clock reading that arrived in the reply to a ping. The previous estimate
+    /// is clamped to the range that is consistent with the new reading, because the peer's clock may have
+    /// stopped while its host was suspended.
     pub(super) fn update(&mut self, reading: u64, at: Instant, round_trip: Duration) {
         let latest = reading.saturating_add(round_trip.as_millis() as u64 + 1);
         *self = Self { reading: self.at(at).clamp(reading, latest), at };

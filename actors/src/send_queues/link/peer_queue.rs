@@ -42,12 +42,13 @@ const INBOX_CAPACITY: usize = 64;
 struct LinkConnection {
     /// Wakes the connection's task.
     waker: Option<Waker>,
-    /// Whether the connection's task is running. `up` is set once the connection is established.
+    /// Whether the connection's task is running. The connection may not be established yet.
     running: bool,
     up: bool,
-    /// Whether this connection has been requested from PeerLink.
+    /// Whether the PeerLink actor has already been asked to establish this connection.
     asked: bool,
-    /// The number of the last connection of this kind that the peer has welcomed.
+    /// The sequence number of the last connection of this kind (main or bulk) whose handshake the peer
+    /// accepted.
     welcomed: u64,
     /// Whether a message was acknowledged since PeerLink last checked.
     progress: bool,
@@ -86,17 +87,17 @@ struct LinkState {
     /// Sequence number of the next expected answer.
     answers: u64,
     connections: [LinkConnection; 2],
-    /// The number of the most recent connection.
+    /// The sequence number of the link's most recent connection. It increases with each handshake.
     connection: u64,
     /// The peer's message size limits, once known.
     limits: Option<Limits>,
     /// The estimate of the peer's clock, if the peer sends readings.
     clock: Option<PeerClock>,
-    /// The kinds that the peer has paused.
+    /// The message kinds that the peer has asked this node to stop sending for now.
     paused: Vec<Box<str>>,
-    /// The KINDs for which the peer serves an incompatible type.
+    /// The message KINDs for which the peer's handler expects an incompatible type.
     differing: BTreeSet<&'static str>,
-    /// Whether the link's PeerLink has been started. `gone` is set when PeerLink must end the link.
+    /// Whether the PeerLink actor for this link has been started.
     started: bool,
     gone: Option<Cause>,
     ended: Option<Cause>,
@@ -106,7 +107,8 @@ struct LinkState {
 /// The link to one peer.
 pub(crate) struct Link {
     pub(crate) peer: NodeId,
-    /// The link's number, which increases with each link that this node creates.
+    /// A number that identifies this link. Each link that this node creates gets a higher number than the
+    /// previous link.
     pub(crate) number: u64,
     pub(crate) inbox: Arc<Inbox<ToLink>>,
     state: Mutex<LinkState>,
@@ -153,8 +155,8 @@ impl Link {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a message. On failure, such as backpressure from a full queue, returns the message's delivery
-    /// report with the error.
+    /// Queues a message for the peer. If that fails, for example because the queue is full, returns the error
+    /// together with the message's delivery report.
     pub(crate) fn send(
         &self,
         core: &Core,
@@ -225,8 +227,8 @@ impl Link {
         self.lock().connections[carrier as usize].up
     }
 
-    /// Returns whether the connection has work to do. If not, the next message requests a connection from
-    /// PeerLink again.
+    /// Returns whether the connection is needed, because messages are queued or replies are expected. If not,
+    /// queueing the next message asks the PeerLink actor for a connection again.
     pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
         // Answers and resume frames arrive over the main connection.
@@ -373,7 +375,8 @@ impl Link {
         self.lock().clock
     }
 
-    /// Applies a reading of the peer's clock, from the start of a connection or after a round trip.
+    /// Updates the estimate of the peer's clock with a new reading. `round_trip` is `None` for the reading
+    /// that arrives during the handshake.
     pub(crate) fn update_clock(&self, reading: u64, at: Instant, round_trip: Option<Duration>) {
         match (&mut self.lock().clock, round_trip) {
             (Some(clock), Some(round_trip)) => clock.update(reading, at, round_trip),
@@ -381,7 +384,8 @@ impl Link {
         }
     }
 
-    /// Drops abandoned and expired requests, and cancelled messages.
+    /// Removes the requests that have expired or that no caller is waiting for, and the messages that have
+    /// been cancelled.
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
             state.requests.retain(|_, reply| !reply.is_closed());
@@ -419,8 +423,8 @@ impl Link {
         })
     }
 
-    /// Applies `change` to the state under the lock. Messages that the change completes are counted, and
-    /// reported after the lock is released.
+    /// Calls `change` on the link's state while holding the lock. The outcomes of any messages that `change`
+    /// completes are counted, and are reported to their senders after the lock is released.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();

@@ -25,12 +25,13 @@ use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
 
-/// Maximum number of type descriptions per connection, counted per handler. `MAX_BYTES` limits the total size
-/// of the distinct schemas. Messages of further types are sent without a description and are not checked.
+/// Maximum number of type descriptions per connection. A type that is sent to several handlers is counted
+/// once for each. `MAX_BYTES` separately limits the total size of the distinct schemas. Beyond either limit,
+/// messages of new types are sent without a description and are not type-checked.
 const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
-/// Maximum number of mismatches that a node remembers in order to log each only once.
+/// Maximum number of type mismatches that a node remembers to avoid logging the same mismatch twice.
 const MAX_LOGGED: usize = 4096;
 
 /// The types that have been described to the peer on one connection.
@@ -44,13 +45,14 @@ pub(crate) struct SentTypes {
     index_by_type: BTreeMap<Sent, usize>,
     /// Indexes into `current`, by handler name.
     names: BTreeMap<HandlerName<'static>, usize>,
-    /// The type that the peer expects for each handler.
+    /// For each of the peer's handlers, the message type that was described to it most recently.
     current: Vec<Sent>,
     types: Vec<MessageType>,
     bytes: usize,
 }
 
-/// Identifies a type by the address of its lookup function, together with a handler number.
+/// Identifies a message type that is sent to a particular handler. The first element is the address of the
+/// type's lookup function, and the second is the handler number.
 type Sent = (usize, u64);
 
 impl SentTypes {
@@ -58,7 +60,8 @@ impl SentTypes {
         Self { is_enabled, ..Self::default() }
     }
 
-    /// Calls `describe` with the message's type description, if the peer needs it before the message.
+    /// Calls `describe` with the schema of the message's type, if that schema must be sent to the peer before
+    /// the message.
     pub(crate) fn before(&mut self, message: &OutboundMessage, describe: impl FnOnce(TypeFrame<'_>)) {
         let (MessageKind::Tell(name) | MessageKind::Ask(name, _)) = message.what else { return };
         let Some(find) = message.of.filter(|_| self.is_enabled) else { return };
@@ -91,14 +94,15 @@ impl SentTypes {
         self.index_by_type.len() < MAX_DESCRIBED || self.index_by_type.contains_key(&sent)
     }
 
-    /// Returns the KIND in a handler name, if a type has been described for that KIND.
+    /// Extracts the KIND from the handler name `name`. Returns `None` if no type with that KIND has been
+    /// described on this connection.
     pub(super) fn kind(&self, name: &str) -> Option<&'static str> {
         let kind = HandlerName::read(name).kind;
         self.types.iter().map(MessageType::kind).find(|known| *known == kind)
     }
 
-    /// Compares the described types of a KIND with the type that the peer serves. Returns the first
-    /// incompatible type.
+    /// Returns the first type sent under `kind` that is incompatible with `served`, the schema that the
+    /// peer's handler expects, together with the mismatch.
     pub(super) fn differing(&self, kind: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
         let of_kind = self.types.iter().filter(|of| of.kind() == kind);
         let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
@@ -110,25 +114,28 @@ impl SentTypes {
 #[derive(Default)]
 pub(crate) struct ReceivedTypes {
     handlers: RefCell<BTreeMap<Box<str>, Described>>,
-    /// The distinct schemas. `bytes` is their total size.
+    /// The distinct schemas that the peer has sent on this connection.
     schemas: RefCell<BTreeSet<Rc<[u8]>>>,
     bytes: Cell<usize>,
-    /// The number of descriptions.
+    /// The number of type descriptions that are stored for this connection.
     count: Cell<usize>,
-    /// The handlers whose current message type is known to be compatible, by served type and handler number.
+    /// A cache of the handlers that are known to be compatible with the type that the peer currently sends
+    /// them. Each entry is the handler's message type and its handler number.
     compatible: RefCell<BTreeSet<(TypeId, u64)>>,
     /// The most recently used entry of `compatible`. Consecutive messages are usually for the same handler.
     last: Cell<Option<(TypeId, u64)>>,
-    /// The number of registrations when the handlers were last looked up.
+    /// The node's handler registration count at the last lookup. If the count changes, the compatibility
+    /// cache is cleared.
     registrations: Cell<u64>,
-    /// Handlers whose served type is incompatible, and that have not been reported to the peer yet.
+    /// The handlers whose message type is incompatible with the peer's, and about which the peer has not been
+    /// notified yet.
     differing: RefCell<Vec<(Box<str>, MessageType)>>,
 }
 
 /// A type that the peer has described.
 struct ReceivedType {
     schema: Rc<[u8]>,
-    /// The result of the last comparison, and the served type with which it was compared.
+    /// The local type with which this schema was last compared, and the result of that comparison.
     compared: Option<(TypeId, Compatibility)>,
 }
 
@@ -140,7 +147,8 @@ struct Described {
     current: usize,
 }
 
-/// Which messages of a described type a handler can accept.
+/// The extent to which a handler can accept a peer's message type: not at all, for one-way messages only, or
+/// for requests too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Compatibility {
     Nothing,
@@ -150,7 +158,7 @@ enum Compatibility {
 }
 
 impl ReceivedTypes {
-    /// Records the schema of the following messages for a handler.
+    /// Records the schema that applies to the peer's subsequent messages for the handler `name`.
     ///
     /// # Errors
     /// Returns [`WireError::TooLong`] if the peer describes more types than the protocol allows.
@@ -185,8 +193,8 @@ impl ReceivedTypes {
         self.last.set(None);
     }
 
-    /// Returns whether a handler that serves `served` can accept the peer's message. `registrations`
-    /// increases whenever a handler is registered.
+    /// Returns whether a handler for the type `served` can accept the peer's message. `registrations` is the
+    /// node's handler registration count, which is used to invalidate cached results.
     pub(crate) fn fit(
         &self,
         core: &Core,
@@ -219,7 +227,8 @@ impl ReceivedTypes {
         compatibility > if is_request { Compatibility::Messages } else { Compatibility::Nothing }
     }
 
-    /// Returns which messages the handler can accept, given the type that the peer described for it last.
+    /// Returns whether the handler can accept one-way messages and requests of the type that the peer most
+    /// recently described for it.
     fn compatibility(
         &self,
         core: &Core,
@@ -300,7 +309,8 @@ impl ReceivedTypes {
         compatibility
     }
 
-    /// Passes the served type of each newly found mismatch to `send`.
+    /// Calls `send` with the local handler's schema for each type mismatch that has not been reported to the
+    /// peer yet.
     pub(crate) fn send_differing(&self, mut send: impl FnMut(TypeFrame<'_>)) {
         if !self.differing.borrow().is_empty() {
             for (name, served) in self.differing.take() {

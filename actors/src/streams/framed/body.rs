@@ -14,11 +14,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{FramedStream, MAX_PING, StreamError};
 
-/// Range of the memory reserved per step, in bytes. Within this range, a step is as large as the part already
-/// received, regardless of the length that the frame claims.
+/// Minimum and maximum number of bytes of memory that are reserved at a time while a frame is read. Within
+/// this range, each reservation matches the amount already received, so a peer cannot exhaust memory merely
+/// by announcing a large frame.
 pub(super) const RESERVE_STEP: std::ops::RangeInclusive<usize> = 16 * 1024..=512 * 1024;
 
-/// Number of bytes of a large frame that are read or written before yielding, which takes a few microseconds.
+/// Number of bytes of a large frame that are read or written before the task yields. Processing this many
+/// bytes takes a few microseconds.
 pub(super) const YIELD_AFTER_BYTES: usize = 64 * 1024;
 
 /// The bit in a frame's length prefix that marks the body as compressed blocks.
@@ -116,7 +118,8 @@ impl FramedStream<'_> {
         Ok(body.into())
     }
 
-    /// Reserves memory for the next step of a body. `left` is the number of bytes that have no memory yet.
+    /// Reserves memory for the next part of a frame body. `left` is the number of body bytes for which no
+    /// memory has been reserved yet.
     pub(super) async fn reserve(
         &mut self,
         body: &mut Vec<u8>,
@@ -193,13 +196,14 @@ impl FramedStream<'_> {
         Ok(received)
     }
 
-    /// Releases the memory reserved for the last frame, which the caller owns by this point.
+    /// Releases the memory reservation for the last frame. The frame's bytes belong to the caller by this
+    /// point.
     pub(super) fn release_memory(&mut self) {
         (self.held, self.held_source_memory) = (None, None);
     }
 
-    /// Reserves `kib` from the budget of the peer's address, so that one address cannot use all stream
-    /// memory.
+    /// Reserves `kib` KiB from the memory budget for the peer's address. The per-address budget prevents one
+    /// address from using all stream memory.
     async fn reserve_source_memory(&mut self, kib: u32, deadline: Instant) -> Result<(), StreamError> {
         let Some(stream_memory) = &self.source_memory else { return Ok(()) };
         let room = timeout_at(deadline, stream_memory.clone().acquire_many_owned(kib)).await;

@@ -13,7 +13,8 @@ use crate::send_queues::link::ToLink;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage};
 
 impl Link {
-    /// Builds the hello for the next connection, which reports the messages sent and the answers received.
+    /// Builds the hello, the handshake message that opens the next connection. It states which messages this
+    /// node has sent and which responses it has received.
     pub(crate) fn hello(&self, carrier: Carrier, core: &Core) -> Hello {
         let from = core.view.borrow().local().id.clone();
         let mut state = self.lock();
@@ -31,8 +32,8 @@ impl Link {
         }
     }
 
-    /// Applies the peer's welcome. Marks the connection as up, and requeues the messages that the peer has
-    /// not received.
+    /// Processes the peer's handshake reply, `welcome`. Marks the connection as established, and requeues the
+    /// messages that the peer has not received.
     pub(crate) fn welcomed(
         &self,
         core: &Core,
@@ -103,8 +104,9 @@ impl LinkState {
     }
 }
 
-/// Selects the priority class for a message of `len` bytes: `lane` if the message fits, and otherwise bulk.
-/// If the message fits neither, returns the maximum size as the error.
+/// Selects the priority class for a message of `len` bytes. Returns `lane` if the message is within that
+/// class's size limit, and the bulk class otherwise. If the message is too large for both, returns the
+/// maximum size as the error.
 pub(super) fn select_lane(lane: Lane, len: usize, limits: Limits) -> Result<Lane, usize> {
     let max = limits.over(Carrier::Bulk).max(limits.over(lane.carrier()));
     match lane {

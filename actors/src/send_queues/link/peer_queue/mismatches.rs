@@ -1,4 +1,4 @@
-//! Logs messages that the peer refuses because it serves an incompatible type under their KIND.
+//! Logs messages that the peer rejects because its handler for their KIND expects an incompatible type.
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
@@ -11,7 +11,8 @@ use crate::send_queues::link::message::{LostMessage, MessageKind};
 use crate::send_queues::link::types::SentTypes;
 
 impl Link {
-    /// Logs that the peer serves an incompatible type, once per KIND.
+    /// Logs that the peer's handler expects a type that is incompatible with the type that this node sends.
+    /// The warning is logged once per KIND.
     pub(crate) fn differs(&self, core: &Core, types: &SentTypes, name: &str, served: &[u8]) {
         let Some(kind) = types.kind(name) else { return };
         if self.lock().differing.insert(kind)
@@ -42,7 +43,7 @@ impl Link {
     }
 }
 
-/// Logs that a peer serves a type that is incompatible with the type that this node sends.
+/// Logs that a peer's handler expects a type that is incompatible with the type that this node sends.
 fn refused_by(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema, found: Mismatch) {
     let kind = sent.kind();
     let (about, peer) = (Subject::Messages(kind, peer.shared_name().clone()), logs::node(peer));

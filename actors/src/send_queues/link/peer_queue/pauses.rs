@@ -13,8 +13,8 @@ use crate::runtime::Core;
 use crate::send_queues::link::ToLink;
 use crate::send_queues::link::message::{MessageKind, OutboundMessage};
 
-/// Maximum number of kinds that a peer can pause. Further kinds are still sent, and the peer refuses the
-/// messages that its handlers cannot queue.
+/// Maximum number of message kinds that a peer can pause at the same time. Pause requests for further kinds
+/// are ignored, so the peer rejects any of those messages that its handlers cannot queue.
 const MAX_PAUSED: usize = 1024;
 
 fn is_of(what: MessageKind, name: HandlerName<'_>) -> bool {
@@ -26,8 +26,8 @@ impl LinkState {
         self.paused.iter().any(|paused| is_of(what, HandlerName::read(paused)))
     }
 
-    /// Resumes all kinds. Pauses end with their connection, because the peer would have sent the resume frame
-    /// over that connection.
+    /// Resumes sending all paused message kinds. A pause lasts only as long as its connection, because the
+    /// peer can send the resume frame only over that connection.
     pub(super) fn resume_all(&mut self) {
         if !self.paused.is_empty() {
             self.paused.clear();
@@ -47,7 +47,8 @@ impl Link {
         at.saturating_duration_since(self.since).as_secs() as u32
     }
 
-    /// Pauses a kind. Its messages stay queued until the peer resumes the kind, or fail after `link_window`.
+    /// Stops sending messages of `kind` at the peer's request. They stay queued until the peer resumes that
+    /// kind, and fail if they have waited for `link_window`.
     pub(crate) fn pause(&self, kind: &str, at: Instant) {
         let (mut state, second) = (self.lock(), self.second(at));
         if state.paused.len() >= MAX_PAUSED || state.paused.iter().any(|paused| **paused == *kind) {
@@ -69,7 +70,7 @@ impl Link {
         }
     }
 
-    /// Resumes a kind.
+    /// Resumes sending messages of `kind` after the peer had paused them.
     pub(crate) fn resume(&self, kind: &str) {
         let mut state = self.lock();
         state.paused.retain(|paused| **paused != *kind);
