@@ -96,7 +96,7 @@ impl<M: PeerMessage> Service<M> {
         &self.entry
     }
 
-    /// Returns a [`Peer`] handle that addresses the actor.
+    /// Returns a [`Peer`] handle that sends messages to this actor.
     fn peer(&self) -> Result<Peer, SendError> {
         let (node, id) = (self.services.node.upgrade().ok_or(SendError::Stopped)?, &self.entry.node);
         // Compare names only, because local actors keep running when this node becomes a new instance.
@@ -155,11 +155,11 @@ impl<M: PeerMessage> Service<M> {
 
     /// Waits until the actor's registration ends, and returns the reason.
     ///
-    /// The reason is final. For example, a partitioned node reports the actor's node as dead, and does not
-    /// revise that when it later learns the real reason.
+    /// The reason is never revised. For example, if this node is partitioned, it reports the actor's node as
+    /// dead even if it later learns that the registration ended for another reason.
     ///
-    /// The future may complete before the actor's last messages have been handled, because those messages
-    /// take a different path.
+    /// The future may complete before the actor's last messages have been handled, because registry updates
+    /// and messages are delivered independently.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<M> {
         self.services.ended(&self.entry)
     }

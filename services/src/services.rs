@@ -70,8 +70,8 @@ impl Services {
 
     /// Starts the registry like [`start`](Services::start), with a custom size limit in bytes.
     ///
-    /// Each entry counts as 256 bytes plus the lengths of its name, KIND and label. Use the same limit on all
-    /// nodes. If the registry is already running, its limit does not change.
+    /// The size of an entry is 256 bytes plus the lengths of its name, KIND and label. Use the same limit on
+    /// all nodes. If the registry is already running, its limit does not change.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -143,13 +143,14 @@ impl Services {
     /// Claims are best-effort. Two actors both get the name if they claim it concurrently, or on opposite
     /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes and
     /// the losing registration [ends](Registration::ended). After a partition, the side that could reach at
-    /// least half of the members wins. After a pause of the holder, its successor wins.
+    /// least half of the members wins. If the claiming node was paused and another node took over the name,
+    /// that other node wins.
     ///
     /// # Errors
-    /// - [`RegisterError::Taken`] if another claim is known.
+    /// - [`RegisterError::Taken`] if this node knows of another claim to the name.
     /// - [`RegisterError::NotReady`] if this node has not received the entries of its peers yet.
-    /// - [`RegisterError::NoMajority`] if the handle is [`by_majority`](Services::by_majority) and there is
-    ///   no quorum.
+    /// - [`RegisterError::NoMajority`] if this handle was created with [`by_majority`](Services::by_majority)
+    ///   and there is no quorum.
     /// - The errors of [`register`](Services::register).
     #[doc(alias = "singleton")]
     pub fn claim<M: PeerMessage>(
@@ -167,24 +168,25 @@ impl Services {
         )
     }
 
-    /// Returns a handle to the same registry whose claims require a quorum.
+    /// Returns a handle to the same registry. Claims made through the returned handle require a quorum.
     ///
     /// A quorum is more than half of the members, where dead members count towards the total. Without a
     /// quorum, a new claim fails with [`RegisterError::NoMajority`], and an existing claim ends with
     /// [`Ended::NoMajority`](crate::Ended::NoMajority).
     ///
-    /// The minority side of a partition therefore has no holder once it has detected the partition, which
-    /// takes a few seconds.
+    /// Nodes on the minority side of a partition therefore give up these claims once they detect the
+    /// partition, which takes a few seconds.
     #[must_use]
     #[doc(alias = "quorum")]
     pub fn by_majority(&self) -> Self {
         Self { inner: self.inner.clone(), needs_majority: true }
     }
 
-    /// Returns whether this node has received the entries of its peers.
+    /// Returns whether this node has received the registry entries of its peers.
     ///
-    /// Until then, lookups may miss registered actors, and claims are refused. The registry is not ready
-    /// while it starts, and again when a node that was alone meets its first peers.
+    /// Until then, lookups may miss registered actors, and claims fail. The registry is not ready during
+    /// startup. It also stops being ready for a short time when a node that was alone discovers its first
+    /// peers.
     pub fn is_ready(&self) -> bool {
         *self.inner.complete.borrow()
     }
@@ -315,8 +317,8 @@ async fn pump(inner: Weak<Inner>, pattern: Pattern, queue: Arc<WatchQueue>, to: 
     }
 }
 
-/// Returns two closures for an actor. The first reports whether the actor is running, and the second installs
-/// it as the handler for an entry number.
+/// Returns two closures for an actor. The first reports whether the actor is running. The second installs the
+/// actor as the handler for messages sent to a given registration number.
 pub(crate) fn handler<M: PeerMessage>(
     inner: &Inner,
     name: &str,

@@ -48,11 +48,11 @@
 //!   all replicas of one side stop before that, the logins and logouts of that side are lost.
 //!   A logout also revokes a key that was issued on the other side within the last [`SessionOptions::ttl`], if the
 //!   middleware comes from [`middleware`](ClusterSessionStore::middleware).
-//! - **Cut between only two replicas:** the failure detector suspects neither, because probes pass through a third
+//! - **Broken link between two replicas:** the failure detector suspects neither, because probes pass through a third
 //!   replica. On both, the first write waits for [`SessionOptions::timeout`] and fails. Later writes succeed, and
 //!   reach the other replica through the periodic repair of shared maps.
-//! - **Stop of all replicas:** all sessions are lost, because the store has no file.
-//! - **Unsynced replica:** every call waits for the copy, and fails after [`SessionOptions::timeout`]. Pass the
+//! - **All replicas stop:** all sessions are lost, because the store has no file.
+//! - **Unsynced replica:** every call waits for the local copy to sync, and fails after [`SessionOptions::timeout`]. Pass the
 //!   store to [`Cluster::add_readiness_check`](actix_memberlist::Cluster::add_readiness_check).
 //! - **Full store:** writes that need more memory fail, and no session is evicted. An extension of the TTL is skipped
 //!   instead, so users stay logged in until their sessions expire.
@@ -79,7 +79,7 @@
 //! - If a logout arrives with a key that was already replaced, the middleware finds no session and does not call the
 //!   store. The new key remains valid.
 //! - If one task handles a logout and then a login without yielding, as a test or HTTP pipelining can, the pair counts
-//!   as a renewal. The old key is revoked all the same.
+//!   as a renewal. The old key is still revoked.
 //!
 //! # Cookie key
 //!

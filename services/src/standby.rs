@@ -1,4 +1,4 @@
-//! Standbys, which wait for a name and take it over when its holder is gone.
+//! Standbys, which wait for a claimed name and take it over when the current claim ends.
 //!
 //! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
 //! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
@@ -24,8 +24,8 @@ use crate::registration::Registration;
 use crate::services::{Services, handler};
 use crate::state::{IsConnected, ServeClaim, State};
 
-/// How long a new standby waits before it claims a free name. Nodes that start together discover each other
-/// in this time.
+/// How long a new standby waits before it claims a free name. The delay lets nodes that start together
+/// discover each other.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// How long each standby has to claim a free name before the next standby in line may try.
@@ -34,7 +34,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Services {
-    /// Waits until `name` is free and this actor is first in line, and then [claims](Services::claim) it.
+    /// Waits as a standby until `name` is free and no other standby is ahead of this actor, and then
+    /// [claims](Services::claim) the name.
     ///
     /// To run work on one node, prefer [`schedule`](Services::schedule) or
     /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a cluster singleton that peers send
@@ -56,7 +57,8 @@ impl Services {
         self.wait_for((name.into(), M::KIND.into()), is_connected, serve, Duration::ZERO).await
     }
 
-    /// Returns the nodes that are standing by for `name`, in the order in which they would take over.
+    /// Returns the nodes that are waiting as standbys to claim `name`, in the order in which they would take
+    /// over.
     pub fn standing_by(&self, name: &str) -> Vec<NodeId> {
         let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
         let (view, state) = (node.view(), self.inner.read());
@@ -65,8 +67,8 @@ impl Services {
         all.into_iter().map(|entry| entry.node.clone()).collect()
     }
 
-    /// Stands by after `delay` and waits for the claim. The wait runs in a task of the node, so the caller
-    /// may use any executor.
+    /// Sleeps for `delay`, and then waits as a standby until the name is claimed for this node. The wait runs
+    /// on the node's own runtime, so the caller may use any executor.
     pub(crate) async fn wait_for(
         &self,
         key: ClaimKey,

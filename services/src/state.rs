@@ -17,8 +17,8 @@ use crate::watch::{ServiceEvent, Watchers};
 /// The state that a [`Registration`](crate::Registration) and the registry share.
 #[derive(Debug)]
 pub(crate) struct RegistrationState {
-    /// The entry's number. It changes if the node detects that it was partitioned and registers a claim
-    /// again.
+    /// The registration number. It changes if the node detects that it was partitioned and re-registers its
+    /// claim.
     pub(crate) number: AtomicU64,
     ended: watch::Sender<Option<Ended>>,
 }
@@ -39,14 +39,15 @@ impl RegistrationState {
 /// A registered local actor.
 pub(crate) struct LocalActor {
     pub(crate) since: Instant,
-    /// Shared with the application's [`Registration`](crate::Registration).
+    /// The registration's state, which is shared with the application's
+    /// [`Registration`](crate::Registration).
     pub(crate) held: Arc<RegistrationState>,
     pub(crate) is_connected: Arc<IsConnected>,
     /// The subscription that delivers messages to the actor.
     pub(crate) serving: Option<Subscription>,
     /// Called when the registration ends. A subscriber uses this to leave its topic.
     pub(crate) on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
-    /// Set if the actor has claimed its name.
+    /// The details of the actor's claim, if it has claimed its name exclusively.
     pub(crate) claim: Option<OwnClaim>,
 }
 
@@ -57,16 +58,17 @@ impl LocalActor {
     }
 }
 
-/// Returns whether an actor is running.
+/// A closure that returns whether an actor is running.
 pub(crate) type IsConnected = dyn Fn() -> bool + Send + Sync;
 
-/// Installs an actor as the handler for an entry number.
+/// A closure that installs an actor as the handler for messages sent to a registration number.
 pub(crate) type ServeClaim = dyn Fn(&Cluster, u64) -> Result<Option<Subscription>, Stopped> + Send + Sync;
 
 /// A claim held by this node.
 pub(crate) struct OwnClaim {
     pub(crate) made: Instant,
-    /// The number that the claim gets if it turns out to have been made on a minority side.
+    /// The priority number that the claim is given if this node later finds that it made the claim on the
+    /// minority side of a partition.
     pub(crate) minority_number: u64,
     /// Whether the claim ends when this node cannot reach a quorum.
     pub(crate) needs_majority: bool,
@@ -92,7 +94,7 @@ pub(crate) struct State {
     /// The ID of this node. It changes when the node leaves and joins again as a new instance.
     pub(crate) id: NodeId,
     pub(crate) registry: Registry,
-    /// The local actors, by entry number.
+    /// The local actors, by registration number.
     pub(crate) own: BTreeMap<u64, LocalActor>,
     /// The version of the first local change that has not been broadcast yet.
     pub(crate) unsent: u64,
@@ -197,7 +199,7 @@ impl State {
         self.change(|registry, events| registry.change_own(&id, change, events)).1
     }
 
-    /// Returns whether a broadcast is pending.
+    /// Returns whether this node has registry changes or an announcement that it has not broadcast yet.
     pub(crate) fn is_unsent(&self) -> bool {
         self.announces || self.registry.version(&self.id) >= self.unsent
     }
@@ -281,7 +283,7 @@ impl State {
         self.claim_notifier.get(key).iter().for_each(|notifier| notifier.notify_waiters());
     }
 
-    /// Wakes all standbys, because this node has received the entries of its peers.
+    /// Wakes all standbys. Called once this node has received the registry entries of its peers.
     pub(crate) fn notify_all_claimants(&self) {
         self.claim_notifier.values().for_each(|notifier| notifier.notify_waiters());
     }
@@ -297,8 +299,8 @@ impl State {
         self.reachability.forget(|node| self.registry.knows(node));
     }
 
-    /// Returns the claim that blocks new claims of a name. This is either the winning claim or the
-    /// unconfirmed claim of a returned node.
+    /// Returns the existing claim that prevents a new claim of `key`. This is either the winning claim, or
+    /// the claim of a node that has rejoined and not yet confirmed it.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unconfirmed_claim(key))
     }

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use crate::entry::Entry;
 use crate::state::now;
 
-/// The interval of the rate limit, which is needed because an application may start an actor per user.
+/// The length of the rate-limiting window for log lines about stopped actors. The limit is needed because an
+/// application may start an actor per user.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The maximum number of lines per interval.
+/// The maximum number of stopped actors that are logged per `LOG_INTERVAL`.
 const MAX_LINES: u32 = 10;
 
 #[derive(Default)]
@@ -24,8 +25,8 @@ struct Lines {
 pub(crate) struct StoppedActors(Mutex<Lines>);
 
 impl StoppedActors {
-    /// Logs that a local actor has stopped. If the rate limit is exceeded, the actor is only counted in the
-    /// next line.
+    /// Logs that a local actor has stopped. If the rate limit is exceeded, the line is suppressed, and the
+    /// next logged line reports the number of suppressed lines.
     pub(crate) fn log(&self, entry: &Entry) {
         let (now, mut lines) = (now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
         if lines.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_INTERVAL) {

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use actix::{Message, Recipient};
 use actix_memberlist::NodeId;
 
-/// The maximum number of pending messages per subscriber, in its mailbox or retained elsewhere. The
-/// subscriber misses further messages.
+/// The maximum number of messages that a subscriber may have pending, that is, queued in its mailbox or
+/// received but not yet dropped. Further messages are discarded and reported as missed.
 const MAX_PENDING: usize = 4096;
 
 /// The message that a topic subscriber handles.
@@ -28,8 +28,8 @@ impl<M: Send + Sync + 'static> Message for TopicEvent<M> {
 
 /// A published message, shared by all subscribers on a node.
 ///
-/// This value counts as a pending message until it is dropped, and a subscriber can have at most 4,096
-/// pending messages. To retain the message, clone `msg` and drop this value.
+/// The message is pending until this value is dropped, and a subscriber can have at most 4,096 pending
+/// messages. To keep the message for longer, clone `msg` and drop this value.
 #[derive(Debug)]
 pub struct TopicMessage<M: Send + Sync + 'static> {
     /// The node that published the message.
@@ -65,8 +65,8 @@ struct Inbox<M: Send + Sync + 'static> {
     waiting: AtomicUsize,
     /// The number of missed messages that have not been reported to the subscriber yet.
     missed: AtomicU64,
-    /// Held while sending events, to keep them in order. A thread that finds it locked leaves the remaining
-    /// work to the lock holder.
+    /// A lock that is held while events are sent, to keep them in order. If `flush` finds it locked, the
+    /// thread that holds the lock reports the missed messages instead.
     order: Mutex<()>,
 }
 
@@ -76,8 +76,8 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         Self(Arc::new(Inbox { to, waiting, missed, order }))
     }
 
-    /// Sends a retained message to a new subscriber, preceded by the number of missed messages. The pending
-    /// limit does not apply, because a new subscriber has had no chance to handle any messages.
+    /// Sends a retained message to a new subscriber, after reporting any missed messages. The limit on
+    /// pending messages does not apply, because a new subscriber has had no chance to handle any.
     pub(crate) fn replay(&self, from: &NodeId, missed: u64, msg: Option<M>) {
         let to = &self.0.to;
         if missed > 0 {
@@ -89,7 +89,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         }
     }
 
-    /// Sends a message to the subscriber, preceded by the number of missed messages.
+    /// Sends a message to the subscriber, after reporting any missed messages.
     pub(crate) fn deliver(&self, from: &NodeId, missed: u64, msg: Option<&Arc<M>>, is_kept: bool) {
         let inbox = &self.0;
         let order = inbox.order.lock().unwrap_or_else(PoisonError::into_inner);

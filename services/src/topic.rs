@@ -48,7 +48,7 @@ pub(crate) type TopicKey = (Arc<str>, &'static str);
 pub struct Topic<M> {
     inner: Arc<Inner>,
     name: Arc<str>,
-    /// Initialized by the first call of `publish` or `keep_last`.
+    /// This node's publisher for the topic, created by the first call to `publish` or `keep_last`.
     publisher: OnceLock<Arc<Publisher>>,
     _publishes: PhantomData<fn(M)>,
 }

@@ -20,11 +20,12 @@ pub enum ServiceEvent {
     /// All matching actors. A snapshot is always the first event, and also replaces the pending events if the
     /// watcher falls behind.
     Snapshot(Vec<Arc<Entry>>),
-    /// An actor was registered, or its node has returned.
+    /// An actor was registered, or its node has rejoined after being declared dead.
     Up(Arc<Entry>),
     /// An actor's registration ended. This event is sent once per entry.
     Down(Arc<Entry>, Ended),
-    /// The actor's node is unreachable, because its machine does not respond. `Reachable` or `Down` follows.
+    /// The actor's node is unreachable, because its machine does not respond. A `Reachable` or `Down` event
+    /// follows later.
     Unreachable(Arc<Entry>),
     /// The actor's node was unreachable and is responding again.
     Reachable(Arc<Entry>),
@@ -50,7 +51,7 @@ impl std::fmt::Debug for Watch {
 }
 
 impl Watch {
-    /// Keeps the watch for as long as the watcher runs.
+    /// Keeps the watch active for as long as the watching actor runs.
     pub fn detach(mut self) {
         self.0 = None;
     }

@@ -1,5 +1,5 @@
-//! The supervised task of a scheduled job. It stands by, takes turns as the holder, and ends a turn for a
-//! leave or a stop.
+//! The supervised task of a scheduled job. The task waits as a standby, runs the job while this replica owns
+//! it, and gives up ownership when the node leaves or the job is stopped.
 
 use std::fmt;
 use std::future::pending;
@@ -26,30 +26,32 @@ use crate::job::Leave;
 use crate::keyed::panic_text;
 use crate::state::now;
 
-/// The maximum number of jobs. A node supports metrics for 256 names and 256 shared maps, and the application
-/// needs some of those.
+/// The maximum number of scheduled jobs per node. Each job uses one of the node's 256 metric names and one of
+/// its 256 shared maps, and some must remain for the application.
 pub(super) const MAX_JOBS: usize = 200;
 
 /// The initial and maximum backoff before the task restarts after a failure.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 
-/// The initial and maximum time for which this replica yields the job to replicas whose clocks agree with the
-/// record.
+/// The initial and maximum time for which this replica stays out of the election after finding that the job's
+/// record is ahead of its clock. This lets a replica with a different clock take over.
 const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
-/// If this replica regains the job within this time after it resumes standing by, no other replica has kept
-/// the job.
+/// If this replica gave up the job because of clock skew, and wins it back within this time of becoming a
+/// standby again, it assumes that no other replica can run the job.
 const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 
-/// The maximum time that a leave reserves for saving the record and resigning.
+/// The maximum time reserved at the end of a graceful leave for saving the job's record and giving up
+/// ownership of the job.
 const MAX_CLEANUP_TIME: Duration = Duration::from_secs(2);
 
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The handle of a scheduled job on this replica.
+/// A handle to a scheduled job on this replica.
 ///
-/// Dropping the handle unschedules the job here. A run in progress is dropped at its next `await`, and another replica
-/// repeats it. Call [`detach`](Self::detach) to keep the job for as long as the node runs.
+/// Dropping the handle unschedules the job on this replica. A run in progress is cancelled at its next
+/// `await`, and another replica repeats it. Call [`detach`](Self::detach) to keep the job for as long as the
+/// node runs.
 #[must_use = "dropping the handle unschedules the job; call `detach` to keep it"]
 pub struct ScheduledJob {
     name: Arc<str>,
@@ -59,13 +61,14 @@ pub struct ScheduledJob {
 }
 
 impl ScheduledJob {
-    /// Keeps the job scheduled until the node stops. [`Cluster::leave`] hands the job off.
+    /// Keeps the job scheduled until the node stops. [`Cluster::leave`] hands the job over to another
+    /// replica.
     pub fn detach(mut self) {
         self.is_detached = true;
     }
 
-    /// Unschedules the job on this replica. This requests a stop, and waits for the end of a run in progress, without a
-    /// time limit. Cancelling this future drops the run.
+    /// Unschedules the job on this replica. If the job is running, this asks it to stop and waits for it to
+    /// finish, without a timeout. Dropping the returned future cancels the running job.
     pub async fn stop(self) {
         self.stop.send_replace(Some(Stop { deadline: None }));
         self.stop.closed().await;
@@ -111,7 +114,8 @@ pub(super) fn start(
 struct Task {
     job: Job,
     mode: Mode,
-    /// Stop requests from the handle. The channel is closed if the job is detached.
+    /// Receives stop requests from the `ScheduledJob` handle. The channel is closed if the handle is
+    /// detached.
     unscheduled: StopSignal,
 }
 
@@ -168,7 +172,8 @@ impl Task {
             }));
             self.unless_unscheduled(sleep(delay)).await;
         }
-        // A new job of the same name uses the same metrics and the same map.
+        // If a new job with the same name has been scheduled, it shares the metrics and the map, so leave
+        // them intact.
         let is_replaced = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some())
             && self.mode.inner().jobs.scheduled().contains(&self.job.settings.name);
         if self.is_unscheduled() && !is_replaced {
@@ -177,7 +182,8 @@ impl Task {
         }
     }
 
-    /// Stands by and takes turns until the job is unscheduled.
+    /// Competes for ownership of the job and runs the job while this replica owns it. Returns when the job is
+    /// unscheduled.
     async fn run(&self, work: &mut impl Work) -> Result<(), Fault> {
         let jobs = &self.mode.inner().jobs;
         self.unless_unscheduled(self.job.store.open()).await.transpose().map_err(Fault::Other)?;
@@ -205,7 +211,8 @@ impl Task {
         Ok(())
     }
 
-    /// Takes turns until a turn ends without losing the job, or a stop is requested. Then resigns.
+    /// Waits as a standby and runs the job whenever this replica owns it. If ownership is lost, waits again.
+    /// Withdraws from the election and returns when a stop is requested or this replica gives up the job.
     async fn stand_by(
         &self,
         stop: StopSignal,
@@ -231,7 +238,8 @@ impl Task {
         Ok(end)
     }
 
-    /// Returns `None` if this replica got the job and lost it again.
+    /// Waits until this replica owns the job, and runs the job for one period of ownership. Returns `None` if
+    /// that period ended because ownership was lost.
     async fn take_turn(
         &self,
         candidate: &mut Candidate<'_>,
@@ -241,7 +249,7 @@ impl Task {
     ) -> Result<Option<TurnEnd>, Fault> {
         let stopped_as_standby = async {
             let _ = stop.clone().wait_for(Option::is_some).await;
-            // A holder ends its turn itself.
+            // If this replica owns the job, the running `Turn` handles the stop request itself.
             if self.job.is_holder.get() {
                 pending().await
             }
@@ -256,8 +264,8 @@ impl Task {
         }
     }
 
-    /// Converts a leave and the handle's requests into a stop request. Returns when the stop deadline has
-    /// passed.
+    /// Forwards a graceful leave, or a stop request from the job's handle, to the `stop` channel. Returns
+    /// when the deadline for stopping has passed.
     async fn forward_stops(
         &self,
         mut leave: watch::Receiver<Option<Leave>>,
@@ -306,9 +314,9 @@ impl Task {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StopLimits {
-    /// The time at which a run in progress is dropped.
+    /// The deadline at which the job is cancelled if it is still running.
     run: Instant,
-    /// The time at which saving and resigning are abandoned.
+    /// The deadline for saving the job's record and giving up ownership of the job.
     end: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! Wall-clock times as the record stores them.
+//! Wall-clock times in the format that a scheduled job's record uses.
 
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -11,7 +11,8 @@ pub(super) const MINUTE: Millis = 60 * SECOND;
 pub(super) const HOUR: Millis = 60 * MINUTE;
 pub(super) const DAY: Millis = 24 * HOUR;
 
-/// The end of the year 9999, which `SystemTime` can represent on every platform.
+/// The latest supported time, in milliseconds since 1970. It is the end of the year 9999, which `SystemTime`
+/// can represent on every platform.
 const MAX_TIME: Millis = 253_402_300_799_999;
 
 pub(super) fn millis(duration: Duration) -> Millis {

@@ -1,4 +1,5 @@
-//! A turn: the time during which this replica holds a scheduled job.
+//! Runs a scheduled job during one *turn*, which is an uninterrupted period in which this replica owns the
+//! job.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -18,13 +19,14 @@ use crate::backoff::Backoff;
 use crate::keyed::Term;
 use crate::state::now;
 
-/// The interval at which a wait reads the wall clock, because timers do not follow changes to that clock.
+/// How often the scheduler rereads the wall clock while it waits for an occurrence. Polling is needed because
+/// timers do not follow adjustments of the wall clock.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The initial and maximum backoff after a failed store call.
 const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// The application's job. Its error is a message for the log.
+/// The closure that the application provides for a scheduled job. Its error string is written to the log.
 pub(super) trait Work: AsyncFnMut(Run, Option<Term>) -> Result<(), String> {}
 
 impl<F: AsyncFnMut(Run, Option<Term>) -> Result<(), String>> Work for F {}
@@ -58,7 +60,8 @@ pub(super) struct Turn<'j> {
     term: Option<Term>,
     stop: StopSignal,
     began: Instant,
-    /// Whether this replica has already yielded the job because of clock skew, and no other replica kept it.
+    /// Whether this replica has already given up the job once because of clock skew, and no other replica
+    /// took it over.
     is_last_resort: bool,
 }
 
@@ -82,7 +85,7 @@ impl<'j> Turn<'j> {
                 continue;
             };
             let is_ahead = record.is_ahead(times.now);
-            // If a clock becomes wrong again later, the other replicas get a new offer.
+            // If the clock becomes wrong again later, give the other replicas another chance to take over.
             self.is_last_resort &= is_ahead;
             if record.term > self.term {
                 self.wait_as_former_holder(&record).await;
@@ -97,8 +100,8 @@ impl<'j> Turn<'j> {
         Ok(TurnEnd::Stopped)
     }
 
-    /// Loads the record, and retries while the store fails. A stop takes effect once the last result is
-    /// saved.
+    /// Loads the job's record, and retries while the store fails. Returns `None` if a stop was requested, but
+    /// only after the result of the last run has been saved.
     async fn load_unless_stopped(&self) -> Result<Option<(Version, Option<Record>)>, Stopped> {
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
         while self.stop.borrow().is_none() || self.job.unsaved.borrow().is_some() {
@@ -111,8 +114,8 @@ impl<'j> Turn<'j> {
         Ok(None)
     }
 
-    /// Derives the earlier times from the current time, so that they stay correct after the clock is
-    /// adjusted.
+    /// Returns the timestamps that planning needs. Past timestamps are computed backwards from the current
+    /// wall-clock time, so that they stay consistent after the clock is adjusted.
     fn times(&self) -> Result<Times, Stopped> {
         let wall_clock = self.job.now()?;
         let at = |instant| wall_clock.saturating_sub(millis(now().saturating_duration_since(instant)));
@@ -125,8 +128,9 @@ impl<'j> Turn<'j> {
         self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
     }
 
-    /// Waits after finding a record with a later term. The clocks of a paused virtual machine stop, so a
-    /// replica can outlive its lease without noticing.
+    /// Logs a warning and pauses after finding that the record was written with a newer fencing token. This
+    /// can happen because the clocks of a paused virtual machine stop, so a replica may not notice that its
+    /// lease has expired.
     async fn wait_as_former_holder(&self, record: &Record) {
         let term = record.term.map(u64::from).unwrap_or_default();
         self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));
@@ -199,7 +203,8 @@ impl<'j> Turn<'j> {
         Ok(())
     }
 
-    /// Records the start of a run, runs the job, and leaves the result for the next [`Job::sync`].
+    /// Saves the start of a run in the job's record, and then runs the job. The result is kept in memory
+    /// until the next [`Job::sync`] saves it.
     async fn attempt(
         &self,
         version: Version,
@@ -252,8 +257,9 @@ impl<'j> Turn<'j> {
         Ok(())
     }
 
-    /// Forwards a stop request to the run, and returns when the run must be dropped. The run has its own
-    /// signal, so that any threads that it has started also see it end.
+    /// Forwards stop requests to the running job, and returns when the job must be cancelled. Each run has
+    /// its own channel, which closes when the run ends, so that threads started by the job also notice the
+    /// end.
     async fn pass_on_stop(&self, run: &watch::Sender<Option<Stop>>) {
         let mut signal = self.stop.clone();
         loop {

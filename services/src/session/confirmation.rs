@@ -1,4 +1,4 @@
-//! Waits until every reachable replica has this replica's writes.
+//! Waits until every reachable replica has received this replica's writes.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -9,22 +9,26 @@ use tokio::time::{Instant, sleep};
 
 use super::SessionError;
 
-/// The time after which the failure detector is consulted about replicas that have not confirmed.
+/// The timeout for a single flush. After each flush, the store checks whether the replicas that have not
+/// confirmed the write are still alive.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A flush returns immediately while the last request to a replica has failed.
+/// The delay between flushes. It prevents a busy loop, because a flush returns immediately if the last
+/// request to a replica failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct Confirmations {
-    /// The replicas that have let a write time out, and have confirmed nothing since. If only the path between two
-    /// replicas is cut, the failure detector suspects neither, and every write on both would fail.
+    /// The replicas that failed to confirm a write in time and have confirmed nothing since. Writes do not
+    /// wait for these replicas. Otherwise, a broken link between just two replicas, which the failure
+    /// detector does not notice, would make every write on both of them fail.
     unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Confirmations {
-    /// Flushes until each replica has confirmed, has left or is unreachable. A single flush is not enough, because it
-    /// reports a replica that has just crashed or is leaving as missing until the membership reflects that.
+    /// Flushes repeatedly until each replica has confirmed the writes, has left or is unreachable. A single
+    /// flush is not enough, because a replica that has just crashed or is leaving is reported as missing
+    /// until the membership view is updated.
     pub(super) async fn wait(
         &self,
         node: &Cluster,
@@ -48,7 +52,8 @@ impl Confirmations {
         }
     }
 
-    /// Returns the reachable replicas that may still confirm. A refusal is an error, because waiting does not resolve it.
+    /// Returns the reachable replicas whose confirmation is still outstanding. Returns an error if a replica
+    /// has rejected the write, because waiting longer would not help.
     fn awaited_replicas(&self, node: &Cluster, report: &FlushReport) -> Result<Vec<NodeId>, SessionError> {
         let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
         unresponsive.retain(|replica| report.missing.iter().any(|(missing, _)| missing == replica));
@@ -74,8 +79,8 @@ impl Confirmations {
     }
 }
 
-/// Returns whether a replica is alive. A replica that is not in the view yet counts as alive, because it has
-/// just joined.
+/// Returns whether a replica is alive. A replica that is not in the membership view yet is assumed to be
+/// alive, because it must have just joined.
 fn is_alive(node: &Cluster, replica: &NodeId) -> bool {
     let view = node.view();
     let member = view.get(replica.name()).filter(|member| member.id == *replica);

@@ -9,17 +9,19 @@ use actix_web::cookie::Key;
 use hkdf::Hkdf;
 use sha2::Sha256;
 
-/// Separates this derivation from all other uses of the cluster key.
+/// The HKDF salt for the cookie key. It keeps the cookie key independent of all other uses of the cluster
+/// key.
 const SALT: &[u8] = b"actix-memberlist session cookie key v1";
 
 type Secret = [u8; 32];
 
 pub(super) struct CookieKey {
-    /// Each replica that finds this set empty adds its derived secret, with the time. The oldest secret applies, so that
-    /// a replica that starts in isolation cannot replace the secret of its peers.
+    /// The proposed cookie secrets, each with the time at which it was proposed. A replica adds its own
+    /// secret if it finds the set empty. The oldest secret is used, so that a replica that starts in
+    /// isolation cannot replace the secret of its peers.
     proposals: SharedSet<(u64, Secret)>,
     derived: Secret,
-    /// The secret that the middleware has received, which cannot change afterwards.
+    /// The secret that was passed to the middleware. It cannot be changed afterwards.
     in_use: OnceLock<Secret>,
     is_conflict_logged: AtomicBool,
 }

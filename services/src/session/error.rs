@@ -1,4 +1,4 @@
-//! The error of the session store.
+//! The error type of the session store.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub enum SessionError {
     /// The [`SessionOptions`](super::SessionOptions) are invalid.
     #[error("invalid session options: {0}")]
     Options(String),
-    /// One of the store's shared values cannot be opened.
+    /// One of the shared maps or sets that hold the store's data cannot be opened.
     #[error("cannot open the session store: {0}")]
     Open(ShareError),
     /// The middleware has requested a longer TTL than the store accepts.
@@ -24,7 +24,7 @@ pub enum SessionError {
     TtlTooLong {
         /// The requested TTL.
         ttl: Duration,
-        /// The TTL of the store.
+        /// The maximum TTL that the store accepts.
         max: Duration,
     },
     /// The state of the session is too large.
@@ -48,10 +48,10 @@ pub enum SessionError {
     Unconfirmed {
         /// The first replica that has not confirmed the change.
         replica: NodeId,
-        /// The reason.
+        /// The reason why the replica has not confirmed the change.
         reason: MissingReason,
     },
-    /// This replica may lack sessions or logouts.
+    /// This replica has not synced with its peers, so it may be missing sessions or logouts.
     #[error("the session store has not received the sessions of its peers; check that the node has joined")]
     Unsynced,
     /// The node is leaving, has left or has stopped.
@@ -61,10 +61,10 @@ pub enum SessionError {
 
 actix_memberlist::debug_as_display!(SessionError);
 
-/// Logs failed calls, because the middleware only answers with status 500.
+/// Logs failed calls to the session store, because the middleware reports them only as HTTP status 500.
 #[derive(Default)]
 pub(super) struct ErrorLog {
-    /// The time of the last line, and the number of failures since.
+    /// When a failure was last logged, and the number of failures since then.
     state: Mutex<(Option<Instant>, u64)>,
 }
 

@@ -1,20 +1,27 @@
-//! The format of session keys, and the hashes that replicas store instead of them.
+//! The format of session keys, and the hashes that replicas store instead of the keys.
 //!
-//! A key has 64 alphanumeric characters: its lineage, which starts with a marker, its creation time, and a secret. A
-//! renewal keeps the lineage. The lineage and the creation time together identify a session in revocations. Neither
-//! grants any access.
+//! A key has 64 alphanumeric characters in three parts:
+//!
+//! 1. The *lineage*, a random ID that starts with a format marker and stays the same when the session is
+//!    renewed.
+//! 2. The creation time.
+//! 3. A secret.
+//!
+//! The lineage and the creation time together identify a session in revocations. Neither grants any access.
 
 use std::ops::Range;
 
 use actix_session::storage::{SessionKey, generate_session_key};
 use sha2::{Digest, Sha256};
 
-/// Distinguishes this format from other keys, whose characters would be misread as a creation time.
+/// The prefix of every session key that this store issues. Without it, part of a key from another store could
+/// be misread as a creation time.
 const MARKER: &str = "m1";
 
 const LINEAGE_LEN: usize = 20;
 
-/// Microseconds since 1970, in hexadecimal digits.
+/// The position of the creation time within a session key. The time is written in hexadecimal, as
+/// microseconds since 1970.
 const CREATED: Range<usize> = LINEAGE_LEN..LINEAGE_LEN + 14;
 
 const SECRET_LEN: usize = 30;
@@ -22,10 +29,10 @@ const SECRET_LEN: usize = 30;
 /// A SHA-256 hash, truncated to 128 bits.
 pub(super) type Hash = [u8; 16];
 
-/// The part of a key that is not secret.
+/// The non-secret part of a session key, which identifies the session.
 pub(super) struct SessionId {
     lineage: String,
-    /// Microseconds since 1970.
+    /// The session's creation time, in microseconds since 1970.
     pub(super) created: u64,
 }
 
@@ -34,19 +41,20 @@ impl SessionId {
         Self { lineage: MARKER.to_owned() + &random_text(LINEAGE_LEN - MARKER.len()), created: now }
     }
 
-    /// Returns `None` for a key that does not have this store's format.
+    /// Extracts the session ID from a key. Returns `None` if the key does not have this store's format.
     pub(super) fn of(key: &SessionKey) -> Option<Self> {
         let created = u64::from_str_radix(key.as_ref().get(CREATED)?, 16).ok()?;
         let lineage = key.as_ref().get(..LINEAGE_LEN).filter(|lineage| lineage.starts_with(MARKER))?;
         Some(Self { lineage: lineage.to_owned(), created })
     }
 
-    /// Returns the next session of this lineage, which differs from its ancestors even if this clock is behind.
+    /// Returns the ID that the session gets when it is renewed. The new ID has a later creation time than
+    /// this one, even if the local clock is behind.
     pub(super) fn renewed(self, now: u64) -> Self {
         Self { created: now.max(self.created + 1), ..self }
     }
 
-    /// Returns a key of this session with a new secret.
+    /// Creates a session key from this ID and a new random secret.
     pub(super) fn issue_key(&self) -> SessionKey {
         // The conversion fails only for keys of several kilobytes.
         (self.prefix() + &random_text(SECRET_LEN)).try_into().unwrap_or_else(|_| generate_session_key())

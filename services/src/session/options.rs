@@ -9,10 +9,11 @@ use super::SessionError;
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Keeps all times far from overflow.
+/// The upper limit for `max_lifetime` (ten years), which keeps time calculations from overflowing.
 const LONGEST_DURATION: Duration = Duration::from_secs(3650 * 24 * 3600);
 
-/// Leaves room for the suffixes within the 64 bytes of a shared value's name.
+/// The maximum length of a store's name, in bytes. The name plus a suffix such as `.cookie-key` must fit the
+/// 64-byte limit on the names of shared values.
 const MAX_NAME_LEN: usize = 48;
 
 /// Options for [`ClusterSessionStore::open_with`](super::ClusterSessionStore::open_with). Use the same options on all
@@ -36,7 +37,7 @@ pub struct SessionOptions {
 }
 
 impl SessionOptions {
-    /// Returns the defaults, which fit the default configuration of `actix-session`.
+    /// Returns the default options, which match the default configuration of `actix-session`.
     pub fn new() -> Self {
         Self {
             name: "actix-session".to_owned(),
@@ -49,8 +50,8 @@ impl SessionOptions {
         }
     }
 
-    /// Sets the name of the store, of 1 to 48 bytes. Default: `actix-session`. The store opens the shared values `NAME`,
-    /// `NAME.revoked` and `NAME.cookie-key`.
+    /// Sets the name of the store, which must be 1 to 48 bytes long. Default: `actix-session`. The store
+    /// opens the shared values `NAME`, `NAME.revoked` and `NAME.cookie-key`.
     pub fn name(self, name: impl Into<String>) -> Self {
         Self { name: name.into(), ..self }
     }
@@ -68,15 +69,19 @@ impl SessionOptions {
         Self { max_lifetime, ..self }
     }
 
-    /// Sets the memory budget of all sessions on each replica, in bytes. Default: 80 MiB, which holds about 200,000
-    /// sessions with one short field. A session whose TTL was extended without a change of its state counts twice.
+    /// Sets the memory budget for all sessions on each replica, in bytes. Default: 80 MiB, which holds about
+    /// 200,000 sessions with one short field. A session uses twice the memory if its TTL was extended without
+    /// changing its state.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
 
-    /// Sets the memory budget of revocations on each replica, in bytes. Default: 80 MiB. A logout through the middleware
-    /// adds two revocations, and a renewal adds one. Each is kept for the maximum lifetime plus the TTL plus one hour.
-    /// A revocation takes about 225 bytes, so the defaults sustain about 6,000 logouts a day.
+    /// Sets the memory budget for revocations (the records of deleted sessions) on each replica, in bytes.
+    /// Default: 80 MiB.
+    ///
+    /// A logout through the middleware adds two revocations, and a renewal adds one. Each is kept for the
+    /// maximum lifetime plus the TTL plus one hour. A revocation uses about 225 bytes, so the defaults
+    /// sustain about 6,000 logouts a day.
     pub fn max_revocation_bytes(self, max_revocation_bytes: usize) -> Self {
         Self { max_revocation_bytes, ..self }
     }
@@ -87,8 +92,9 @@ impl SessionOptions {
         Self { max_session_bytes, ..self }
     }
 
-    /// Sets how long a call waits for this replica's copy to sync, and how long a write waits for the other replicas.
-    /// Default: 10 s. If this is shorter than the detection of a crash, writes fail just after a crash.
+    /// Sets the timeout for two waits: for the local copy of the sessions to sync, and for the other replicas
+    /// to confirm a write. Default: 10 s. If the timeout is shorter than the time needed to detect a crashed
+    /// replica, writes fail just after a crash.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -111,14 +117,16 @@ impl SessionOptions {
         Err(SessionError::Options(problem))
     }
 
-    /// Returns the options for the session map. An update must outlive the extensions that a replica wrote
-    /// without having received it. Otherwise their older state would reappear.
+    /// Returns the options for the shared map of sessions. Entries are kept for twice the session TTL, so
+    /// that an update outlives any TTL extension written by a replica that had not received the update.
+    /// Otherwise the extension's older state would reappear.
     pub(super) fn for_sessions(&self) -> MapOptions {
         MapOptions::new().ttl(2 * self.ttl).max_bytes(self.max_bytes)
     }
 
-    /// Returns the options for the revocation set. Its TTL adds the session TTL for a key that was renewed at
-    /// the end of a long partition, and an hour for clock skew.
+    /// Returns the options for the shared set of revocations. A revocation is kept for the maximum session
+    /// lifetime plus two margins: the session TTL, which covers a key renewed at the end of a long partition,
+    /// and one hour for clock skew.
     pub(super) fn for_revocations(&self) -> MapOptions {
         MapOptions::new().ttl(self.max_lifetime + self.ttl + HOUR).max_bytes(self.max_revocation_bytes)
     }

@@ -9,8 +9,9 @@ pub(super) type State = serde_json::Map<String, serde_json::Value>;
 
 pub(super) type Records = SharedMap<(Hash, Slot), Json<Record>>;
 
-/// A session has up to two entries. An extension of the TTL has to write the state again, because entries expire. In a
-/// single entry, that write would replace a concurrent update.
+/// Selects one of the two map entries of a session: one for state updates and one for TTL extensions. An
+/// extension must rewrite the state, because map entries expire. With a single entry, that write could
+/// overwrite a concurrent update.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Slot {
     Update,
@@ -19,19 +20,21 @@ pub(super) enum Slot {
 
 pub(super) const SLOTS: [Slot; 2] = [Slot::Update, Slot::Extension];
 
-/// Later releases may add fields that have a default.
+/// The stored state and expiry of a session. Later releases may add fields, provided that they have a
+/// default.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) state: State,
-    /// The time of the `save` or `update` that has set the state.
+    /// The time of the `save` or `update` call that set the state.
     pub(super) changed: u64,
-    /// The time of the call that has set the expiry.
+    /// The time of the call that set the expiry.
     pub(super) written: u64,
     pub(super) expires: u64,
 }
 
 impl Record {
-    /// Returns the latest state of a session with its latest expiry, which may have passed.
+    /// Reads and merges the entries of a session. Returns the most recently written state and expiry, even if
+    /// the session has expired.
     pub(super) fn read(records: &Records, session: Hash) -> Option<Self> {
         SLOTS
             .into_iter()
@@ -46,7 +49,8 @@ impl Record {
         Self { written, expires, ..latest }
     }
 
-    /// Returns a time for the next write that outranks this record, even if this replica's clock is behind.
+    /// Returns a timestamp for the next write that is later than this record's timestamp, even if the local
+    /// clock is behind.
     pub(super) fn next_write(&self, now: u64) -> u64 {
         now.max(self.written.saturating_add(1))
     }

@@ -1,4 +1,4 @@
-//! The record of deleted sessions, and the distinction between a logout and a renewal.
+//! Records deleted sessions, and tells logouts apart from renewals.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,18 +13,19 @@ use super::key::{Hash, SessionId};
 pub(super) enum Revocation {
     /// The middleware has deleted a session, for a logout or a renewal.
     Session(Hash),
-    /// A session of this lineage was logged out.
+    /// A session was logged out, which revokes all keys in its lineage (the original key and its renewals).
     Lineage(Hash),
 }
 
-/// The last deletion of one middleware, while it may still turn out to be a renewal.
+/// The session that a middleware deleted most recently, kept until it is clear whether the deletion was a
+/// logout or part of a renewal.
 ///
-/// To renew a session, the middleware calls `save` in the same poll in which `delete` returns. If anything else happens
-/// first, the deletion was a logout, and the whole lineage is revoked. One slot is enough, because a middleware runs on
-/// one thread.
+/// To renew a session, the middleware calls `save` in the same poll in which `delete` returns. If anything
+/// else happens first, the deletion was a logout, and the session's original and renewed keys are all
+/// revoked. Only one deletion can be pending, because a middleware runs on one thread.
 pub(super) struct PendingDeletion {
     revoked: SharedSet<Revocation>,
-    /// The future of `block_on` has no task id.
+    /// The deleted session and the ID of the task that deleted it. The task ID is `None` inside `block_on`.
     slot: Mutex<Option<(Option<task::Id>, SessionId)>>,
 }
 
@@ -33,7 +34,7 @@ impl PendingDeletion {
         Arc::new(Self { revoked, slot: Mutex::default() })
     }
 
-    /// Records that `delete` is about to return to the current task.
+    /// Records that the current task has deleted `session`. Called just before `delete` returns.
     pub(super) fn set(self: &Arc<Self>, session: SessionId) {
         self.finish_logout();
         *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = Some((task::try_id(), session));
@@ -61,7 +62,8 @@ impl PendingDeletion {
     }
 }
 
-/// Completes a logout on drop, which also happens if the runtime stops first.
+/// A guard that treats the pending deletion as a logout when dropped. This works even if the runtime stops
+/// before the guard's task runs.
 struct LogoutGuard(Arc<PendingDeletion>);
 
 impl Drop for LogoutGuard {

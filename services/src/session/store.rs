@@ -30,8 +30,8 @@ pub struct ClusterSessionStore {
     options: Arc<SessionOptions>,
     sessions: Records,
     revoked: SharedSet<Revocation>,
-    /// Set only in the middleware's clone. For any other caller, a `save` after a `delete` is an unrelated
-    /// login.
+    /// Tracks the last deletion to detect session renewals. Set only in the clone that the middleware uses.
+    /// For any other caller, a `save` after a `delete` is an unrelated login.
     deletion: Option<Arc<PendingDeletion>>,
     cookie_key: Arc<CookieKey>,
     confirmations: Arc<Confirmations>,
@@ -47,8 +47,9 @@ impl ClusterSessionStore {
         Self::open_with(node, SessionOptions::new()).await
     }
 
-    /// Opens the store. This waits for up to ten seconds until the node has joined and has the sessions of its peers.
-    /// If that fails, the store opens [unsynced](Self::sync_state).
+    /// Opens the store with the given options. This waits up to ten seconds for the node to join and to
+    /// receive the sessions of its peers. If the wait times out, the store opens
+    /// [unsynced](Self::sync_state).
     ///
     /// # Errors
     /// - [`SessionError::Options`] if the options are invalid.
@@ -74,9 +75,9 @@ impl ClusterSessionStore {
         })
     }
 
-    /// Returns a builder of the middleware, with the store's TTL and a [cookie key](super#cookie-key) that is equal on
-    /// all replicas. All other settings are the defaults of `actix-session`, so browsers send the cookie only over
-    /// HTTPS.
+    /// Returns a session middleware builder that uses the store's TTL and a [cookie key](super#cookie-key)
+    /// shared by all replicas. All other settings are the defaults of `actix-session`, so browsers send the
+    /// cookie only over HTTPS.
     pub fn middleware(&self) -> SessionMiddlewareBuilder<Self> {
         self.middleware_with_key(self.cookie_key.get())
     }
@@ -129,8 +130,9 @@ impl ClusterSessionStore {
         (now(&self.node) < record.expires && !self.has_ended(&id)).then_some((id, record))
     }
 
-    /// Returns whether a key may belong to a session on the other side of a partition. Its record is missing here,
-    /// although the key is too young for that record to have expired.
+    /// Returns whether `key` may belong to a session that was created on the other side of a partition. This
+    /// is assumed if the session has no local record although the key is too recent for the record to have
+    /// expired.
     fn may_arrive_later(&self, key: &SessionKey) -> bool {
         SessionId::of(key).is_some_and(|id| {
             now(&self.node) < id.created.saturating_add(microseconds(self.options.ttl))
@@ -152,7 +154,8 @@ impl ClusterSessionStore {
     }
 
     fn expiry(&self, id: &SessionId, ttl: Duration) -> u64 {
-        // Otherwise the session would remain valid on a replica whose clock is behind.
+        // Use time 0 rather than the current time, so that the session also expires on a replica whose clock
+        // is behind.
         if ttl.is_zero() {
             return 0;
         }
@@ -170,8 +173,9 @@ impl ClusterSessionStore {
             .await
     }
 
-    /// Writes the state of a session. Returns `key` if that key is valid or the session has ended. Otherwise
-    /// returns a new key.
+    /// Writes the state of a session, and returns the key that the client should use. That is `key` if it is
+    /// still valid, and a new key if it is missing or has expired. If the session has ended, nothing is
+    /// written and any given key is returned unchanged.
     async fn store(
         &self,
         id: SessionId,
@@ -285,7 +289,7 @@ impl SessionStore for ClusterSessionStore {
     }
 }
 
-/// The check passes when the store is [synced](ClusterSessionStore::sync_state).
+/// Creates a readiness check that passes when the store is [synced](ClusterSessionStore::sync_state).
 impl From<&ClusterSessionStore> for ReadinessCheck {
     fn from(store: &ClusterSessionStore) -> Self {
         let parts = [Self::from(&store.sessions), Self::from(&store.revoked)];

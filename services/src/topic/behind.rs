@@ -1,4 +1,5 @@
-//! Catch-up for a new hub: replays the messages that were published before this node knew of the hub.
+//! Replays messages to a newly discovered hub (a node's receiver for a topic). These messages were published
+//! after the hub opened, but before this node knew of it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +14,18 @@ use super::publisher::{CatchUpState, Publisher};
 /// The timeout for an [`OpenFor`] request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number and size of the messages that are sent before waiting for an acknowledgement.
+/// The maximum number of messages that are replayed before waiting for an acknowledgement. `MAX_BATCH_BYTES`
+/// limits their total size.
 const MAX_BATCH_MESSAGES: usize = 256;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Asks a node how long its hub with the given entry number has been open.
+/// Asks a node how long one of its topic hubs has been open. The field is the hub's registration number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Duration>")]
 #[peer_message(kind = "services.open_for/1")]
 pub(crate) struct OpenFor(pub(crate) u64);
 
-/// The node and entry number of a hub.
+/// Identifies a topic hub by its node and registration number.
 type HubAddress = (NodeId, u64);
 
 /// Sends the last sequence number to the hubs that may have missed messages, and starts a catch-up task for
@@ -56,7 +58,8 @@ pub(crate) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
     }
 }
 
-/// The catch-up of one hub. If its task ends early, the next [`sync_hubs`] starts a new task.
+/// A handle for the task that replays earlier messages to one hub. If the task ends early, the next call to
+/// [`sync_hubs`] starts a new one.
 struct CatchUpTask(Arc<Publisher>, HubAddress);
 
 impl Drop for CatchUpTask {
@@ -85,7 +88,8 @@ impl CatchUpTask {
         to.and_then(|to| to.behind.as_mut()).map(change)
     }
 
-    /// Determines the first message for the hub. Returns `false` if the hub's node does not respond.
+    /// Asks the hub's node how long the hub has been open, and determines the first message to replay.
+    /// Returns `false` if the node does not respond.
     async fn begin(&self, node: &WeakCluster) -> bool {
         let (publisher, (id, hub)) = (&self.0, &self.1);
         let (Some(peer), asked) = (node.upgrade().and_then(|node| node.peer(id)), Instant::now()) else {

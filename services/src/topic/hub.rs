@@ -122,7 +122,8 @@ struct Hub<M: Send + Sync + 'static> {
 struct SequenceState {
     epoch: u64,
     next: u64,
-    /// The first sequence number received. Cleared when the publisher reports the actual first number.
+    /// The first sequence number received from the publisher. Cleared when the publisher reports the first
+    /// sequence number that it meant to send to this hub.
     began: Option<u64>,
     pieces: Option<Pieces>,
 }
@@ -135,8 +136,9 @@ struct Pieces {
 }
 
 impl SequenceState {
-    /// Records the sequence number of a message or, if `first` is set, a notice with the first and last
-    /// numbers. Returns the number of missed messages, or `None` for a duplicate.
+    /// Records the sequence number of a received message, and returns how many messages were missed before
+    /// it. Returns `None` for a duplicate. If `first` is set, the input is not a message but a notice of the
+    /// publisher's first and last sequence numbers.
     fn note(&mut self, at: Position, first: Option<u64>) -> Option<u64> {
         let begins = first.unwrap_or(at.number);
         if at.epoch > self.epoch {
@@ -159,8 +161,8 @@ impl SequenceState {
         Self { epoch, next: begins, began: Some(begins), pieces: None }
     }
 
-    /// Adds a piece, and returns the whole message after the last piece. A message with a missing piece
-    /// counts as missed.
+    /// Adds one piece of a large message, and returns the reassembled message after the last piece. If a
+    /// piece is missing, the whole message is treated as missed.
     fn add(&mut self, number: u64, index: u32, left: u32, bytes: &[u8]) -> Option<Vec<u8>> {
         let begun = self.pieces.take().filter(|pieces| pieces.number == number && pieces.next == index);
         let mut pieces = match begun {
@@ -221,7 +223,8 @@ impl<M: PeerMessage + Sync> Hub<M> {
 }
 
 impl<M: Send + Sync + 'static> Hub<M> {
-    /// Drops the publishing nodes that are no longer known. Called before a publisher is added.
+    /// Discards the state of publishing nodes that the registry no longer knows. Called before a new
+    /// publisher is added.
     fn forget(&mut self) {
         if let Some(services) = self.services.upgrade() {
             let state = services.read();

@@ -20,7 +20,7 @@ pub(crate) struct Hubs {
 /// The hub of a topic that has local subscribers.
 pub(crate) struct OpenHub {
     pub(super) subscribers: Arc<dyn Any + Send + Sync>,
-    /// The number of the hub's registry entry.
+    /// The registration number of the hub's registry entry.
     pub(super) number: u64,
     pub(super) _keepers: Option<Subscription>,
 }

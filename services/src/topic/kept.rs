@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::publication::Position;
 use super::recent::Recent;
 
-/// The label of a hub that supports [`KeepsLast`].
+/// The registry label with which a hub announces that it supports [`KeepsLast`].
 pub(super) const RETAINS_LABEL: &str = "keeps";
 
 /// Notifies a hub that the sender retains its last `count` messages, and that the hub must retain them too.
@@ -48,7 +48,7 @@ struct KeptOfNode {
 pub(super) struct KeptMessage<'a> {
     pub(super) from: &'a NodeId,
     pub(super) missed: u64,
-    /// `None` if this item only reports missing messages at the end of the sequence.
+    /// The encoded message, or `None` if this item only reports missing messages at the end of the sequence.
     pub(super) bytes: Option<&'a Bytes>,
     at: Option<Instant>,
 }
@@ -58,7 +58,8 @@ impl Kept {
         Self { by_node: BTreeMap::new(), total }
     }
 
-    /// Applies a notice that a node retains its last messages.
+    /// Handles a publisher's notice that it retains its most recent messages, so that this hub retains them
+    /// too.
     pub(super) fn apply(&mut self, from: NodeId, notice: KeepsLast) {
         let new = || KeptOfNode { notice, next: notice.first, messages: Recent::new(self.total.clone()) };
         let known = self.by_node.entry(from).or_insert_with(new);
@@ -107,7 +108,7 @@ impl Kept {
         all
     }
 
-    /// Drops the nodes that are no longer known.
+    /// Discards the retained messages of nodes for which `is_known` returns `false`.
     pub(super) fn forget(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         self.by_node.retain(|node, _| is_known(node));
     }

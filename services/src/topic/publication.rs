@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The maximum size of a published message, in bytes.
 pub const MAX_PUBLISHED: usize = 20 << 20;
 
-/// The message size, in bytes, that every node accepts. Up to this size, the limits of the receivers are not
-/// checked.
+/// The message size, in bytes, that every node is guaranteed to accept. A message up to this size is sent
+/// without checking the receivers' size limits.
 pub(super) const MAX_SHORT_MESSAGE: usize = 1024;
 
 /// The framing overhead of a message or piece, in bytes.
@@ -20,13 +20,14 @@ const MESSAGE_OVERHEAD: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Place")]
 pub(super) struct Position {
-    /// Incremented when the node restarts its sequence numbers.
+    /// Identifies the sequence. It increases whenever the publishing node restarts its sequence numbers.
     pub(super) epoch: u64,
     pub(super) number: u64,
 }
 
-/// A placeholder for a message of any type, whose bytes are appended separately. It reads no fields, so its
-/// schema is unknown and is compatible with every type.
+/// A placeholder for a message of any type, used when the encoded message is appended separately.
+/// Deserializing it reads no fields, so it has no schema and passes the compatibility check against every
+/// type.
 pub(super) struct AnyMessage;
 
 impl Serialize for AnyMessage {
@@ -45,15 +46,16 @@ impl<'de> Deserialize<'de> for AnyMessage {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Publication<M> {
     Message(Position, M),
-    /// A piece of a message that is too large for a single ordered message. `left` is the number of pieces
-    /// that follow.
+    /// One piece of a published message that is too large to send over the link at once. `left` is the number
+    /// of pieces that follow.
     Piece {
         at: Position,
         index: u32,
         left: u32,
         bytes: Bytes,
     },
-    /// A notice with the first sequence number for this receiver, and the last published number.
+    /// A notice that lets a hub detect lost messages. It holds the first sequence number meant for that hub,
+    /// and the last sequence number published.
     Last {
         first: u64,
         at: Position,
@@ -68,14 +70,16 @@ impl<M: Serialize + DeserializeOwned + Send + 'static> PeerMessage for Publicati
     const KIND: &'static str = "services.publication/1";
 }
 
-/// The size of the buffer that the short messages of a busy topic share to save allocations, in bytes.
+/// The size, in bytes, of the buffer into which the short messages of a busy topic are encoded. Sharing one
+/// buffer saves allocations.
 const SHARED_BUFFER_SIZE: usize = 16 << 10;
 
-/// The number of messages after which a topic counts as busy.
+/// The number of published messages after which a topic is considered busy, and starts to encode short
+/// messages into a shared buffer.
 const BUSY_THRESHOLD: u64 = 64;
 
 /// Encodes a message for sending, in pieces of at most `longest` bytes. A message that fits in one piece is
-/// written to the buffer `buffer`.
+/// written to `buffer`.
 pub(super) fn publications(
     at: Position,
     message: &Bytes,

@@ -29,26 +29,28 @@ pub(super) struct PublisherState {
     pub(super) recent: Recent,
     /// The lowest sequence number that may be replayed as a retained message.
     kept_from: u64,
-    /// When this node last became a new instance, and the first sequence number after that.
+    /// When this node last rejoined as a new instance, and the first sequence number that it used afterwards.
     pub(super) renamed: Option<(Instant, u64)>,
-    /// A buffer for the next messages.
+    /// A reusable buffer into which outgoing messages are encoded.
     buffer: BytesMut,
     topic: TopicKey,
     /// The nodes whose subscribers expect a different KIND, each with that KIND.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
-    /// When a KIND mismatch was last logged for any topic. `None` once it has been logged for this topic.
+    /// When a KIND mismatch was last logged for any topic, for rate limiting. `None` once a mismatch has been
+    /// logged for this topic.
     warned: Option<Arc<Mutex<Option<Instant>>>>,
     send: SendEncoded,
 }
 
-/// Sends an encoded [`Publication`] of the topic's type.
+/// A function that sends an already encoded [`Publication`] of the topic's message type.
 type SendEncoded = fn(&Peer, Bytes) -> Result<Sent, SendError>;
 
 /// The state of a hub that is catching up. New messages for the hub are held back, in order, until it has
 /// caught up.
 #[derive(Default)]
 pub(super) struct CatchUpState {
-    /// The next sequence number to send. `None` until the age of the hub is known.
+    /// The next sequence number to send. `None` until the hub's node has reported how long the hub has been
+    /// open.
     pub(super) next: Option<u64>,
     /// Whether a catch-up task is running.
     pub(super) has_task: bool,
@@ -63,7 +65,8 @@ impl CatchUpState {
         Self { next: Some(next), ..Self::default() }
     }
 
-    /// Fails the messages before `first`, which are no longer buffered.
+    /// Reports an error to the callers that are waiting for messages before sequence number `first`, because
+    /// those messages are no longer buffered.
     pub(super) fn give_up(&mut self, first: u64) {
         while self.waiting.front().is_some_and(|(number, _)| *number < first)
             && let Some((_, caller)) = self.waiting.pop_front()
@@ -83,10 +86,11 @@ impl CatchUpState {
     }
 }
 
-/// A hub to which messages are sent. Its node has subscribers, or had them when it was declared dead.
+/// A hub to which this publisher sends messages. The hub's node has subscribers, or had subscribers when it
+/// was declared dead.
 pub(super) struct Destination {
     pub(super) node: NodeId,
-    /// The hub's entry number.
+    /// The hub's registration number.
     pub(super) hub: u64,
     /// The sequence number of the first message for this hub.
     pub(super) first: u64,
@@ -95,10 +99,12 @@ pub(super) struct Destination {
     pub(super) is_present: bool,
     /// Whether the hub still needs a notice with the last sequence number.
     pub(super) needs_notice: bool,
-    /// The first message since the last notice that could not be queued for the hub.
+    /// The sequence number of the first message that could not be queued for the hub since the last notice
+    /// was sent.
     pub(super) lost: Option<u64>,
     peer: Option<Peer>,
-    /// Set until the hub has received the messages that were published before this node knew of it.
+    /// The progress of replaying the messages that were published before this node knew of the hub. `None`
+    /// once the hub has caught up.
     pub(super) behind: Option<CatchUpState>,
     /// Whether the hub supports [`KeepsLast`].
     can_keep: bool,
@@ -107,7 +113,8 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// Sends [`KeepsLast`] for the last `count` messages, unless it was already sent.
+    /// Sends [`KeepsLast`] to ask the hub to retain the last `count` messages, unless that request was
+    /// already sent.
     fn send_keeps_last(&mut self, node: &Cluster, epoch: u64, count: u64) -> Result<(), SendError> {
         if count > 0 && self.can_keep && !self.knows_retention {
             let (first, live) = (self.first, self.live);
@@ -167,8 +174,9 @@ impl PublisherState {
         self.to[to].send(node, self.send, bytes, trace)
     }
 
-    /// Sets the first message for a hub. This is `live`, or the first retained message before it that is not
-    /// older than `oldest`.
+    /// Sets the first sequence number to send to a hub. `live` is the first message published after the hub
+    /// opened. If the topic retains messages, sending starts at the first retained message before `live`, but
+    /// not before `oldest`.
     pub(super) fn begin(&mut self, to: usize, live: u64, oldest: u64) {
         let (to, kept) = (&mut self.to[to], self.recent.kept());
         let first =

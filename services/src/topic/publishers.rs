@@ -64,8 +64,9 @@ impl Publishers {
             .collect()
     }
 
-    /// Handles this node becoming a new instance. To peers, the new instance has published nothing yet. They
-    /// are notified of the messages that were lost while the node was not a member.
+    /// Updates the publishers after this node has rejoined as a new instance. From the peers' point of view,
+    /// the new instance has published nothing yet. Peers are notified of the messages that were lost while
+    /// the node was not a member.
     pub(crate) fn become_instance(&mut self) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
@@ -102,8 +103,8 @@ impl Publishers {
         }
     }
 
-    /// Schedules a notice with the last sequence number for the hubs of the selected nodes, whose links have
-    /// dropped messages.
+    /// Schedules a notice of the last sequence number for the hubs on the nodes that `to_whom` selects.
+    /// Called when links have dropped messages, so that those hubs can detect the loss.
     pub(crate) fn schedule_notices(&self, to_whom: impl Fn(&NodeId) -> bool) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
@@ -117,8 +118,8 @@ impl Publishers {
         self.all.values().for_each(|publisher| sync_hubs(publisher, node));
     }
 
-    /// Drops the nodes that are no longer known, and the topics that have neither a local handle nor
-    /// subscribers.
+    /// Discards the state of nodes that the registry no longer knows, and of topics that have neither a local
+    /// handle nor subscribers.
     pub(crate) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
             let mut state = publisher.lock();

@@ -17,8 +17,8 @@ pub struct Reach {
     /// the message later, and is not listed.
     pub reached: Vec<NodeId>,
     /// The nodes that did not receive the message, or for which the outcome is unknown. Their subscribers are
-    /// notified of the missed message, unless it arrives after all. A node that is unreachable at the time of
-    /// publishing is listed without waiting.
+    /// notified of the missed message, unless it does arrive later. A node that is unreachable at the time of
+    /// publishing is listed here immediately, without waiting for delivery.
     pub missed: Vec<(NodeId, Missed)>,
     /// The nodes whose subscribers expect a different [`KIND`](actix_memberlist::PeerMessage::KIND), each
     /// with that `KIND`. These subscribers do not receive the message.

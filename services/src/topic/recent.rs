@@ -9,34 +9,36 @@ use actix_memberlist::TraceContext;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-/// How long messages are buffered. Peers learn of a subscription within this time, even with packet loss.
+/// How long published messages are buffered for replay. This is long enough for a publisher to learn of a new
+/// subscription, even with packet loss.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// The maximum number and total size of the buffered messages per topic. A single message may exceed the size
-/// limit.
+/// The maximum number of buffered messages per topic. `MAX_BYTES` limits their total size, although a single
+/// message may exceed that limit.
 const MAX_MESSAGES: usize = 4096;
 const MAX_BYTES: usize = 4 << 20;
 
 /// The maximum size of the buffered messages of all topics on a node, in bytes.
 pub(super) const MAX_TOTAL_BYTES: usize = 64 << 20;
 
-/// The overhead, in bytes, that is counted for each message and for each topic that retains messages.
+/// The memory overhead that is counted for each buffered message, in bytes. `TOPIC_OVERHEAD` is counted once
+/// for each topic that retains messages.
 const MESSAGE_OVERHEAD: usize = 64;
 const TOPIC_OVERHEAD: usize = 1024;
 
-/// The maximum number of timestamps to remember for evicted messages, and the minimum gap between two
-/// timestamps.
+/// The maximum number of publishing times to remember for evicted messages. `MIN_MARK_GAP` is the minimum
+/// interval between two remembered times.
 const MAX_MARKS: usize = 128;
 const MIN_MARK_GAP: Duration = Duration::from_millis(50);
 
-/// An encoded message or piece.
+/// An encoded message, or one piece of a large message.
 pub(super) struct Piece {
     pub(super) number: u64,
     pub(super) at: Instant,
     /// Whether this is the last piece of its message.
     pub(super) ends: bool,
     pub(super) bytes: Bytes,
-    /// The publisher's trace context, on the last piece of a message.
+    /// The publisher's trace context. Set only on the last piece of a message.
     pub(super) trace: Option<Box<TraceContext>>,
 }
 
@@ -180,7 +182,7 @@ impl Recent {
         last.map_or(1, |last| last + 1)
     }
 
-    /// Returns the buffered pieces, starting at the message `number`.
+    /// Returns the buffered pieces, starting at the message with sequence number `number`.
     pub(super) fn from(&self, number: u64) -> impl Iterator<Item = &Piece> {
         self.pieces.range(self.pieces.partition_point(|piece| piece.number < number)..)
     }
