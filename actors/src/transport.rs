@@ -67,7 +67,7 @@ pub(crate) struct TransportState {
     reading: ErrorBackoff,
     /// The backoff after errors in accepting streams. Datagrams are still read during this backoff.
     accepting: ErrorBackoff,
-    /// The rate limit for answers to non-members.
+    /// Limits the rate at which this node replies to senders that are not members.
     non_member_limit: TokenBucket,
 }
 
@@ -89,7 +89,8 @@ pub(crate) struct TransportNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) link_service: Rc<dyn LinkService>,
     pub(crate) joining: Arc<JoiningNode>,
-    /// The number of states that the application shares. If it is zero, push/pulls do not query Delegates.
+    /// The number of shared states that the application has registered. If it is zero, a push/pull skips
+    /// asking the Delegates actor for them.
     pub(crate) shares: Arc<AtomicUsize>,
     pub(crate) handlers: Rc<Handlers>,
     pub(crate) senders: Rc<Senders>,
@@ -98,7 +99,7 @@ pub(crate) struct TransportNode {
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
     /// This node's previous instances.
     pub(crate) former_instances: RefCell<FormerInstances>,
-    /// The memory budget for push/pull replies, in KiB.
+    /// Limits the memory used by push/pull replies that are being sent. Each permit represents 1 KiB.
     pub(crate) state_reply_memory: Semaphore,
 }
 
@@ -159,8 +160,8 @@ impl Transport {
         }
     }
 
-    /// Pings a node over a stream. At the stream limit, immediately reports the ping to FailureDetector as
-    /// unanswered.
+    /// Pings a node over a stream. If the stream limit has been reached, the ping is not sent and is
+    /// immediately reported to FailureDetector as unanswered.
     fn stream_ping(&self, seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant) {
         let report = move |node: &TransportNode, outcome| {
             node.command(ToDetector::StreamPinged { seq, outcome });
@@ -175,7 +176,8 @@ impl Transport {
         });
     }
 
-    /// Returns a permit for an outbound stream. At the limit, counts and logs the failure.
+    /// Returns a permit for an outbound stream. If the stream limit has been reached, counts and logs the
+    /// failure and returns `None`.
     fn permit(&self) -> Option<StreamPermit> {
         let (node, permit) = (&self.node, self.state.borrow().open.permit(StreamUse::Own, None));
         if permit.is_none() {
@@ -195,7 +197,8 @@ impl Transport {
         self.timer.set(until.into_iter().chain(self.node.datagrams.held_until()).min());
     }
 
-    /// Returns the check for whether the network has input that can be handled, or can accept pending output.
+    /// Returns a closure that checks whether the actor has network work to do, meaning that input is ready or
+    /// that pending output can be written.
     fn readiness(&self) -> ReadyCheck {
         let (endpoint, state, node) = (self.node.endpoint.clone(), self.state.clone(), self.node.clone());
         Box::new(move |cx: &mut Cx<'_>| {
@@ -229,9 +232,9 @@ async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
 
 /// Runs a push/pull with the node at `addr`.
 ///
-/// If `whom` is given, that member is first pinged by name, because another cluster may have reused a dead
-/// member's address. A rejoin skips the ping. Any node of the previous cluster is acceptable there, and its
-/// state is checked before the join is confirmed.
+/// If `whom` is given, the member with that name is pinged first, because a node of another cluster may have
+/// taken over a dead member's address. The ping is skipped for a rejoin, because any node of the previous
+/// cluster will do, and the peer's state is checked before the join is confirmed.
 async fn join(
     node: &Rc<TransportNode>,
     permit: StreamPermit,

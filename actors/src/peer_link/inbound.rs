@@ -46,6 +46,7 @@ pub(super) struct Inbound {
     pub(super) connection_replaced: Notify,
     /// Number of connections from the peer that are currently open.
     pub(super) open: Cell<usize>,
+    /// The time at which the last connection closed. `None` while a connection is open.
     pub(super) closed: Cell<Option<Instant>>,
 }
 

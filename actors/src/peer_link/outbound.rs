@@ -157,11 +157,13 @@ struct SendingEnd<'a> {
     answers: (u64, u64),
     /// Total size of the responses that this node has received but not yet acknowledged, in bytes.
     unacknowledged: usize,
+    /// The deadline for acknowledging the received responses.
     answers_due: Option<tokio::time::Instant>,
     /// The token and send time of the outstanding ping.
     ping: Option<(u64, Instant)>,
     /// The time at which the last ping was sent.
     pinged: Option<Instant>,
+    /// The round-trip time that the last ping measured.
     round_trip: Option<Duration>,
     /// The last time that the peer acknowledged something, or had nothing to acknowledge.
     acknowledged: Instant,

@@ -1,4 +1,5 @@
-//! Limits on the number of open streams. Each use has its own share, so that no use can starve another.
+//! Limits on the number of open streams. Each category of stream has its own limit, so that no category can
+//! starve another.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -9,8 +10,8 @@ use memberlist_protocol::config::Config;
 
 use crate::streams::sources::StreamSources;
 
-/// The use of a stream. Each use has its own limit, so heavy user traffic cannot block joins through
-/// this node, and inbound streams cannot block this node's own joins.
+/// The category of a stream. Each category has its own limit, so that heavy user traffic cannot stop other
+/// nodes from joining through this node, and inbound streams cannot stop this node from joining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamUse {
     /// A stream that this node opens, such as a ping or push/pull. These streams may use all of
@@ -22,7 +23,7 @@ pub(crate) enum StreamUse {
     Linked,
 }
 
-/// The number of open streams per use, and the limits.
+/// Counts the open streams in each category, and enforces the limits on them.
 pub(crate) struct StreamLimits {
     counts: [Cell<usize>; 3],
     max: usize,
@@ -51,13 +52,14 @@ impl StreamLimits {
         self.counts[..StreamUse::Linked as usize].iter().map(Cell::get).sum()
     }
 
-    /// Returns whether streams are waiting because of the overall limit or the limit for this address.
+    /// Returns whether any streams are waiting to be served, because either the overall stream limit or the
+    /// limit for the address `from` has been reached.
     pub(crate) fn is_crowded(&self, from: SocketAddr) -> bool {
         self.crowded.get() || self.sources.borrow().is_crowded(from)
     }
 
-    /// Returns whether another stream of this use is allowed, in addition to `waiting` streams that already
-    /// have a reservation.
+    /// Returns whether the limits allow another stream in the category `of`. `waiting` is the number of
+    /// streams that are not open yet but for which capacity is already reserved.
     pub(crate) fn has_room(&self, of: StreamUse, waiting: usize) -> bool {
         let in_all = of == StreamUse::Linked || self.all() + waiting < self.max;
         let share = match of {
@@ -96,11 +98,13 @@ impl StreamLimits {
     }
 }
 
-/// The permit of one open stream, with its source address if a peer has dialled.
+/// A permit that counts one open stream against the stream limits until it is dropped. For an incoming
+/// stream, it also stores the source address.
 pub(crate) struct StreamPermit(pub(crate) Rc<StreamLimits>, Cell<(StreamUse, Option<SocketAddr>)>);
 
 impl StreamPermit {
-    /// Moves the stream to the limit for links. Returns false if that limit has been reached.
+    /// Counts the stream against `max_links` instead of `max_streams` from now on. Returns false if
+    /// `max_links` has been reached.
     pub(crate) fn promote_to_link(&self) -> bool {
         let room = self.0.has_room(StreamUse::Linked, 0);
         if room {

@@ -27,10 +27,12 @@ struct SourceStreams {
 /// The streams of all source addresses.
 pub(crate) struct StreamSources {
     by: BTreeMap<IpAddr, SourceStreams>,
-    /// The addresses that can have another waiting stream served, in order.
+    /// The addresses that have a waiting stream and are below their limit again, in the order in which they
+    /// will be served.
     ready: VecDeque<IpAddr>,
     waiting: usize,
-    /// Maximum number of concurrently served streams per address. The same number may wait.
+    /// Maximum number of streams from one address that are served concurrently. The same number of further
+    /// streams may wait in the address's queue.
     max: usize,
     max_waiting: usize,
     max_memory: usize,
@@ -47,19 +49,21 @@ pub(crate) enum StreamEntry {
 }
 
 impl StreamSources {
-    /// Creates the limits: `max` streams and `max_memory` KiB per address, and `max_waiting` queued streams
-    /// in total.
+    /// Creates an empty tracker. Each address may have `max` streams served concurrently and may use
+    /// `max_memory` KiB. At most `max_waiting` streams may be queued across all addresses.
     pub(crate) fn new(max: usize, max_waiting: usize, max_memory: usize) -> Self {
         Self { by: BTreeMap::new(), ready: VecDeque::new(), waiting: 0, max, max_waiting, max_memory }
     }
 
-    /// Returns the address that a stream counts against, or `None` for loopback.
+    /// Returns the IP address whose limit applies to a stream from `from`. Returns `None` for loopback
+    /// addresses, which are not limited.
     fn of(from: SocketAddr) -> Option<IpAddr> {
         (!from.ip().is_loopback()).then(|| from.ip())
     }
 
-    /// Decides what to do with an accepted stream that is within the overall limit. Streams that are already
-    /// waiting have priority.
+    /// Decides whether to serve, queue or close a newly accepted stream, based on the limit for its source
+    /// address. Streams that are already queued are served first. The caller must check the overall stream
+    /// limit.
     pub(crate) fn enter(&mut self, stream: Accepted) -> StreamEntry {
         let Some(ip) = Self::of(stream.1) else { return StreamEntry::Serve(stream) };
         let stream_memory = self.max_memory;
@@ -80,7 +84,8 @@ impl StreamSources {
         StreamEntry::Wait
     }
 
-    /// Takes the next waiting stream that may be served. The caller must check the overall limit.
+    /// Removes and returns the next queued stream whose source address is below its limit. The caller must
+    /// check the overall stream limit.
     pub(crate) fn next(&mut self) -> Option<Accepted> {
         while let Some(ip) = self.ready.pop_front() {
             let Some(source) = self.by.get_mut(&ip) else { continue };

@@ -1,4 +1,4 @@
-//! Serves accepted streams according to their kind, and answers the streams that are refused.
+//! Serves incoming streams according to their kind, and sends an error to peers whose streams are rejected.
 
 use std::net::SocketAddr;
 use std::rc::Rc;

@@ -17,12 +17,12 @@ use crate::streams::limits::StreamUse;
 use crate::streams::sources::StreamEntry;
 use crate::transport::TransportNode;
 
-/// Maximum number of streams that are rejected before yielding to other tasks.
+/// Maximum number of incoming streams that the accept loop rejects before it yields to other tasks.
 const MAX_REJECTED_PER_TURN: usize = 64;
 
 impl TransportState {
-    /// Accepts as many streams as the limits allow. Returns true after an error, because the actor must run
-    /// to set the backoff timer.
+    /// Accepts as many incoming streams as the limits allow. Returns true if accepting failed, in which case
+    /// the actor must be woken to set its backoff timer.
     pub(super) fn accept_some(&mut self, node: &Rc<TransportNode>, cx: &mut Context<'_>) -> bool {
         let (mut rejected, mut ended) = (0, 0);
         while self.accepting.is_over() && self.has_room() {
@@ -66,8 +66,8 @@ impl TransportState {
         self.open.has_room(StreamUse::Served, self.accepted.len())
     }
 
-    /// Queues a stream to be served, possibly after other streams from its address. Returns false if the
-    /// stream is closed without being read.
+    /// Queues an incoming stream to be served, possibly after other streams from the same address. Returns
+    /// false if the stream was rejected and closed instead.
     fn enter(&mut self, node: &Rc<TransportNode>, connection: Box<dyn Connection>, from: SocketAddr) -> bool {
         if !node.config.allows(from.ip()) {
             node.counters.drop(DropReason::NotAllowedStream);

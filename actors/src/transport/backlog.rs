@@ -1,8 +1,9 @@
 //! The backlog of user messages that arrived in datagrams.
 //!
-//! Datagrams are read as fast as they arrive, so that membership messages are not stuck behind them in the
-//! socket. User messages then wait here until their handlers have capacity. A handler whose queue stays full
-//! for 10 ms loses messages. Members that send too much are asked to pause.
+//! Datagrams are read as fast as they arrive, so that membership messages are not stuck behind user messages
+//! in the socket buffer. User messages then wait here until their handlers have capacity. If a handler's
+//! queue stays full for 10 ms, messages for that handler are dropped. Members that send too much are asked to
+//! pause.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -26,11 +27,12 @@ use crate::transport::TransportNode;
 /// The size limit of the backlog, in bytes.
 const MAX_BYTES: usize = 32 << 20;
 
-/// Backlog size at which members are asked to pause, in bytes. This is a few milliseconds of work.
+/// Size of the datagram backlog at which members are asked to pause sending, in bytes. Handlers need a few
+/// milliseconds to process a backlog of this size.
 const PAUSE_THRESHOLD: usize = 1 << 20;
 
-/// Length of the requested pause per [`PAUSE_THRESHOLD`] bytes of backlog, in milliseconds. Handlers need longer than
-/// this for that many bytes, so they never run out of work.
+/// How long a member is asked to pause, in milliseconds, for every [`PAUSE_THRESHOLD`] bytes in the backlog.
+/// Handlers take longer than this to process that many bytes, so they do not become idle during the pause.
 const PAUSE_MILLIS: u8 = 2;
 
 /// Minimum interval between pause requests to the same member.
@@ -39,21 +41,24 @@ const PAUSE_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 /// Approximate memory overhead per packet, in bytes.
 const PACKET_OVERHEAD: usize = 256;
 
-/// Number of messages delivered to handlers per turn. The last packet may exceed this limit.
+/// Number of messages that are delivered to handlers before the actor yields. Packets are always delivered
+/// whole, so the limit may be slightly exceeded.
 const MESSAGES_PER_TURN: usize = 512;
 
-/// Number of retries for a handler whose queue is full. A handler that is not slow processes hundreds of
-/// messages in that time.
+/// Number of times that delivery is retried when a handler's queue is full. A healthy handler processes
+/// hundreds of messages during these retries, so only a slow handler loses messages.
 const RETRIES: u8 = 10;
 
-/// Interval between retries. A longer stall of the whole thread counts as a single retry.
+/// Interval between attempts to deliver to a handler whose queue is full. If the whole thread stalls for
+/// longer than this, only one retry is used up.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Maximum number of packets that wait for their sender to be verified. Beyond this limit, handlers get the
-/// sender's address instead of its name.
+/// Maximum number of packets that may wait for their sender to be verified. Further packets are delivered
+/// without verification, so their handlers see only the sender's address instead of its name.
 const MAX_UNVERIFIED: usize = 64;
 
-/// A message's sender, as reported to untyped handlers and to typed handlers.
+/// Two representations of a message's sender. The first is passed to handlers of untyped messages, and the
+/// second to handlers of typed messages.
 type SenderPair = (Sender, Sender);
 
 /// A packet in the backlog.
@@ -63,22 +68,24 @@ struct WaitingPacket {
     count: usize,
 }
 
-/// The backlog of one node, which survives a restart of Transport.
+/// The queue of received user datagrams that are waiting to be delivered to handlers. It survives a restart
+/// of Transport.
 #[derive(Default)]
 pub(crate) struct Backlog {
     packets: VecDeque<WaitingPacket>,
     bytes: usize,
-    /// The time of the next retry for the first packet. `retries` is the number of retries that remain
-    /// afterwards.
+    /// The time at which delivery of the first packet is retried next. `retries` is the number of retries
+    /// that remain after that attempt.
     pub(super) until: Option<Instant>,
     retries: u8,
     pub(super) waker: Option<Waker>,
     /// When each member was last asked to pause.
     asked: BTreeMap<NodeId, Instant>,
-    /// The members to ask for a pause in this turn.
+    /// The members to which a pause request is about to be sent.
     asking: Vec<Arc<Member>>,
-    /// Serializes sender verification, so that one ping covers all of a member's packets and the packets stay
-    /// in order. Each waiting packet holds a reference.
+    /// A lock that makes sender verifications run one at a time, so that one ping verifies all of a member's
+    /// packets and the packets stay in order. Each waiting packet holds a clone of this `Rc`, which is how
+    /// these packets are counted.
     proofs: Rc<Mutex<()>>,
 }
 
@@ -152,10 +159,11 @@ impl Backlog {
 }
 
 impl Transport {
-    /// Queues a user message for its handlers. `by` is the instance that encrypted the packet, if known.
+    /// Queues a user message for its handlers. `by` is the instance number of the node that encrypted the
+    /// packet, if known.
     ///
-    /// If the sender is not a verified member, untyped handlers get its address. Typed handlers get the name
-    /// that the sender claims, unless that name belongs to a member.
+    /// If the sender is not a verified member, handlers of untyped messages see only its address. Handlers of
+    /// typed messages see the name that the sender claims, unless that name belongs to a member.
     pub(super) fn queue_user_message(&self, message: Direct, addr: SocketAddr, by: u64) {
         let node = &self.node;
         if message.to.as_ref().is_some_and(|to| node.view.borrow().local().id != *to) {
@@ -177,8 +185,8 @@ impl Transport {
         backlog.put(node, message, senders);
     }
 
-    /// Verifies by a ping that a packet's source address belongs to the member that the packet names, and
-    /// then queues the packet.
+    /// Pings `member` to verify that the packet's source address `addr` belongs to it, and then queues the
+    /// packet.
     fn verify_sender(&self, proofs: Rc<Mutex<()>>, member: Arc<Member>, message: Direct, addr: SocketAddr) {
         let (node, state) = (self.node.clone(), self.state.clone());
         self.node.spawn("sender", async move {

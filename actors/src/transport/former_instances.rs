@@ -1,20 +1,21 @@
 //! Tracks this node's previous instances.
 //!
-//! Until peers learn of the current instance, they encrypt packets for a previous instance. These packets
-//! cannot be decrypted, but they are not forged.
+//! After this node restarts, peers keep encrypting packets for its previous instance until they learn of the
+//! restart. This node cannot decrypt those packets, but should not report them as forged.
 
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::wire::packet::PacketCodec;
 
-/// How long peers may take to learn of a new instance. After that, a packet for a previous instance is
-/// treated as a replay.
+/// How long peers are expected to take to learn that this node has restarted. After this period, a packet
+/// addressed to the previous instance is treated as a replay.
 const PROPAGATION_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long after startup this node may still learn of its previous instances from peers.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
-/// Maximum number of previous instances to keep. During a crash loop, peers may know any of the last few.
+/// Maximum number of this node's previous instances to remember. More than one is needed because, during a
+/// crash loop, peers may still address any of the last few instances.
 const MAX_INSTANCES: usize = 4;
 
 /// The intended recipient of a packet that cannot be decrypted.
@@ -28,7 +29,7 @@ pub(crate) enum Addressee {
     Nobody,
 }
 
-/// The previous instances, each with the time at which this node learned of it.
+/// The previous instances of this node, each with the time at which this node learned of it.
 pub(crate) struct FormerInstances {
     start: Instant,
     runs: Vec<(u64, Instant)>,

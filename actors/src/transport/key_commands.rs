@@ -1,4 +1,5 @@
-//! Sends and executes the commands with which nodes change each other's keys, labels and encryption mode.
+//! Sends and executes key rotation commands, which tell another node to change its keys, labels or encryption
+//! mode.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -88,8 +89,9 @@ pub(crate) async fn serve(
     let AddressedCommand { from: sender, to, order: command } = decoded?;
     stream.await_member_faults(from, &sender).await?;
     let id = node.view.borrow().local().id.clone();
-    // A node that runs a cluster-wide rotation already uses the new key or label. A node that updates a
-    // joining node may use the old key or label for this stream.
+    // Detect whether the command comes from a peer that is updating a newly joined node. Such a peer may open
+    // this stream with the old key or label, whereas a peer that runs a cluster-wide rotation already uses
+    // the new one.
     let handed_over = match &command {
         RotationCommand::Use(key) => stream.key() != Some(*key),
         RotationCommand::Say(label) => stream.label() != label.as_bytes(),
@@ -115,10 +117,11 @@ pub(crate) async fn serve(
     stream.write(&[&native::encode_standing(&status)]).await
 }
 
-/// Sends the current key and label to a node that joined with an older key or label, which other nodes do not
-/// accept.
+/// Sends the current key and label to a node that joined with an outdated key or label, because other members
+/// would reject the outdated values.
 ///
-/// The node keeps its own choice if its operator has configured both values, as in a manual rotation.
+/// If the joining node's operator has configured both the old and the new value, as during a manual rotation,
+/// that node keeps its current setting.
 pub(crate) fn hand_over(
     node: &Rc<TransportNode>,
     open: &Rc<StreamLimits>,

@@ -1,13 +1,13 @@
-//! Tries this node's other keys when peers refuse the key in use.
+//! Tries this node's other keys when peers reject the key that it is using.
 //!
-//! The key in use comes from the last rotation that reached this node. Since then, the rotation may have
-//! continued without this node. The configuration may also have been corrected, or updated with the key of a
-//! missed rotation.
+//! The key in use was set by the last rotation that reached this node. That key may be wrong, because the
+//! rotation may have continued without this node. The operator may also have corrected the configuration, or
+//! added the key of a rotation that this node missed.
 //!
-//! The peers decide which key is right. A node that is alone and refused sends an encrypted ping under each
-//! of its other keys, and only a peer with that key can answer. Until a peer answers, nothing else is sent or
-//! accepted under the configured key. A key that was replaced on this node is never tried, because it may
-//! have been stolen.
+//! The correct key is the one that peers accept. If a node has no live peers and its key is rejected, it
+//! sends one encrypted ping with each of its other keys. Only a peer that has the same key can answer. Until
+//! a peer answers, the configured key is not used to send or accept anything else. A key that was replaced on
+//! this node is never tried, because it may have been stolen.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,16 +22,17 @@ use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, answers_ping, dial};
 use crate::transport::TransportNode;
 
-/// Returns the other keys to try. Returns no keys if this node has live peers, because it then has the
-/// cluster's key.
+/// Returns the keys to try after a peer has rejected the key in use. The list is empty if this node has live
+/// peers, because the key in use must then be correct.
 pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
     let ring = node.credentials.keyring.as_ref();
     let ring = ring.filter(|_| node.credentials.encrypts() && node.view.borrow().alive_count() == 1);
     ring.map(Keyring::others).unwrap_or_default()
 }
 
-/// Tries this node's other keys on the node at `addr`, which has refused the key `refused`, and switches to
-/// the first key that works. Returns true if the caller should retry.
+/// Tries this node's other keys after the node at `addr` has rejected the key `refused`, and switches to the
+/// first key that the peer accepts. Returns true if the primary key has changed, so that the caller should
+/// retry.
 pub(crate) async fn try_other_keys(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -69,7 +70,8 @@ async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
     }
 }
 
-/// Sends a ping under `key` to the node at `addr`, whatever its name. Returns true if the ping is answered.
+/// Sends a ping encrypted with `key` to whichever node is listening at `addr`. Returns true if the ping is
+/// answered.
 async fn ping_under(node: &Rc<TransportNode>, addr: SocketAddr, key: &Key) -> Result<bool, StreamError> {
     let mut stream = FramedStream::new(node, dial(node, addr, node.config.tcp_timeout).await?);
     stream.open_under(StreamKind::Ping, key).await?;

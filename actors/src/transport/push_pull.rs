@@ -49,7 +49,7 @@ use crate::transport::other_keys;
 /// Number of member records that are read before yielding to other tasks.
 const READ_PER_TURN: usize = 1024;
 
-/// Maximum number of dead members taken from one answer.
+/// Maximum number of previously unknown dead members that are collected from one peer's state.
 const MAX_UNKNOWN_DEAD: usize = 256;
 
 /// Runs a push/pull with the node at `addr`, and returns that node's ID once its state is merged. If the peer
@@ -134,7 +134,8 @@ async fn own_part(
     Ok((State::asking(own, question, &[]), tentative))
 }
 
-/// Opens the stream, sends `own`, and returns the peer's records, or its refusal.
+/// Performs the stream handshake and sends this node's state, `own`. Returns the peer's state, or the peer's
+/// reason for refusing the push/pull.
 async fn exchange(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -186,7 +187,8 @@ async fn send_and_receive(
     Ok(answer)
 }
 
-/// Merges the state of a peer, unless the application or this node refuses the peer.
+/// Merges a peer's state into the membership table, unless the peer is rejected by the application or by this
+/// node's own checks.
 async fn merge(
     node: &Rc<TransportNode>,
     peer: State,
@@ -277,8 +279,8 @@ pub(crate) async fn unknown_dead(
     Ok(unknown)
 }
 
-/// Logs that a peer has refused this node. The line names the label or key that this node used, because the
-/// refusal does not include it.
+/// Logs that a peer has rejected this node. The log line includes the label or key that this node used,
+/// because the peer's rejection message does not.
 fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
     let (own, who) = (node.credentials.read(), Subject::At(addr));
     let used = match refusal {
@@ -304,7 +306,8 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
     );
 }
 
-/// Returns the sender of a state. A sender without a name is named after its address.
+/// Returns the ID of the node that sent the state `peer`. If the state has no sender name, the sender's
+/// address is used as the name.
 fn named(peer: &State, addr: SocketAddr) -> NodeId {
     match &peer.header.from {
         id if id.is_anybody() => NodeId::new(addr.to_string(), NodeId::ANY_RUN),
@@ -369,7 +372,8 @@ async fn ask<T>(
     answer.await.map_err(|_| StreamError::Unserved)
 }
 
-/// Returns the application's shared states, or no bytes if the request is lost.
+/// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if there are
+/// none or the request gets no reply.
 async fn export(node: &Rc<TransportNode>, joining: bool) -> Bytes {
     if node.shares.load(Relaxed) == 0 {
         return Bytes::new();

@@ -26,13 +26,14 @@ use crate::runtime::{LogLine, Subject, log, now};
 use crate::security::mismatch::{OTHER_NETWORK, PacketClaims, compared, explained};
 use crate::transport::former_instances::Addressee;
 
-/// Maximum number of datagrams read per turn. The rest stay in the socket buffer.
+/// Maximum number of datagrams that are read before the actor yields. Any remaining datagrams stay in the
+/// socket buffer.
 const RECEIVED_PER_TURN: usize = 64;
 
 /// Maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM: usize = 65_536;
 
-/// The pings in a datagram, and whether their acks may piggyback gossip.
+/// The pings found in one datagram, each with a flag that says whether gossip may be piggybacked on its ack.
 type Pings = SmallVec<[(Ping, Piggyback); 1]>;
 
 thread_local! {
@@ -96,8 +97,8 @@ impl Transport {
         }
     }
 
-    /// Logs a packet that cannot be decrypted if it was, or may have been, addressed to a previous instance
-    /// of this node. Otherwise returns false, in which case the packet may be forged.
+    /// Returns whether a packet that cannot be decrypted was, or may have been, addressed to a previous
+    /// instance of this node, and logs the packet if so. If this returns false, the packet may be forged.
     fn is_for_former_instance(&self, datagram: &mut [u8], from: SocketAddr) -> bool {
         let (node, who) = (&self.node, Subject::At(from));
         let member = || node.logs.member(&who);
@@ -209,10 +210,11 @@ impl Transport {
         Ok(())
     }
 
-    /// Sends a message to the responsible actor.
+    /// Passes a received message to the actor that is responsible for it.
     ///
-    /// To prevent amplification attacks, requests must fit into the datagram's allowance. Messages that no
-    /// actor would use are dropped here, to avoid a wakeup.
+    /// To prevent amplification attacks, a request is handled only if the response fits into `allowance`, the
+    /// response budget for this datagram. Messages that no actor would use are dropped here, to avoid waking
+    /// an actor needlessly.
     fn dispatch(
         &self,
         message: Message,
@@ -331,10 +333,10 @@ impl Transport {
         self.node.view.borrow().local().id == *id
     }
 
-    /// Queues a suspect or dead message about this node.
+    /// Queues a message that reports this node as suspect or dead.
     ///
-    /// The inbox keeps only the message with the highest incarnation, so a message that this node would
-    /// ignore must not displace a message that it must refute.
+    /// The inbox keeps only the report with the highest incarnation. Reports that this node would ignore are
+    /// therefore filtered out here, so that they cannot displace a report that it must refute.
     fn queue_accusation(&self, incarnation: u32, accusation: ToState) {
         let own = self.node.view.borrow().local().incarnation;
         match incarnation.checked_sub(own) {

@@ -1,4 +1,5 @@
-//! Receives relayed broadcasts, and announcements of and requests for broadcast IDs.
+//! Receives the messages of the broadcast relay protocol: relayed broadcasts, announcements of broadcast IDs,
+//! and requests for missing broadcasts.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,8 +42,9 @@ impl Transport {
         Ok(())
     }
 
-    /// Returns the member that sent a message, in any state, if the sender is verified. A sender is verified
-    /// if it encrypted the packet as that instance or sent it from a known address of the member.
+    /// Returns the member with the ID `claimed`, whether or not it is alive, if the packet verifiably came
+    /// from that member. The packet must have been encrypted by that member's instance, or sent from one of
+    /// the member's known addresses.
     fn verified_sender(
         &self,
         claimed: &NodeId,

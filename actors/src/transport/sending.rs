@@ -17,7 +17,7 @@ use crate::node_context::packets::OUT;
 use crate::runtime::{LogLine, log, now};
 use crate::send_queues::datagrams::DatagramPacket;
 
-/// Maximum number of user datagrams sent per turn.
+/// Maximum number of user datagrams that are sent before the actor yields.
 const SENT_PER_TURN: usize = 32;
 
 /// Maximum number of datagrams sent to one node before moving on to the next node.
@@ -26,7 +26,8 @@ const MAX_BATCH_PACKETS: usize = 16;
 /// Maximum number of bytes per send call, which is about the size of the largest datagram.
 const MAX_BATCH_BYTES: usize = 65_000;
 
-/// Maximum pause that a peer may request.
+/// Maximum time for which a peer can ask this node to stop sending it user datagrams. Longer requests are
+/// shortened to this value.
 const MAX_PAUSE_DURATION: Duration = Duration::from_millis(20);
 
 impl Transport {

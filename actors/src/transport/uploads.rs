@@ -43,13 +43,15 @@ use pace::UploadPace;
 /// Maximum size of one piece of a body, in bytes.
 const MAX_PIECE_SIZE: usize = 64 * 1024;
 
-/// Maximum size of the prefix before a head, in bytes. The prefix holds two node IDs and a KIND.
+/// Maximum size of the prefix that precedes an upload's head message, in bytes. The prefix contains the
+/// sender's ID, the recipient's ID and the message KIND.
 const MAX_PREFIX_LEN: usize = 1024;
 
-/// A flag in the KIND's length byte. If set, the next frame is the schema of the head and the result.
+/// A flag bit in the byte that stores the length of the message KIND. If the bit is set, the next frame
+/// contains the schema of the upload's head message and result type.
 const HAS_SCHEMA: u8 = 0x80;
 
-/// Maximum time that either side may be idle.
+/// Maximum time for which either side of an upload may send nothing before the upload times out.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends an upload to its peer, and reports the answer.
@@ -75,8 +77,9 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
     drop(permit);
 }
 
-/// Sends the head of an upload, then its body, and returns the answer. `may_have_arrived` is set
-/// once the head may have arrived.
+/// Sends an upload's head message and then its body, and returns the handler's response. `may_have_arrived`
+/// is set to true when writing of the head starts, because the peer may receive the upload from that point
+/// on.
 async fn transfer(
     node: &Rc<TransportNode>,
     to: &NodeId,
@@ -180,8 +183,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Reads the head of an upload and starts its handler. Returns the channel for the handler's answer, or the
-/// receipt for a refusal.
+/// Reads the head message of an upload and starts its handler. Returns the channel for the handler's
+/// response, or a receipt that states why the upload was rejected.
 async fn begin(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::node_context::NodeShared;
 use crate::runtime::Core;
 
-/// The broadcasts that this node has received. Delegates records them, so that Transport and BroadcastQueue
-/// do not request them again.
+/// The set of broadcasts that this node has received. The Delegates actor adds entries, and the Transport and
+/// BroadcastQueue actors check them to avoid requesting a broadcast again.
 #[derive(Default)]
 pub(crate) struct SeenBroadcasts(RefCell<DuplicateFilter>);
 
@@ -29,26 +29,28 @@ impl SeenBroadcasts {
         view.local().id != message.origin && self.0.borrow_mut().is_new(&message.origin, kind, message.id)
     }
 
-    /// Returns whether a broadcast has already been received or originated on this node.
+    /// Returns whether this node has already received the broadcast, or created the broadcast itself.
     pub(crate) fn has(&self, core: &Core, id: &BroadcastId) -> bool {
         id.origin.name() == core.view.borrow().local().name()
             || self.0.borrow().has_seen(&id.origin, id.number)
     }
 }
 
-/// Returns whether a broadcast is sent in datagrams, by relay or gossip. This requires that it is within
-/// `gossiped_broadcast_size` and fits into a packet with the header.
+/// Returns whether a broadcast is small enough to be relayed or gossiped in datagrams. Its payload must not
+/// exceed `gossiped_broadcast_size`, and the encoded message must fit into one packet.
 pub(crate) fn is_gossiped(node: &NodeShared, message: &UserBroadcast) -> bool {
     message.bytes.len() <= node.config.gossiped_broadcast_size
         && node.config.wire.encoded(&Message::User(message.clone()), node.max_broadcast.load(Relaxed)).is_ok()
 }
 
-/// Encodes a broadcast for a link, as an address followed by the payload.
+/// Encodes a broadcast for sending over a link. The result is a header with the origin, ID and KIND, followed
+/// by the payload.
 pub(crate) fn addressed(message: &UserBroadcast) -> Bytes {
     [&address(message)[..], &message.bytes].concat().into()
 }
 
-/// Encodes the address that precedes a broadcast's payload.
+/// Encodes the header that precedes a broadcast's payload on a link. The header contains the origin, ID and
+/// KIND.
 pub(crate) fn address(UserBroadcast { origin, id, kind, .. }: &UserBroadcast) -> Vec<u8> {
     native::encode_address(&PayloadAddress::Broadcast { origin: origin.clone(), id: *id, kind: kind.clone() })
 }

@@ -17,7 +17,7 @@ use crate::node_context::NodeLocal;
 use crate::public_types::upload::Body;
 
 impl HandlerRegistration {
-    /// Registers the handler and spawns the pump task.
+    /// Registers the handler, and spawns the task that feeds messages to it if one is needed.
     pub(crate) fn register(self, handlers: &Handlers, node: &NodeLocal) {
         if let Some(pump) = self.add_to(handlers, &node.core) {
             node.spawn_pump(pump);

@@ -1,7 +1,9 @@
-//! Type checks for datagrams and broadcasts, whose KINDs carry a [fingerprint](tagged_kind).
+//! Type checks for datagrams and broadcasts, whose KINDs include a [fingerprint](tagged_kind) of the message
+//! type.
 //!
-//! A message with the fingerprint of the served type is delivered immediately. For any other fingerprint,
-//! this node requests the schema from the sender once, and holds the messages until the answer arrives.
+//! If the fingerprint matches the type that the local handler expects, the message is delivered immediately.
+//! Otherwise, this node requests the schema from the sender once, and buffers the messages until the schema
+//! arrives.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,16 +29,17 @@ use crate::send_queues::answers::HandlerResult;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage};
 
-/// The KIND of the request for a schema. The payload is a tagged KIND, and the answer is the schema.
+/// The message KIND that is used to request a schema from a peer. The request's payload is a KIND with its
+/// type fingerprint, and the response is the schema of that type.
 pub(super) const DESCRIBE: &str = "memberlist.describe/1";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Handlers {
-    /// Delivers a datagram or a broadcast, unless its handler would misread it.
+    /// Delivers a datagram or a broadcast to its handler, unless the handler expects an incompatible type.
     ///
-    /// `tagged` is the KIND as received. It has no fingerprint if the message is untyped or the sender lacks
-    /// version 4 of the wire protocol.
+    /// `tagged` is the message KIND as received, including its type fingerprint. The fingerprint is absent if
+    /// the message is untyped or the sender does not support version 4 of the wire protocol.
     pub(crate) fn deliver_unlinked(
         self: &Rc<Self>,
         node: &Rc<NodeLocal>,
@@ -65,7 +68,8 @@ impl Handlers {
         report(reply, receipt);
     }
 
-    /// Holds a message, and asks its sender for the schema unless that request is already in flight.
+    /// Buffers a message whose schema is unknown, and requests the schema from the sender unless such a
+    /// request is already in flight.
     fn look_up(
         self: &Rc<Self>,
         node: &Rc<NodeLocal>,
@@ -121,7 +125,8 @@ async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result
     answer.await.map_err(|_| "the request was lost".to_owned())?.map_err(|error| error.to_string())
 }
 
-/// Answers a peer's request for the schema behind one of this node's fingerprints.
+/// Answers a peer's request for the schema of a local message type, which the request identifies by its
+/// fingerprint.
 pub(super) fn describe(request: IncomingMessage<'_>) -> Receipt {
     let Some(of) = MessageType::with_tagged_kind(&request.bytes) else {
         return refused(request.answer, Receipt::NoHandler);

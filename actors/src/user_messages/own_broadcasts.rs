@@ -16,8 +16,8 @@ use crate::public_types::{NotSent, SendError};
 use crate::user_messages::broadcasts::{address, is_gossiped};
 use crate::user_messages::requests::Outcome;
 
-/// Maximum total length of a broadcast's name and the names that it replaces, in bytes. Each name counts one
-/// extra byte.
+/// Maximum combined length of a broadcast's name and the names in its `replaces` list, in bytes. One extra
+/// byte is counted for each name.
 const MAX_NAMES_LEN: usize = 4096;
 
 /// A broadcast of untyped bytes.
@@ -83,8 +83,8 @@ impl NodeShared {
         self.queue_broadcast(kind.into(), b)
     }
 
-    /// Queues a broadcast with its type's fingerprint. The fingerprint is omitted if a member runs an older
-    /// version, which would drop the broadcast.
+    /// Queues a broadcast, tagged with the fingerprint of its type. The fingerprint is omitted if any member
+    /// runs an older protocol version, because that member would drop a tagged broadcast.
     pub(crate) fn broadcast_checked(&self, of: &MessageType, bytes: Bytes) -> Result<Spread, SendError> {
         match of.tagged_kind().filter(|_| self.all_have_version_4()) {
             Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),

@@ -18,7 +18,8 @@ use crate::actor_messages::{AfterPing, ToDetector};
 use crate::node_context::NodeShared;
 use crate::runtime::{LogLine, log, logs};
 
-/// Maximum number of pings to verify a member's address, because pings may be lost.
+/// Maximum number of pings that are sent to verify a member's address. More than one is allowed because pings
+/// may be lost.
 const MAX_PING_ATTEMPTS: usize = 3;
 
 /// The addresses from which members are known to send.

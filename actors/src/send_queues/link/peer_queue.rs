@@ -44,6 +44,7 @@ struct LinkConnection {
     waker: Option<Waker>,
     /// Whether the connection's task is running. The connection may not be established yet.
     running: bool,
+    /// Whether the connection is established.
     up: bool,
     /// Whether the PeerLink actor has already been asked to establish this connection.
     asked: bool,
@@ -99,6 +100,7 @@ struct LinkState {
     differing: BTreeSet<&'static str>,
     /// Whether the PeerLink actor for this link has been started.
     started: bool,
+    /// The reason why the PeerLink actor must end the link, if there is one.
     gone: Option<Cause>,
     ended: Option<Cause>,
     status: LinkStatus,

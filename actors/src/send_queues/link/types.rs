@@ -116,6 +116,7 @@ pub(crate) struct ReceivedTypes {
     handlers: RefCell<BTreeMap<Box<str>, Described>>,
     /// The distinct schemas that the peer has sent on this connection.
     schemas: RefCell<BTreeSet<Rc<[u8]>>>,
+    /// The total size of `schemas`, in bytes.
     bytes: Cell<usize>,
     /// The number of type descriptions that are stored for this connection.
     count: Cell<usize>,

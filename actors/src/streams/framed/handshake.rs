@@ -1,5 +1,5 @@
-//! The stream handshake, which covers the version, label, key agreement and purpose. This module also refuses
-//! peers that do not match.
+//! The stream handshake, which checks the protocol version and cluster label, agrees on encryption keys, and
+//! states the stream's purpose. This module also rejects peers whose version, label or key does not match.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -18,25 +18,27 @@ use super::{FramedStream, StreamError, unless_preempted};
 use crate::metrics::up;
 use crate::streams::limits::StreamPermit;
 
-/// A refusal must complete within the stream's timeout divided by this number.
+/// The factor by which a stream's timeout is shortened while a refusal is being sent to the peer.
 const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
 
 /// Maximum number of bytes that are read and discarded from a refused peer.
 const MAX_DRAINED: u64 = 1 << 20;
 
-/// Maximum length of a refusal. A peer must send at least this many bytes before it is answered.
+/// Maximum length of a refusal message, in bytes. A peer must send at least this many bytes before a refusal
+/// is sent to it.
 const MAX_REFUSAL: usize = OTHER_WIRE.len();
 
 impl FramedStream<'_> {
-    /// Performs the handshake on a dialled stream, including key agreement. `kind` is sent with the first
-    /// frame.
+    /// Performs the handshake, including key agreement, on a stream that this node opened. `kind` states the
+    /// stream's purpose and is sent with the first frame.
     pub(crate) async fn open(&mut self, kind: StreamKind) -> Result<(), StreamError> {
         let run = self.node.run();
         let opened = self.node.codec().open_stream(run);
         self.handshake(kind, opened).await
     }
 
-    /// Performs the handshake, always with encryption under `key`. `label` overrides this node's label.
+    /// Performs the handshake and encrypts the stream with `key`, regardless of the node's encryption mode.
+    /// If `label` is given, it is sent instead of this node's label.
     pub(crate) async fn open_sealed(
         &mut self,
         kind: StreamKind,
@@ -86,10 +88,10 @@ impl FramedStream<'_> {
         Ok(())
     }
 
-    /// Reads the handshake of an accepted stream, and returns the stream's purpose.
+    /// Reads the handshake of an incoming stream, and returns the stream's purpose.
     ///
-    /// The whole handshake has the timeout of one phase. A silent peer is dropped sooner if other streams are
-    /// waiting to be accepted.
+    /// The whole handshake must complete within the stream's timeout. If other streams are waiting to be
+    /// accepted, a peer that sends nothing is disconnected sooner.
     pub(crate) async fn kind(&mut self, permit: &StreamPermit) -> Result<StreamKind, StreamError> {
         let kind =
             unless_preempted(self.limit, permit, self.accept()).await.ok_or(StreamError::Timeout)??;

@@ -1,5 +1,5 @@
-//! Admission control for joins. The application may refuse a join, and a node that rejoins after a restart
-//! refuses a different cluster.
+//! Admission control for joins. The application may reject a join, and a node that rejoins after a restart
+//! rejects peers that belong to a different cluster.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,8 +18,9 @@ use crate::public_types::Admit;
 use crate::runtime::now;
 use crate::transport::TransportNode;
 
-/// Returns true if the peer is, or lists, a member that this node knew before its restart. Another cluster
-/// may have reused the previous cluster's addresses.
+/// Returns whether the peer belongs to the cluster that this node was in before it restarted. That is the
+/// case if this node knew the peer, or any live member in the peer's state. The check is needed because
+/// another cluster may have reused the same addresses.
 pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State) -> bool {
     let Some(known) = node.joining.last_run.get() else { return false };
     if known.contains(peer.header.from.name()) {
@@ -38,8 +39,8 @@ pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State)
     false
 }
 
-/// Asks the application about a join, and about the peer if it is a new member. Returns true if the
-/// application has admitted the peer as a member.
+/// Asks the application to approve a join and, if the peer is not yet a member, to admit the peer. Returns
+/// true if the application was asked about the peer and admitted it.
 pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAddr) -> Result<bool, Refusal> {
     if !node.gated {
         return Ok(false);

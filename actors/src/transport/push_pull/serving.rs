@@ -23,21 +23,22 @@ use crate::transport::TransportNode;
 /// Maximum size of a refusal, which consists of a code and a reason, in bytes.
 const MAX_REFUSAL: usize = 1024;
 
-/// Maximum size of a differences reply that is sent without reserving memory, in bytes.
+/// Maximum size, in bytes, of a reply with membership differences that can be sent without reserving memory
+/// from the reply budget.
 const SHORT_ANSWER: usize = 64 << 10;
 
 /// Approximate size of a member record with a short name and no tags, in bytes.
 const SHORT_RECORD: usize = 40;
 
-/// A node that has joined, with the key and label that it used. If these are outdated, they are the only way
-/// to reach the node.
+/// A node that has just joined, with the key and label that it used. Even if that key and label are outdated,
+/// they must be used to contact the node.
 pub(crate) struct Joiner {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,
     pub(crate) credentials: StreamCredentials,
 }
 
-/// A peer's state that has been answered.
+/// A peer's push/pull state to which this node has already replied.
 struct Answered {
     peer: State,
     /// The peer's advertised address.
@@ -46,7 +47,8 @@ struct Answered {
     admitted: bool,
 }
 
-/// Serves a push/pull that a peer has dialled. Returns the peer if it joined over an encrypted stream.
+/// Serves a push/pull that a peer has initiated. If the peer joined the cluster over an encrypted stream,
+/// returns its identity and credentials.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -136,8 +138,9 @@ fn state_size(node: &TransportNode) -> usize {
     (node.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * node.view.borrow().members().len())
 }
 
-/// Waits until the memory budget allows another reply. Each join changes the table, so without this limit a
-/// seed for thousands of nodes would hold hundreds of different states.
+/// Waits until `len` bytes can be reserved from the memory budget for push/pull replies. Each join changes
+/// the membership table and so needs a separately encoded reply. Without the budget, a seed that thousands of
+/// nodes join would keep hundreds of replies in memory.
 async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     // Time out before the peer does.
     let room =
@@ -145,7 +148,8 @@ async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePer
     room.ok().and_then(Result::ok).ok_or_else(|| no_room(node))
 }
 
-/// Returns the budget that a reply uses, in KiB. The value is capped so that any single reply fits.
+/// Returns how many KiB to reserve from the memory budget for a reply of `len` bytes. The result is capped so
+/// that any single reply fits into the budget.
 fn kib(node: &TransportNode, len: usize) -> u32 {
     len.min(node.config.max_state_size).div_ceil(1024) as u32
 }

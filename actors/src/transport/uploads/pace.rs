@@ -22,7 +22,8 @@ pub(super) struct UploadPace {
 }
 
 impl UploadPace {
-    /// Accounts for `bytes` of the upload, and waits if the rate limit requires it.
+    /// Records that `bytes` more bytes of the upload were transferred, and sleeps if the rate limit requires
+    /// it.
     pub(super) async fn step(&mut self, core: &Core, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= BURST {
