@@ -40,8 +40,8 @@ pub(crate) use crate::send_queues::link::ToLink;
 const _: () =
     assert!(size_of::<ToState>() <= 32 && size_of::<ToDetector>() <= 32 && size_of::<ToQueue>() <= 16);
 
-/// The inboxes of a node's actors. The inbox of a `PeerLink` actor is not here, because it is stored with
-/// that actor's link.
+/// The inboxes of a node's actors. The inboxes of `PeerLink` actors are not included, because each of them is
+/// stored in the link that its actor manages.
 pub(crate) struct Mailboxes {
     pub(crate) state: Arc<Inbox<ToState>>,
     pub(crate) detector: Arc<Inbox<ToDetector>>,
@@ -90,11 +90,10 @@ impl Mailboxes {
 
 #[cfg(feature = "testing")]
 impl crate::test_hooks::fail_points::testing::Strikes {
-    /// Returns every combination of an internal actor and a kind of message that the actor handles, as
-    /// `(actor, kind)` pairs.
+    /// Returns an `(actor, kind)` pair for each kind of message that each internal actor handles.
     ///
-    /// The kinds include the inbox messages, the timer ticks, and the input that the `Transport` actor
-    /// receives from sockets and from the application.
+    /// The message kinds cover inbox messages and timer ticks. They also cover the input that the `Transport`
+    /// actor receives from sockets and from the application.
     pub fn pairs() -> Vec<crate::test_hooks::fail_points::testing::Pair> {
         use crate::runtime::inbox::Named;
 

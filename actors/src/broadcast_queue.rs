@@ -1,7 +1,8 @@
 //! The **BroadcastQueue** actor owns the messages that are waiting to be gossiped.
 //!
-//! It receives membership updates from NodeState and broadcasts from the application, and sends the gossip
-//! rounds. Other packets do not pass through this actor, but piggyback messages from its queue.
+//! It receives membership updates from NodeState and broadcasts from the application, and sends them in
+//! gossip rounds. Other actors send their packets directly, but piggyback messages from this actor's queue on
+//! those packets.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -34,8 +35,9 @@ mod large;
 mod relays;
 mod stream_fallback;
 
-/// Number of members to which a leaving node sends its leave message directly. If the retransmit limit is
-/// higher, that limit is used instead. In a cluster of up to this size, every member is sent the message.
+/// Number of members to which a leaving node sends its leave message directly. If the gossip retransmit limit
+/// is higher, that limit is used instead. If the cluster has no more members than this, the leave message is
+/// sent to all of them.
 const LEAVE_RECIPIENTS: usize = 128;
 
 /// Number of packets sent to each gossip target per round while the node is leaving. A leaving node sends
@@ -51,10 +53,10 @@ pub(crate) struct QueueState {
     first_tick: Instant,
     next_tick: Option<Instant>,
     last_round: Instant,
-    /// Whether an update has arrived that should be gossiped before the next regular round.
+    /// Whether a newly queued update should be gossiped early, before the next regular gossip round.
     fresh: bool,
-    /// Set while the node is leaving. The reply is sent once all of this node's own broadcasts have been
-    /// sent.
+    /// The reply channel of a pending flush request, which is made while the node is leaving. The reply is
+    /// sent once all of this node's own broadcasts have been sent.
     flushing: Option<Reply<()>>,
 }
 
@@ -84,10 +86,11 @@ pub(crate) struct QueueNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) detector: Rc<RefCell<Detector>>,
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    /// Tracks relayed and missing broadcasts. Transport also uses it to check whether an ack is expected.
+    /// Tracks relayed broadcasts and the broadcasts that this node has missed. Transport also reads this
+    /// state to check whether an incoming ack is expected.
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
-    /// A reference count, shared with the node's handle, that tracks how many of this node's own broadcasts
-    /// are queued for gossip. Each queued broadcast holds one reference.
+    /// Counts this node's own broadcasts that are queued for gossip. Each queued broadcast holds one
+    /// reference. The reference count is shared with the node's handle.
     pub(crate) own_broadcasts: Weak<()>,
     /// The members that gossip does not reach, together with the recent broadcasts that must be sent to those
     /// members over streams.
@@ -169,8 +172,9 @@ impl BroadcastQueue {
         self.state.borrow_mut().fresh = node.config.gossip_at_once;
     }
 
-    /// Queues a user broadcast by calling `put`, and counts any broadcasts that were evicted. Members that
-    /// gossip does not reach receive the broadcast over their links.
+    /// Encodes a user broadcast and calls `put` to add it to the gossip queue. Broadcasts that are evicted
+    /// from the queue to make room are counted in the metrics. Members that gossip does not reach receive the
+    /// broadcast over a stream instead.
     fn user(
         &self,
         name: Option<Arc<str>>,
@@ -206,8 +210,9 @@ impl BroadcastQueue {
         });
     }
 
-    /// Forwards a broadcast immediately in dedicated packets. This is needed when a node with a larger packet
-    /// size gossips a broadcast that is too large for this node's packets.
+    /// Forwards a broadcast immediately in dedicated packets. This is needed for a broadcast that is too
+    /// large for this node's regular packets, which can happen if the originating node uses a larger packet
+    /// size.
     fn forward_in_own_packets(&self, bytes: &[u8]) -> Result<(), TooLarge> {
         let (node, max) = (&self.node, self.node.longest_datagram());
         if bytes.len() > max {
@@ -287,7 +292,7 @@ impl BroadcastQueue {
         node.relays.borrow_mut().keep_ready(&view, &node.config);
     }
 
-    /// Schedules the next round, unless the queue is empty.
+    /// Schedules the next gossip round, unless the gossip queue is empty.
     fn set_timer(&self) {
         let (mut state, mut gossip) = (self.state.borrow_mut(), self.node.gossip.borrow_mut());
         let interval = self.node.config.gossip_interval;

@@ -1,8 +1,9 @@
 //! The **Delegates** actor connects the node to the application's actors.
 //!
-//! It owns the subscriptions. It receives membership events from NodeState and user messages from Transport
-//! and streams, and puts them into a bounded queue per subscriber, so that no application code runs in this
-//! actor. It also asks the application for admission decisions and shared states.
+//! It owns the application's subscriptions. It receives membership events from NodeState, and user messages
+//! from Transport and from streams. It puts the events and messages into a bounded queue for each subscriber,
+//! so no application code runs in this actor. It also asks the application for admission decisions and shared
+//! states.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -32,8 +33,8 @@ mod admission;
 mod questions;
 mod shared_states;
 
-/// Number of IDs from this node's previous instances that are remembered, so that the node can recognize its
-/// own earlier broadcasts. Broadcasts from even older instances have stopped circulating.
+/// Maximum number of this node's previous instance IDs to remember. The node uses these IDs to recognize
+/// broadcasts that it sent before rejoining. Broadcasts from older instances have stopped circulating.
 const MAX_FORMER_INSTANCES: usize = 16;
 
 /// The state of Delegates, which survives a restart of the actor.
@@ -190,7 +191,8 @@ impl Delegates {
         state.record_view(view);
     }
 
-    /// Adds a subscriber, and replays the current members in the requested form.
+    /// Adds a subscriber to membership events. If the subscriber requested a replay, it first receives the
+    /// current members, either as one snapshot or as a `Joined` event per member.
     fn subscribe(&self, mut subscribing: NewSubscription<MemberEvent>) {
         let Some(queue) = subscribing.queue.take() else { return };
         let mut state = self.state.borrow_mut();

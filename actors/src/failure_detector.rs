@@ -1,7 +1,7 @@
 //! The **FailureDetector** actor runs the probe rounds.
 //!
-//! It sends pings, and receives acks, nacks and indirect ping requests from Transport. It reports members
-//! that do not answer to NodeState.
+//! It sends pings, and receives acks, nacks and indirect ping requests from Transport. When a member does not
+//! answer a probe, the actor notifies NodeState.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ pub(crate) struct FailureDetector {
     stalls: u64,
     /// The start time of the probe round that was in progress when the actor last ran, if any.
     probing: Option<Instant>,
-    /// The send time of the last answered ping that was reported to
+    /// The send time of the most recent ping that a peer answered. This time has already been reported to
     /// [`Core::contact`](crate::runtime::Core::contact).
     answered: Option<Instant>,
 }
@@ -119,8 +119,8 @@ impl FailureDetector {
         }
     }
 
-    /// Performs the action that the detector returned. If the detector rejected the message instead,
-    /// increments the drop counter.
+    /// Performs the action that the probe state machine returned for an incoming message. If the state
+    /// machine rejected the message instead, increments the counter of dropped messages.
     fn apply(&self, result: Result<Option<Action>, ProbeDropReason>) {
         match result {
             Ok(Some(action)) => self.carry_out(action),
@@ -194,7 +194,8 @@ impl FailureDetector {
     }
 
     /// Sends another UDP ping to a member to check whether UDP is blocked. Called after a ping to or from the
-    /// member succeeded only over a stream, which could also be caused by a single lost datagram.
+    /// member succeeded only over a stream. The check is needed because a single lost datagram has the same
+    /// symptom as blocked UDP.
     fn check_datagrams(&self, member: &NodeId) {
         if let Some(present) = self.node.present(member) {
             self.ping(member.clone(), present.addr, AfterPing::FallBackToStreams(member.clone()));

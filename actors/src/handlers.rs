@@ -9,9 +9,9 @@
 //!      └─► receipt                                   └──────────┴─► answer, if it was a request
 //! ```
 //!
-//! Delegates fills the handler table, but the table is stored outside that actor, so queues survive its
-//! restarts. The only application code that runs here is the trace hook, serde implementations, and the
-//! messages' `Drop`. Panics in that code are caught.
+//! The Delegates actor adds handlers to the handler table. The table is stored outside that actor, so the
+//! queues survive a restart of Delegates. The only application code that this module runs is the trace hook,
+//! serde implementations, and the messages' `Drop` implementations. Panics in that code are caught.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -140,7 +140,7 @@ pub(crate) struct Handlers {
     table: RefCell<HandlerTable>,
     /// The total number of handler registrations since the node started.
     registrations: Cell<u64>,
-    /// The type mismatches that have already been logged.
+    /// The mismatches between peers' message types and local handlers' types that have already been logged.
     mismatches: LoggedMismatches,
     pub(crate) remote_types: RemoteTypes,
     /// Tracks the total number of bytes that the handler queues hold beyond their normal size limits.
@@ -149,8 +149,8 @@ pub(crate) struct Handlers {
 
 #[derive(Default)]
 struct HandlerTable {
-    /// The typed handlers, keyed by message KIND and handler number. The keys come only from the local
-    /// application, never from a peer.
+    /// The handlers for typed messages, keyed by message KIND and handler number. Only the local application
+    /// can add entries, so a peer cannot make this map grow.
     typed: BTreeMap<HandlerName<'static>, Rc<Route>>,
     /// The name of each typed handler, keyed by the ID of its subscription.
     names: BTreeMap<u64, HandlerName<'static>>,
@@ -191,8 +191,8 @@ impl Handlers {
         self.excess.get_or_init(|| Rc::new(ExcessBytes::new(core.config.total_queue_bytes))).clone()
     }
 
-    /// Adds a handler's route. Returns false if a running handler already serves a different type under the
-    /// same name.
+    /// Adds a handler's route to the table. Returns false if a running handler with the same name is already
+    /// registered for a different message type.
     fn add(&self, core: &Core, route: Route) -> bool {
         let first = self.table.borrow().find(route.name).filter(|first| first.is_open()).cloned();
         if !check_same_type(core, first.as_ref().map(|first| &first.of), &route.of) {
@@ -296,15 +296,15 @@ impl Handlers {
     }
 
     /// Returns whether the caller can deliver `more` messages of this `kind` without waiting. That is the
-    /// case if each handler either has enough queue capacity or has been marked as too slow to wait for.
-    /// Otherwise, `waker` is woken when capacity may be available.
+    /// case if every handler for `kind` has enough queue capacity, ignoring handlers that are marked as too
+    /// slow. If this returns false, `waker` is woken when capacity may be available.
     pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
         self.table.borrow().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
     }
 
-    /// Marks each handler for `kind` that cannot queue `more` messages as too slow, so that callers stop
-    /// waiting for its capacity. The mark is cleared once the handler has processed half a queue's worth of
-    /// messages.
+    /// Marks the handlers for `kind` as too slow if their queues have no room for `more` messages. Callers do
+    /// not wait for queue capacity in a marked handler. The mark is cleared once the handler has processed
+    /// half a queue's worth of messages.
     pub(crate) fn stop_waiting(&self, kind: &str, more: usize) {
         let table = self.table.borrow();
         let full =

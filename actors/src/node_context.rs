@@ -4,7 +4,8 @@
 //! stay on the node's thread and therefore need no locks. [`packets`] and [`held_packets`] send and retry
 //! packets.
 
-/// Implements `Deref` from a struct to the node context in one of its fields.
+/// Implements `Deref` for a struct, so that the struct dereferences to the node context stored in one of its
+/// fields.
 macro_rules! deref_to {
     ($holder:ident . $field:ident: $part:ty) => {
         impl std::ops::Deref for $holder {

@@ -53,7 +53,7 @@ pub(crate) struct MembershipState {
     own_state: OwnState,
     admission: AdmissionControl,
     merging: VecDeque<Merging>,
-    /// The changes since the last view was published.
+    /// The membership changes that have occurred since the last view was published.
     unpublished: Vec<(u64, Change)>,
     /// The start times of the open suspicions, keyed by member name. Used for the suspicion duration metrics.
     suspected: BTreeMap<Name, Suspected>,
@@ -64,8 +64,8 @@ pub(crate) struct MembershipState {
     /// Tracks whether peers can reach this node.
     reachability: Reachability,
     network: Arc<dyn Network>,
-    /// Tracks whether an attempt to reconnect to a missing member is in progress. The attempt holds a clone
-    /// of this `Rc`.
+    /// Tracks whether an attempt to reconnect to a missing member is in progress. The task that makes the
+    /// attempt holds a clone of this `Rc`.
     attempt: Rc<()>,
 }
 
@@ -92,7 +92,8 @@ impl MembershipState {
         }
     }
 
-    /// Returns this node's leave message. A node that stops after too many panics also sends this message.
+    /// Returns the message that announces that this node is leaving the cluster. The message is also sent
+    /// when the node stops after too many panics.
     pub(crate) fn leave_message(&self) -> Message {
         Message::Dead(Dead::farewell(self.members.local()))
     }
@@ -113,8 +114,8 @@ pub(crate) struct NodeState {
     timer: Timer,
     /// The source of the update that is being handled.
     source: Cell<UpdateSource>,
-    /// The highest incarnation of this node that peers have declared dead. Used to log the warning only once
-    /// per incarnation.
+    /// The highest incarnation of this node that peers have declared dead. It ensures that the warning about
+    /// being declared dead is logged only once per incarnation.
     last_death: Cell<u32>,
 }
 
@@ -189,8 +190,8 @@ impl NodeState {
         }
     }
 
-    /// Runs `rule` against the membership table and returns its decision without applying it. The table is
-    /// not modified, so a panic in `rule` leaves it intact.
+    /// Evaluates the membership rule `rule` and returns the rule's decision without applying it. The
+    /// membership table is not modified, so a panic in `rule` cannot corrupt the table.
     fn decide(
         &self,
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,

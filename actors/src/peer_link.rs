@@ -55,7 +55,7 @@ const MAX_CONCURRENT_DIALS: usize = 32;
 #[derive(Default)]
 struct ConnectionState {
     redial: RedialBackoff,
-    /// The time at which this connection stopped making progress in delivering the queued messages.
+    /// The time since which this connection has been unable to deliver any of the queued messages.
     unreachable_since: Option<Instant>,
 }
 
@@ -66,8 +66,8 @@ pub(crate) struct LinkNode {
     senders: Rc<Senders>,
     /// The receive-side state of the links from peers to this node.
     inbounds: Inbounds,
-    /// The last time that a peer's connection was rejected because the link limit was reached. For a short
-    /// time afterwards, idle connections are closed to make room.
+    /// The last time that a peer's connection was rejected because the limit on the number of links had been
+    /// reached. For a short time afterwards, idle connections are closed to make room for new connections.
     last_refused_at_limit: Cell<Option<Instant>>,
     /// Permits for concurrent dials.
     dials: Semaphore,

@@ -62,7 +62,7 @@ pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
     }
 }
 
-/// Returns the drop reason and log line kind for a TLS failure.
+/// Returns the metrics drop reason and the kind of log line under which a TLS failure is reported.
 fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
     match kind {
         TlsFaultKind::NoTls => (DropReason::NoTls, LogLine::NoTls),

@@ -60,7 +60,7 @@ use former_instances::FormerInstances;
 pub(crate) struct TransportState {
     /// Accepted streams that are not being served yet.
     accepted: VecDeque<Accepted>,
-    /// The number of open streams, and the limits.
+    /// Counts the open streams and enforces the limits on their number.
     open: Rc<StreamLimits>,
     backlog: Backlog,
     /// The backoff after errors in reading datagrams.
@@ -89,8 +89,8 @@ pub(crate) struct TransportNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) link_service: Rc<dyn LinkService>,
     pub(crate) joining: Arc<JoiningNode>,
-    /// The number of shared states that the application has registered. If it is zero, a push/pull skips
-    /// asking the Delegates actor for them.
+    /// The number of shared states that the application has registered. If the number is zero, a push/pull
+    /// does not ask the Delegates actor for shared states.
     pub(crate) shares: Arc<AtomicUsize>,
     pub(crate) handlers: Rc<Handlers>,
     pub(crate) senders: Rc<Senders>,
@@ -232,9 +232,11 @@ async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
 
 /// Runs a push/pull with the node at `addr`.
 ///
-/// If `whom` is given, the member with that name is pinged first, because a node of another cluster may have
-/// taken over a dead member's address. The ping is skipped for a rejoin, because any node of the previous
-/// cluster will do, and the peer's state is checked before the join is confirmed.
+/// If `whom` is given, the member with that name is pinged first, because a node from another cluster may
+/// have taken over a dead member's address.
+///
+/// A rejoin skips this ping, because it may go through any node of the cluster that this node was in before.
+/// Instead, a rejoin checks the peer's membership state before confirming the join.
 async fn join(
     node: &Rc<TransportNode>,
     permit: StreamPermit,

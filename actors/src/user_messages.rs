@@ -1,5 +1,6 @@
-//! Sends and receives the application's messages on behalf of a node: requests, broadcasts, sender verification,
-//! and the dispatch of incoming messages to their [handlers](crate::handlers).
+//! Sends and receives the application's messages on behalf of a node. This module implements requests,
+//! broadcasts and sender verification. It also dispatches incoming messages to their
+//! [handlers](crate::handlers).
 
 pub(crate) mod broadcasts;
 mod dispatch;

@@ -31,10 +31,11 @@ messages! {
     "broadcast" Broadcast(Box<BroadcastRequest>),
     /// Asks the queue to forward a broadcast that originated on another node. Sent by `Delegates`.
     "forward" Forward(Box<UserBroadcast>),
-    /// Asks the queue to relay a broadcast to the members in one segment of the broadcast ring. `is_new` is
-    /// false if this node has already received the broadcast. Sent by `Delegates`.
+    /// Asks the queue to relay a broadcast to the members that the relay header specifies, which form one
+    /// segment of a ring of members. `is_new` is false if this node has received the broadcast before. Sent
+    /// by `Delegates`.
     "relay" Relay { relayed: Box<(UserBroadcast, RelayHeader)>, is_new: bool },
-    /// Passes the queue a broadcast that originated on another node and arrived over a stream. Sent by
+    /// Asks the queue to spread a broadcast that this node received from another node over a stream. Sent by
     /// `Delegates`.
     "adopt" Adopt(Box<UserBroadcast>),
     /// Reports that peers have acknowledged every relay message for a broadcast that originated on this node.
@@ -44,7 +45,8 @@ messages! {
     "stream_only" StreamOnly(Box<NodeId>),
     /// Reports that a member has broadcasts that this node has not received. Sent by `Transport`.
     "missing" Missing(Box<(NodeId, Vec<BroadcastId>)>),
-    /// Reports that a member has requested broadcasts that it has not received. Sent by `Transport`.
+    /// Reports that a member has missed the listed broadcasts and is requesting them from this node. Sent by
+    /// `Transport`.
     "graft" Graft(Box<(Arc<Member>, Vec<BroadcastId>)>),
     /// Asks the queue to gossip at a faster rate, and to reply once all of this node's broadcasts have been
     /// sent. Sent while the node is leaving the cluster.
@@ -57,7 +59,8 @@ messages! {
 /// The relay header that accompanies a relayed broadcast.
 #[derive(Clone, Copy)]
 pub(crate) struct RelayHeader {
-    /// The sequence number to acknowledge, or 0 if no acknowledgement is expected.
+    /// The sequence number that the recipient of the relayed broadcast must acknowledge, or 0 if no
+    /// acknowledgement is expected.
     pub(crate) seq: u32,
     pub(crate) segment: Segment,
     /// The address from which the relayed broadcast arrived, and the ID of the node instance that encrypted
@@ -74,7 +77,7 @@ pub(crate) struct BroadcastRequest {
     pub(crate) gossiped: bool,
     pub(crate) spread: Reply<Result<(), NotSent>>,
     /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
-    /// count to find out whether it must wait for its own broadcasts.
+    /// token's reference count to find out whether any of its own broadcasts are still unsent.
     pub(crate) own: Arc<()>,
 }
 

@@ -16,8 +16,8 @@ use crate::runtime::{Inbox, NewSubscription, Pump, Reply, SubscriberQueue};
 
 use super::{Addressed, Mailboxes, RelayHeader};
 
-/// Identifies who asked the application to admit a node, and therefore where to send the application's
-/// decision.
+/// The component that asked the application whether to admit a node. The application's decision is sent back
+/// to this component.
 pub(crate) enum AdmissionOrigin {
     /// The `NodeState` actor asked whether to admit the new member with this name.
     State { name: Name, number: u64 },
@@ -35,12 +35,13 @@ pub(crate) struct SharedStateRegistration {
     pub(crate) export: Recipient<Export>,
     pub(crate) merges: Arc<SubscriberQueue<Merge>>,
     pub(crate) pump: Option<Pump>,
-    /// Whether the state was omitted from the last push/pull because of the size limit.
+    /// Whether this shared state was omitted from the last push/pull because it did not fit within the size
+    /// limit for shared states.
     pub(crate) left_out: bool,
 }
 
 impl Drop for SharedStateRegistration {
-    /// Ends the task that waits for states to merge.
+    /// Ends the background task that waits for peers' copies of this shared state.
     fn drop(&mut self) {
         self.merges.close();
     }

@@ -19,13 +19,14 @@ use crate::send_queues::datagrams::UntypedDatagram;
 
 use super::{Addressed, Mailboxes};
 
-/// What to do with the outcome of an on-demand ping, that is, a ping outside the periodic probe rounds.
+/// The action to take when an on-demand ping completes. An on-demand ping is a ping that is sent outside the
+/// periodic probe rounds.
 pub(crate) enum AfterPing {
     /// Sends the round-trip time to the caller that requested the ping.
     Report(Reply<Result<Duration, AskError>>),
     /// Sends this datagram to the node instance that answered the ping.
     Send(UntypedDatagram),
-    /// If the ping is not answered, start sending broadcasts to this member over its link.
+    /// Starts sending broadcasts to this member over a stream if the ping is not answered.
     FallBackToStreams(NodeId),
 }
 
@@ -59,8 +60,8 @@ messages! {
     "send_failed" SendFailed { seq: u32 },
     /// Asks the detector to probe a newly joined member in one of the next probe rounds. Sent by `NodeState`.
     "newcomer" Newcomer { name: Name, members: usize },
-    /// Asks the detector to probe an existing member, because another node is trying to use the same name.
-    /// Sent by `NodeState`.
+    /// Asks the detector to probe an existing member, because another node is trying to use that member's
+    /// name. Sent by `NodeState`.
     "claimed" ProbeHolder(Box<NodeId>),
     /// Asks the detector to probe a node that is trying to use the name of an existing member. Sent by
     /// `NodeState`.

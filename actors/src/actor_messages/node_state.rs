@@ -17,8 +17,10 @@ messages! {
     /// A message to NodeState.
     ToState => state;
 
-    /// Delivers an alive message that `Transport` received. `FailureDetector` also sends this message, with
-    /// `answered` set, after successfully probing a node that is trying to use an existing member's name.
+    /// Delivers an alive message that `Transport` received.
+    ///
+    /// `FailureDetector` also sends this message during a name conflict. It sets `answered` to report that
+    /// the node that wants an existing member's name has answered a probe.
     "alive" Alive { alive: Box<Alive>, answered: bool },
     /// Delivers a message that reports a member as suspect. Sent by `Transport`.
     "suspect" Suspect(Box<Suspect>),
@@ -26,16 +28,18 @@ messages! {
     "dead" Dead(Box<Dead>),
     /// Reports that a member did not answer a probe. Sent by `FailureDetector`.
     "accuse" Accuse(Box<FailedProbe>),
-    /// Requests an anti-entropy exchange with the named member. `FailureDetector` sends this message when two
-    /// consecutively probed members report a membership digest that differs from this node's digest, and none
-    /// of the three nodes has received a recent update that would explain the difference.
+    /// Requests an anti-entropy exchange with the named member.
+    ///
+    /// `FailureDetector` sends this message when two members in a row answer a probe with a membership digest
+    /// that differs from the local digest. The message is not sent if this node or either member has recently
+    /// received an update, because that would explain the difference.
     "differs" DigestDiffers(Name),
     /// Requests this node's full membership state in encoded form. Sent by a task that handles a push/pull
     /// stream.
     "give" OwnState { join: bool, reply: Reply<OwnBytes> },
-    /// Merges the membership state that a peer sent on a stream opened by this node, and replies with the
-    /// peer's ID. `admitted` is true if the application has admitted the peer. `millis` is the peer's
-    /// response time in milliseconds.
+    /// Merges the membership state that a peer sent on an outgoing stream, and replies with the peer's ID.
+    /// `admitted` is true if the application has admitted the peer. `millis` is the peer's response time in
+    /// milliseconds.
     "merge" Merge {
         peer: Box<State>,
         admitted: bool,
@@ -56,7 +60,8 @@ messages! {
     "update" Update { update: Box<OwnUpdate>, reply: Reply<Result<(), UpdateError>> },
     /// Marks a dead member as having left the cluster. Sent by the `Cluster` handle.
     "force_leave" ForceLeave { name: Box<str>, reply: Reply<Result<(), UpdateError>> },
-    /// Makes this node active again as a new instance if it has left the cluster. Sent as part of a join.
+    /// Makes this node an active member again, with a new instance ID, if it has left the cluster. Sent when
+    /// the node starts a join.
     "rejoin" Rejoin { reply: Reply<()> },
     /// Makes this node leave the cluster, and replies with the encoded leave message. Sent by the `Cluster`
     /// handle.

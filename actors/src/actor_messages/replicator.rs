@@ -13,8 +13,8 @@ messages! {
     /// A message to Replicator.
     ToReplicator => replicator;
 
-    /// Reports that a shared map was opened or has changed, so replication work may be due. Sent by a handle
-    /// to the map, or by a task that has finished.
+    /// Reports that a shared map was opened or has changed, so the map may need to be replicated. Sent by a
+    /// handle to the map, or by one of the map's background tasks when it finishes.
     "advance" Advance { map: u64 },
     /// Requests a reply once this node's writes have reached the map's other replicas and the map's file.
     /// Sent by a handle to the map.
@@ -25,8 +25,8 @@ messages! {
     /// Hands off the map's entries to other nodes, and then releases the local replica. Sent by a handle to
     /// the map.
     "close" Close { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// Hands off all shared maps to other nodes, and replies with the names of the maps whose entries will be
-    /// lost. Sent while the node is leaving the cluster.
+    /// Hands off all shared maps to other nodes. The reply lists the maps whose entries will be lost when
+    /// this node stops. Sent while the node is leaving the cluster.
     "hand_over" HandOver { within: Duration, reply: Reply<Vec<String>> },
 }
 

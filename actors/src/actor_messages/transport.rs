@@ -27,15 +27,17 @@ pub(crate) enum PushPull {
     Periodic,
     /// A push/pull with which this node joins a cluster.
     Join,
-    /// A join that succeeds only if the peer belongs to the cluster of this node's previous instance.
+    /// A join after a restart. It succeeds only if the peer belongs to the cluster that this node was in
+    /// before the restart.
     Rejoin,
     /// A push/pull shortly after a join, performed to discover other nodes that joined at the same time.
     FollowUp {
-        /// Whether the peer accepts a request that lists the member records already known to this node.
+        /// Whether the peer supports push/pull requests that list the member records that this node already
+        /// has.
         lists: bool,
     },
-    /// A push/pull that reconnects to a previously lost member after that member has started to respond
-    /// again.
+    /// A push/pull that reconnects to a member with which this node had lost contact. It runs once the member
+    /// responds again.
     Heal,
     /// An anti-entropy push/pull with a member whose membership digest differs from this node's digest.
     AntiEntropy,
@@ -45,7 +47,8 @@ pub(crate) enum PushPull {
 }
 
 impl PushPull {
-    /// Returns [`Self::Differences`] if only differences are exchanged with `partner`, and `self` otherwise.
+    /// Returns [`Self::Differences`] if a push/pull with `partner` should exchange only the member records
+    /// that differ. Otherwise, returns `self`.
     pub(crate) fn or_differences(self, view: &View, partner: &Member, wire: Wire) -> Self {
         if differences::are_exchanged(view, partner, wire) { Self::Differences } else { self }
     }
@@ -59,8 +62,8 @@ pub(crate) enum MemberCommand {
     /// Changes the member's keys, cluster labels or encryption mode. The reply is the member's resulting
     /// status.
     Rotation(RotationCommand, Reply<Answer<RotationStatus>>),
-    /// Requests the peer's list of dead members. The reply contains only those that are missing from this
-    /// node's member table.
+    /// Requests the member's list of dead members. The reply contains only the dead members that are missing
+    /// from this node's membership table.
     Dead(Reply<Answer<Vec<Arc<Member>>>>),
 }
 
@@ -97,8 +100,9 @@ messages! {
     "upload" Upload(OutboundUpload),
     /// Starts a push/pull with the member at `addr`. Sent by `NodeState`.
     "push_pull" PushPull { addr: SocketAddr, why: PushPull },
-    /// Reports the ID of this node's previous instance when the node rejoins as a new instance, because peers
-    /// briefly keep addressing packets to the previous instance. Sent by `NodeState`.
+    /// Reports this node's previous instance ID after the node has rejoined as a new instance. `Transport`
+    /// needs the ID because peers briefly keep addressing packets to the previous instance. Sent by
+    /// `NodeState`.
     "former_run" FormerRun(u64),
     /// Sends a command to one member as part of a cluster-wide operation, such as a key rotation.
     "order" Command { member: Arc<Member>, command: MemberCommand },

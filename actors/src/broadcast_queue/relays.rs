@@ -73,8 +73,8 @@ impl BroadcastQueue {
         }
     }
 
-    /// Spreads a broadcast that arrived over a stream to other members. This is necessary because the node
-    /// that created the broadcast may be unable to reach any member by datagram.
+    /// Spreads a broadcast to other members after this node received it over a stream. This is necessary
+    /// because the node that created the broadcast may be unable to reach any member by datagram.
     pub(super) fn adopt(&self, broadcast: UserBroadcast) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         let is_relayed = self.can_relay(&broadcast);
@@ -84,10 +84,10 @@ impl BroadcastQueue {
         self.store_and_announce(broadcast, is_relayed);
     }
 
-    /// Stores a received broadcast and announces it to peers.
+    /// Stores a received broadcast and announces its ID to peers.
     ///
-    /// A broadcast that is not relayed is gossiped instead. That happens if a member does not support relays
-    /// or the rate limit is reached.
+    /// If `is_relayed` is false, the broadcast is also queued for gossip. A broadcast is not relayed if any
+    /// member lacks relay support, or if this node has reached its relay rate limit.
     fn store_and_announce(&self, broadcast: UserBroadcast, is_relayed: bool) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         if is_relayed {

@@ -28,8 +28,8 @@ pub(super) fn keep(node: &QueueNode, name: Option<Arc<str>>, message: UserBroadc
     send_missing(node);
 }
 
-/// Sends stored broadcasts over the link to each member that gossip does not reach, skipping those already
-/// sent to that member.
+/// Sends the stored broadcasts over a stream to each member that gossip does not reach. A broadcast is not
+/// sent to the same member twice.
 fn send_missing(node: &QueueNode) {
     node.stream_fallback.borrow_mut().send_missing(now(), |to, message| {
         if message.origin == *to {

@@ -12,7 +12,7 @@ use crate::node_context::NodeLocal;
 use crate::public_types::Admit;
 use crate::runtime::logs;
 
-/// Maximum length of a refusal reason, in characters.
+/// Maximum length of the reason that the application gives for rejecting a node, in characters.
 const MAX_REASON: usize = 200;
 
 impl Delegates {

@@ -7,7 +7,7 @@ use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, log};
 
 /// Sends a request to an application actor and returns the response. If the actor fails or times out, this
-/// counts the failure, logs it with the description `what`, and returns `None`.
+/// function counts and logs the failure, and returns `None`. `what` describes the request in the log.
 pub(super) async fn ask<M>(
     core: &Core,
     what: impl std::fmt::Display,

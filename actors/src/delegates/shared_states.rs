@@ -14,8 +14,8 @@ use crate::node_context::NodeShared;
 use crate::public_types::{Export, Merge, NodeEvent};
 use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
 
-/// The reserved key under which schemas are sent along with the shared states. Its value maps the key of each
-/// typed state to that state's schema.
+/// The reserved shared-state key under which schemas are sent during a push/pull. The value stored under this
+/// key is a map from each typed state's key to that state's schema.
 const SCHEMAS: &str = "memberlist.schemas/1";
 
 impl Delegates {
@@ -76,7 +76,8 @@ impl Delegates {
         });
     }
 
-    /// Passes a peer's shared states to the local actors that share the same keys.
+    /// Passes each shared state received from a peer to the local actor that is registered under the state's
+    /// key.
     pub(super) fn merge(&self, from: &NodeId, joining: bool, shared: Bytes) {
         if !self.node.config.wire.has_keyed_states() {
             if let Some(share) = self.state.borrow().shares.first() {
@@ -131,7 +132,8 @@ impl Delegates {
         }
     }
 
-    /// Adds an actor that shares a state, replacing any earlier actor with the same key.
+    /// Registers an actor whose state is shared with peers. It replaces any actor that was registered under
+    /// the same key.
     pub(super) fn share(&self, mut sharing: SharedStateRegistration) {
         let mut state = self.state.borrow_mut();
         state.shares.retain(|share| !share.merges.is_closed());

@@ -1,7 +1,8 @@
-//! A watchdog for handlers that run on a thread other than the node's.
+//! A watchdog that detects when a handler's thread is blocked. It applies only to handlers that do not run on
+//! the node's thread.
 //!
-//! A blocked thread stalls all of its actors. The watchdog starts after the first request, which reveals the
-//! handler's thread.
+//! A blocked thread stalls all of its actors. The watchdog starts after the handler's first request, because
+//! the handler's thread is unknown until then.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::runtime::{Core, LogLine};
 /// How long a thread may be blocked before a warning is logged. This is also the interval between checks.
 const BLOCKED_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// Number of consecutive timers into which `BLOCKED_THRESHOLD` is divided. Suspending the host expires at
-/// most one of these timers, so a suspension is not mistaken for a blocked thread.
+/// Number of consecutive short timers that together measure `BLOCKED_THRESHOLD`. If the host is suspended, at
+/// most one of these timers expires, so a suspension is not mistaken for a blocked thread.
 const SLICES: u32 = 10;
 
 /// Logs a warning each time the handler's thread becomes blocked while requests are in flight. Runs on the

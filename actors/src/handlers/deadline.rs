@@ -1,8 +1,9 @@
-//! Passes a request's deadline to the library's own handlers, which check it immediately before the call.
+//! Passes a request's deadline to the library's own handlers, which check the deadline immediately before
+//! they process the request.
 //!
-//! A timer cancels expired requests, but after a process pause the handler may run before that timer fires.
-//! `Recipient::send` has no deadline parameter, but it packs the envelope on the calling thread, so the
-//! deadline is passed in a thread-local.
+//! A timer normally cancels expired requests, but after a process pause the handler may run before that timer
+//! fires. The deadline is passed in a thread-local because `Recipient::send` has no deadline parameter. This
+//! works because `send` builds the message envelope on the calling thread.
 
 use std::cell::Cell;
 use std::time::Instant;

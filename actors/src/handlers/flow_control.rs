@@ -48,7 +48,8 @@ impl PausedKinds {
             .collect()
     }
 
-    /// Passes new pause and resume frames to `send`. `waker` is woken when a handler has capacity again.
+    /// Calls `send` for each pause or resume frame that must be sent to the peer. `waker` is woken when the
+    /// handler of a paused message kind has capacity again.
     pub(crate) fn send_changes(
         &self,
         handlers: &Handlers,

@@ -67,14 +67,14 @@ struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
     /// Whether the actor has panicked and has not handled a message since. One panic fails all requests in
-    /// the mailbox, so this flag prevents repeated warnings.
+    /// the mailbox, so this flag is used to log one warning per panic instead of one per request.
     panicked: bool,
 }
 
 /// Runs the pump, the task that moves messages from a handler's queue into its mailbox.
 ///
-/// The pump starts on the node's thread, and moves to the handler's thread once that thread is known. It
-/// moves because a request to an actor on the same thread costs about a third as much as a request across
+/// The pump starts on the node's thread, and moves to the handler's thread once that thread is known. This is
+/// faster, because a request to an actor on the same thread costs about a third as much as a request across
 /// threads.
 pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Rc<HandlerQueue<T>>, core: Arc<Core>) {
     let mut pump = HandlerPump::new(about.clone(), &queue.to, queue.clone(), core.clone());
@@ -140,7 +140,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         self.core.counters.drop_many(DropReason::HandlerGone, lost);
     }
 
-    /// Forwards messages and results.
+    /// Forwards queued messages to the handler, and sends the handler's results back to the requesters.
     ///
     /// Returns `Ready(None)` once the queue is closed and its messages are handled, or `Ready(Some(arbiter))`
     /// if the pump must move to another thread.
@@ -210,7 +210,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> Drop for HandlerPump<T, S> {
     }
 }
 
-/// Sends a request's result back, if the sender is waiting for it.
+/// Sends a request's result to the requester, if the requester is waiting for a response.
 #[inline]
 fn end<R: Serialize + DeserializeOwned + 'static>(
     core: &Core,

@@ -16,20 +16,20 @@ use crate::runtime::inbox::keep_waker;
 use crate::send_queues::answers::Answer;
 use crate::supervisor::catch;
 
-/// Number of messages in a handler's queue at which peers are asked to pause sending. Beyond this number,
-/// messages from peers that do not support flow control are rejected.
+/// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
+/// support flow control, its messages are rejected once the queue reaches this length.
 const PAUSE_DEPTH: usize = 1024;
 
-/// Number of bytes in a handler's queue at which peers are asked to pause sending. The same limit applies
-/// separately to the bytes in the handler's mailbox. A single message may exceed the limit.
+/// Number of bytes in a handler's queue at which peers are asked to pause sending. The handler's mailbox has
+/// a separate limit of the same size. A single message may exceed either limit.
 pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
 /// Hard limit on the queued messages per handler. The margin above [`PAUSE_DEPTH`] absorbs messages that were in
 /// flight when their senders were asked to pause.
 const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
 
-/// Tracks the total number of bytes that a node's handler queues hold beyond [`PAUSE_BYTES`] each, and
-/// enforces a limit on that total.
+/// Tracks how many bytes each handler queue holds in excess of [`PAUSE_BYTES`], and limits the sum of these
+/// amounts across all of a node's queues.
 pub(super) struct ExcessBytes {
     used: Cell<usize>,
     max: usize,
@@ -40,7 +40,7 @@ impl ExcessBytes {
         Self { used: Cell::new(0), max }
     }
 
-    /// Records a change in the size of one queue.
+    /// Updates the total of excess bytes after one queue's size has changed from `before` to `after` bytes.
     fn note(&self, before: usize, after: usize) {
         let (before, after) = (before.saturating_sub(PAUSE_BYTES), after.saturating_sub(PAUSE_BYTES));
         self.used.set(self.used.get() + after - before);
@@ -53,7 +53,7 @@ impl ExcessBytes {
     }
 }
 
-/// A message that a pump can send to a handler, and whose result can be sent to a peer.
+/// A message type that can be delivered to a handler, and whose result can be sent back to a peer.
 pub(super) trait Handled:
     Message<Result: Serialize + DeserializeOwned + Send> + Send + 'static
 {
@@ -66,13 +66,13 @@ pub(super) trait MessageQueue {
     /// Returns whether the handler appears to be running.
     fn is_open(&self) -> bool;
 
-    /// Returns whether the queue is at most half full or is closed. If not, `waker` is woken when that
-    /// changes.
+    /// Returns whether the queue is closed or at most half full. If not, `waker` is woken once either
+    /// condition holds.
     fn is_half_free(&self, waker: &Waker) -> bool;
 
-    /// Returns whether the caller can queue `more` messages without waiting, either because the queue has
-    /// capacity or because the handler has been marked as too slow to wait for. Otherwise, `waker` is woken
-    /// when the queue is at most half full or is closed.
+    /// Returns whether the caller can queue `more` messages without waiting. That is the case if the queue
+    /// has capacity or the handler has been marked as too slow. If this returns false, `waker` is woken once
+    /// the queue is closed or at most half full.
     fn takes(&self, more: usize, waker: &Waker) -> bool;
 
     /// Marks the handler as too slow, so that receiving tasks no longer wait for capacity in its queue. The
@@ -121,10 +121,11 @@ struct HandlerQueueState<T> {
     items: BoundedQueue<HandlerItem<T>>,
     closed: bool,
     pump: Option<Waker>,
-    /// Wakes the receivers that are waiting for capacity.
+    /// The wakers of the tasks that are waiting for capacity in this queue.
     capacity_wakers: Vec<Waker>,
-    /// Number of messages that the handler must still process before receiving tasks resume waiting for
-    /// capacity in this queue. Set when a receiving task has waited too long.
+    /// Number of messages that the handler must still process before it is no longer considered too slow.
+    /// While this is nonzero, tasks that deliver messages do not wait for capacity in this queue. It is set
+    /// when such a task has waited too long.
     no_wait: usize,
 }
 

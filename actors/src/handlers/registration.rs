@@ -28,9 +28,9 @@ pub(crate) struct HandlerRegistration(Box<Register>);
 /// handler, if one is needed.
 type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
 
-/// A function that takes a message's sender and deadline, and returns a closure that wraps the message, for
-/// example in [`FromPeer`]. It returns `None` if the wrapper requires the sender's name and that name is
-/// unknown.
+/// A function that takes a message's sender and deadline, and returns a closure that puts the message into a
+/// wrapper type such as [`FromPeer`]. The function returns `None` if the wrapper type requires the sender's
+/// name and that name is unknown.
 pub(super) type Wrap<W> = fn(&Sender, Option<Instant>) -> Option<W>;
 
 impl HandlerRegistration {
@@ -55,7 +55,7 @@ impl HandlerRegistration {
         Self::queued(number, at, name, to, |_, _| Some(|msg, _: &HandlerSpan| msg))
     }
 
-    /// Creates a registration for messages of type `M`, wrapped with their sender.
+    /// Creates a registration for a handler that receives each message of type `M` together with its sender.
     pub(crate) fn from_peer<M: PeerMessage>(number: u64, at: u64, to: Recipient<FromPeer<M>>) -> Self {
         Self::queued(number, at, None, to, |from, _| {
             let from = from.id()?.clone();
@@ -63,8 +63,8 @@ impl HandlerRegistration {
         })
     }
 
-    /// Creates a registration for messages of type `M`, wrapped with their sender if it is known. The handler
-    /// also receives messages from unverified senders.
+    /// Creates a registration for a handler that receives each message of type `M` together with its sender,
+    /// if the sender is known. The handler also receives messages from unverified senders.
     pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
         Self::queued(number, 0, None, to, |from, _| {
             let from = from.id().cloned();
@@ -72,7 +72,8 @@ impl HandlerRegistration {
         })
     }
 
-    /// Creates a registration for messages of type `M`, wrapped with their sender and deadline.
+    /// Creates a registration for a handler that receives each message of type `M` together with its sender
+    /// and deadline.
     pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
         Self::queued(number, at, None, to, |from, deadline| {
             let from = from.id()?.clone();
@@ -116,7 +117,8 @@ impl HandlerRegistration {
         }))
     }
 
-    /// Creates a registration for uploads whose head has type `M`.
+    /// Creates a registration for a handler of uploads. `M` is the type of the head, the message that
+    /// precedes an upload's body.
     pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
         let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
         Self(Box::new(move |handlers, core| {
@@ -129,7 +131,8 @@ impl HandlerRegistration {
         }))
     }
 
-    /// Adds the handler to the table, and returns its pump, which the caller must spawn.
+    /// Adds the handler to the handler table. Returns the task that feeds messages to the handler, if one is
+    /// needed. The caller must spawn that task.
     pub(crate) fn add_to(self, handlers: &Handlers, core: &Arc<Core>) -> Option<LocalTask> {
         handlers.registrations.update(|count| count + 1);
         (self.0)(handlers, core)

@@ -1,4 +1,5 @@
-//! The cache of peers' schemas, and the datagrams and broadcasts that are waiting for a schema.
+//! Caches the schemas of peers' message types, and buffers datagrams and broadcasts until their schemas have
+//! been fetched.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -17,15 +18,16 @@ const MAX_LOOKUPS: usize = 256;
 
 const MAX_SCHEMAS: usize = 256;
 
-/// Limit on the total size of the messages that are waiting for a schema, in bytes. Once it is reached,
-/// further messages are rejected. The last accepted message may exceed the limit, so that a broadcast of any
-/// size can wait.
+/// Limit on the total size of the messages that are buffered while their schemas are being fetched, in bytes.
+/// Once the limit is reached, further messages are rejected. The last accepted message may exceed the limit,
+/// so that a broadcast of any size can be buffered.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
 /// Estimated memory overhead of each message that is waiting for a schema, in bytes.
 const HELD_OVERHEAD: usize = 128;
 
-/// Identifies a schema lookup by the sending node and the message's KIND, tagged with its type fingerprint.
+/// Identifies a schema lookup. The first element is the node that sent the message. The second is the
+/// message's KIND, including its type fingerprint.
 type LookupKey = (NodeId, Box<str>);
 
 /// A message that arrived as a datagram or as a broadcast, and therefore without its schema.
@@ -33,7 +35,7 @@ pub(crate) struct UnlinkedMessage {
     pub(crate) bytes: Bytes,
     /// Whether the message arrived over a stream.
     pub(crate) reliable: bool,
-    /// Receives the outcome, if the sender is waiting for it.
+    /// The reply channel for the delivery receipt, if the sender is waiting for a receipt.
     pub(crate) reply: Option<Reply<Receipt>>,
 }
 
@@ -49,7 +51,8 @@ pub(crate) struct RemoteTypes {
     /// The cached schemas, keyed by message KIND and type fingerprint. Senders that use the same fingerprint
     /// share an entry.
     schemas: RefCell<BTreeMap<Box<str>, RemoteType>>,
-    /// The messages that are waiting for a schema. Each entry has one lookup in flight.
+    /// The messages that are buffered until their schema arrives. One schema request is in flight for each
+    /// key in this map.
     held: RefCell<BTreeMap<LookupKey, Vec<UnlinkedMessage>>>,
     held_bytes: Cell<usize>,
 }

@@ -128,8 +128,8 @@ pub(crate) fn read<M: PeerMessage, R>(
     None
 }
 
-/// Returns the sender's name, for use as a log subject, and a description of the sender, for use as a log
-/// field.
+/// Returns two ways to identify a message's sender in the log: the sender's name, and a description for use
+/// as a log field.
 pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     match from {
         Sender::Member(id) | Sender::Stranger(id) => (id.shared_name().clone(), logs::node(id).to_string()),
@@ -137,8 +137,9 @@ pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     }
 }
 
-/// Returns whether the type `of` may be registered, which is the case if no type is registered yet (`first`
-/// is `None`) or both types have the same fields. Otherwise, logs an error that names both types.
+/// Returns whether a handler for the message type `of` may be registered. `first` is the type that is already
+/// registered, if any, and both types must have the same fields. If they differ, logs an error that names
+/// both types.
 pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &MessageType) -> bool {
     let Some(first) = first.filter(|first| !first.is_like(of)) else { return true };
     tracing::error!(
@@ -152,14 +153,15 @@ pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &Mes
     false
 }
 
-/// Asks the sender to pause this kind, if the handler's queue is full and the sender supports flow control.
+/// Asks the sending peer to pause messages for the handler `name`, if the handler's queue is full and the
+/// peer supports flow control.
 pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: HandlerName<'static>) {
     if let Some(paused) = paused.filter(|_| is_full) {
         paused.add(name);
     }
 }
 
-/// Counts a message that has no handler, and refuses it.
+/// Rejects a message for which no handler is registered, and counts the rejection in the metrics.
 pub(super) fn unserved(core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
     core.counters.drop(DropReason::NoHandler);
     refused(arrived.answer, Receipt::NoHandler)

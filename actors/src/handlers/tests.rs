@@ -125,7 +125,7 @@ fn dropped(node: &TestNode, reason: &str) -> u64 {
     node.counters.read().dropped[reason]
 }
 
-/// A number that the handler records.
+/// A test message containing a number, which the handler records.
 #[derive(Message, Serialize, Deserialize, Debug, PartialEq)]
 #[rtype(result = "u32")]
 struct Number(u32);
@@ -142,7 +142,7 @@ impl PeerMessage for Blob {
     const KIND: &'static str = "blob/1";
 }
 
-/// A request that is answered after this many seconds.
+/// A test request that specifies how many seconds the handler waits before responding.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "u64")]
 struct After(u64);
@@ -151,7 +151,7 @@ impl PeerMessage for After {
     const KIND: &'static str = "after/1";
 }
 
-/// A message whose variant selects the processing step that fails or panics.
+/// A test message that triggers a failure or panic. Its variant selects the processing step that goes wrong.
 #[derive(Message, Debug, Clone, Copy, PartialEq)]
 #[rtype(result = "Outcome")]
 enum Trouble {

@@ -20,22 +20,24 @@ use crate::send_queues::answers::HandlerResult;
 /// Maximum number of concurrent uploads per handler.
 const MAX_CONCURRENT_UPLOADS: usize = 64;
 
-/// The result of starting an upload: either the channel for the handler's response and the task to spawn, or
-/// a receipt that states why the upload was rejected.
+/// The result of starting an upload. On success, it contains the channel for the handler's response and a
+/// task that the caller must spawn. On failure, it contains a receipt that states why the upload was
+/// rejected.
 pub(crate) type StartedUpload = Result<(oneshot::Receiver<HandlerResult>, LocalTask), Receipt>;
 
 /// The route to the handler for an upload type.
 pub(crate) struct UploadRoute {
     /// The ID of the subscription that registered the handler.
     pub(crate) number: u64,
-    /// The type of the upload's head.
+    /// The type of the head, the message that precedes the upload's body.
     pub(crate) of: MessageType,
     /// Returns whether the handler is running.
     pub(crate) is_open: Box<dyn Fn() -> bool>,
     pub(crate) begin: Box<Begin>,
 }
 
-/// Passes a new upload to the handler, given its sender, encoded head and body.
+/// A function that passes a new upload to the handler. Its arguments include the upload's sender, encoded
+/// head message and body.
 type Begin = dyn Fn(&Core, NodeId, &[u8], Body) -> StartedUpload;
 
 impl UploadRoute {

@@ -1,12 +1,12 @@
-//! The window of in-flight requests to one actor.
+//! Tracks and limits the in-flight requests to one actor.
 //!
-//! A request is polled only after it was woken, so the cost of a wakeup depends on the number of completed
-//! requests rather than pending requests.
+//! A request's future is polled only after it has been woken. The cost of a wakeup therefore depends on the
+//! number of completed requests, not on the number of pending requests.
 //!
 //! A request that reaches its deadline is cancelled by dropping its future, because actix skips a message
 //! whose result nobody awaits. If the handler has already started, it keeps running and its completion cannot
-//! be observed. A cancelled request therefore keeps its slot for a while. Otherwise, a slow concurrent
-//! handler would accumulate requests without limit.
+//! be observed. A cancelled request therefore counts towards the in-flight limit for a while longer.
+//! Otherwise, a slow concurrent handler would accumulate requests without limit.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -37,19 +37,19 @@ const WINDOW_SIZE: usize = u64::BITS as usize;
 /// cancellation is never late.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// Interval at which one cancelled request stops counting towards the in-flight limit. Cancelled requests are
-/// released gradually, because the handler may still be running them.
+/// Interval at which cancelled requests are removed from the in-flight count, one request at a time. They are
+/// removed gradually because the handler may still be running them.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
-    /// Whether the current thread is running a handler that is not tied to a thread, and so may run elsewhere
-    /// next time.
+    /// Whether the current thread is running a handler that is not tied to one thread. Such a handler may
+    /// process its next message on a different thread.
     static IS_THREAD_UNBOUND: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `wake`, which completes requests on behalf of a handler that is not tied to a thread. While it runs,
-/// the handler's pump task is prevented from moving to the current thread's arbiter, because that arbiter may
-/// stop before the handler does.
+/// Calls `wake`, a closure that completes requests for a handler that is not tied to one thread. During the
+/// call, the task that feeds the handler is prevented from moving to the current thread's arbiter. This is
+/// necessary because the arbiter may stop before the handler does.
 pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
     struct RestoreGuard(bool);
     impl Drop for RestoreGuard {
@@ -61,12 +61,13 @@ pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
     wake()
 }
 
-/// The set of requests that were woken, and the waker of the window's task.
+/// Records which in-flight requests have been woken, and stores the waker of the task that polls them.
 #[derive(Default)]
 struct Woken {
     bits: AtomicU64,
     task: Mutex<Option<Waker>>,
-    /// The actor's thread and arbiter, as detected from the first wakeup.
+    /// The thread and arbiter on which the actor runs. They are detected the first time that the actor wakes
+    /// a request.
     actor_thread: OnceLock<(ThreadId, Option<ArbiterHandle>)>,
     /// Whether a request was woken by a panicking thread since the last check.
     panicked: AtomicBool,
@@ -123,13 +124,14 @@ enum SlotState {
 
 /// Storage for one in-flight request. It is reused after the request completes.
 struct RequestSlot<T: Handled, C> {
-    /// A dedicated `Recipient` for this slot. A full actix mailbox still accepts one message from each
-    /// `Recipient` that has no message queued, so a single shared `Recipient` would have to be cloned for
-    /// most messages.
+    /// A `Recipient` that only this slot uses. Even when an actix mailbox is full, it accepts one message
+    /// from each `Recipient` that has no message queued. If the slots shared one `Recipient`, it would have
+    /// to be cloned for most messages.
     to: Recipient<T>,
     state: SlotState,
     request: Pin<Box<Option<RecipientRequest<T>>>>,
-    /// The request's sequence number, in mailbox order.
+    /// The request's sequence number. Requests are numbered in the order in which they enter the actor's
+    /// mailbox.
     number: u64,
     /// The deadline for starting the request.
     until: Option<Instant>,
@@ -138,8 +140,8 @@ struct RequestSlot<T: Handled, C> {
 }
 
 impl<T: Handled, C> RequestSlot<T, C> {
-    /// Returns the request's result if it has completed, or if it was cancelled and its slot has been
-    /// released.
+    /// Returns the request's result once the request has completed. For a cancelled request, the result is
+    /// returned only after this slot has been marked as reusable.
     #[inline]
     fn poll(&mut self) -> Option<Ended<T, C>> {
         let result = match self.state {
@@ -169,7 +171,8 @@ pub(super) struct Slots<T: Handled, C> {
     started_below: u64,
     /// Whether the handler has been seen to process requests concurrently.
     is_concurrent: bool,
-    /// The time of the next check for expired requests and releasable slots.
+    /// The time at which to check next for expired requests, and for cancelled requests whose slots can be
+    /// reused.
     next_check: Option<Instant>,
     /// The time at which the slot of the next cancelled request becomes reusable. `None` if no release is
     /// scheduled.
@@ -177,9 +180,10 @@ pub(super) struct Slots<T: Handled, C> {
 }
 
 impl<T: Handled, C> Slots<T, C> {
-    /// Records that the handler has started all requests with a sequence number below `started_below`. If the
-    /// handler processes requests sequentially, any cancelled requests among them must have finished, so
-    /// their slots can be reused. Returns the reusable slots as a bit set.
+    /// Records that the handler has started all requests with a sequence number below `started_below`.
+    ///
+    /// If the handler processes requests sequentially, any cancelled requests in that range must have
+    /// finished, so their slots can be reused. Returns the reusable slots as a bit set.
     fn mark_started(&mut self, started_below: u64) -> u64 {
         self.started_below = self.started_below.max(started_below);
         if self.release.is_none() {
@@ -196,8 +200,8 @@ impl<T: Handled, C> Slots<T, C> {
         self.releasable()
     }
 
-    /// Makes the slot of the oldest cancelled request reusable. If the actor has stopped, does so for all
-    /// cancelled requests.
+    /// Marks the slot of the oldest cancelled request as reusable. If the actor has stopped, marks the slots
+    /// of all cancelled requests as reusable.
     fn release(&mut self) {
         let cancelled = self.all.iter_mut().filter(|slot| slot.state == SlotState::Cancelled);
         if let Some(first) = cancelled.min_by_key(|slot| slot.number) {
@@ -211,7 +215,7 @@ impl<T: Handled, C> Slots<T, C> {
         }
     }
 
-    /// Returns the releasable slots as a bit set.
+    /// Returns a bit set of the slots whose requests were cancelled and that can now be reused.
     fn releasable(&self) -> u64 {
         let releasable = self.all.iter().enumerate().filter(|(_, slot)| slot.state == SlotState::Releasable);
         releasable.fold(0, |bits, (at, _)| bits | 1 << at)
@@ -222,7 +226,7 @@ impl<T: Handled, C> Slots<T, C> {
 pub(super) struct WindowShared<T: Handled, C> {
     slots: Mutex<Slots<T, C>>,
     woken: Arc<Woken>,
-    /// Notified when the expiry task must run earlier than scheduled.
+    /// Notified when the task that cancels expired requests must run earlier than scheduled.
     earlier: Notify,
 }
 
@@ -303,7 +307,8 @@ impl<T: Handled, C> RequestWindow<T, C> {
         Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
 
-    /// Returns the shared state. Lock it to obtain the `slots` argument for [`push`](Self::push).
+    /// Returns the state that this window shares with the task that cancels expired requests. Lock this state
+    /// to obtain the `slots` argument for [`push`](Self::push).
     pub(super) fn shared(&self) -> Arc<WindowShared<T, C>> {
         self.shared.clone()
     }
@@ -318,12 +323,13 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.state != SlotState::Pending)
     }
 
-    /// Returns whether any request so far has had a deadline, in which case the expiry task must be polled.
+    /// Returns whether any request so far has had a deadline. If so, the caller must poll the task that
+    /// cancels expired requests.
     pub(super) fn has_deadlines(&self) -> bool {
         self.has_deadlines
     }
 
-    /// Returns the actor's arbiter, if it is known and runs on another thread.
+    /// Returns the actor's arbiter, if the actor is known to run on a thread other than the current thread.
     pub(super) fn elsewhere(&self) -> Option<&ArbiterHandle> {
         let (thread, arbiter) = self.woken.actor_thread.get()?;
         arbiter.as_ref().filter(|_| *thread != thread::current().id())
@@ -334,11 +340,11 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.woken.panicked.load(Relaxed) && self.woken.panicked.swap(false, Relaxed)
     }
 
-    /// Sends a request if a slot is free. The request does not start after `until`.
+    /// Sends a request to the actor, unless the in-flight limit has been reached. The handler will not start
+    /// the request after `until`. `slots` must be this window's slots, which the caller locks once per batch.
     ///
-    /// The request is polled immediately, because a request that found the mailbox full is queued only on its
-    /// first poll and must not be overtaken. `slots` must be this window's slots, which the caller locks once
-    /// per batch.
+    /// The request's future is polled immediately. If the mailbox is full, actix queues the request only on
+    /// its first poll, so a later request could otherwise overtake it.
     pub(super) fn push(
         &mut self,
         slots: &mut Slots<T, C>,

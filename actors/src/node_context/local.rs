@@ -22,15 +22,15 @@ use crate::security::keyring::CurrentCredentials;
 use crate::send_queues::delivery::QueuedBroadcast;
 use crate::supervisor::Supervisor;
 
-/// The total memory budget for frames that are being read from streams, as a multiple of the maximum frame
-/// size.
+/// The total memory budget for frames that are being read from streams, expressed as a multiple of the
+/// maximum frame size.
 const STREAM_BODIES: usize = 4;
 
 /// The state of one node that is confined to the node's thread.
 pub(crate) struct NodeLocal {
     pub(crate) shared: Arc<NodeShared>,
-    /// The packet codec, paired with the change counter of [`NodeShared::credentials`] at the time the codec
-    /// was last updated.
+    /// The packet codec, and the version of [`NodeShared::credentials`] that the codec uses. The version is a
+    /// counter that increases whenever the credentials change.
     codec: RefCell<(u64, PacketCodec)>,
     pub(crate) endpoint: Arc<dyn Endpoint>,
     /// Packets waiting for a retry because the socket would block.
@@ -93,8 +93,9 @@ impl NodeLocal {
 
     /// Records a received ping as evidence that peers can reach this node.
     ///
-    /// The ping is ignored unless `target` is the current instance of this node. A sender that knows the
-    /// instance got it from its membership table, and therefore used this node's advertised address.
+    /// The ping is ignored unless `target` names the current instance of this node. A sender can know the
+    /// instance ID only from its membership table, so such a ping must have been sent to this node's
+    /// advertised address.
     pub(crate) fn note_probe(&self, target: &NodeId) {
         if target.run() == self.run() {
             self.contact.probed();

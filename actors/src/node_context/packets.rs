@@ -1,8 +1,8 @@
 //! Sends packets.
 //!
 //! Each actor writes to the socket directly, because an intermediate actor would cost a task switch per
-//! packet. When the socket would block, user messages stay in their queue. A few membership packets are held
-//! for a retry, and Transport sends these first.
+//! packet. When the socket would block, user messages stay in their queue, and a few membership packets are
+//! stored for a retry. Transport sends the stored membership packets before any user messages.
 
 use memberlist_protocol::wire::message::Message;
 
@@ -149,7 +149,7 @@ impl NodeLocal {
         }
     }
 
-    /// Retries held packets until the queue is empty or the socket would block.
+    /// Sends the packets in the retry queue until the queue is empty or the socket would block.
     pub(crate) fn send_held(&self) {
         loop {
             let next = self.held_packets.borrow_mut().next();

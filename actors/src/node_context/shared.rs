@@ -31,8 +31,8 @@ pub(crate) struct NodeShared {
     pub(crate) broadcasts: Arc<()>,
     /// The node's encryption keys, cluster labels and encryption mode.
     pub(crate) credentials: Credentials,
-    /// Dead members that this node knows of only because peers listed them in the last query. They are not in
-    /// this node's membership table.
+    /// Dead members that are not in this node's membership table. Peers reported them the last time that this
+    /// node asked for their lists of dead members.
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
     /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
@@ -76,8 +76,8 @@ impl NodeShared {
         Self { faults, ..self }
     }
 
-    /// Tells the test fault injector that the stream from the remote address `seen` belongs to the peer that
-    /// advertises `addr`. Then waits until no injected fault blocks that peer.
+    /// Tells the test fault injector which peer a stream belongs to, and then waits until no injected fault
+    /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
     #[cfg(feature = "testing")]
     pub(crate) async fn pass_injected_faults(&self, seen: SocketAddr, addr: SocketAddr) {
         if let Some(faults) = &self.faults {
@@ -154,8 +154,8 @@ impl NodeShared {
         self.datagrams.push_bytes(to, bytes, self.max_broadcast.load(Relaxed), self.longest_datagram())
     }
 
-    /// Returns an error if the message is typed (`kind` is not empty) but the cluster's wire protocol does
-    /// not support typed messages.
+    /// Returns an error if a typed message cannot be sent because the cluster's wire protocol supports only
+    /// untyped messages. A message is typed if `kind` is not empty.
     pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
         let known = kind.is_empty() || self.config.wire.has_typed_messages();
         if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
@@ -176,8 +176,8 @@ impl NodeShared {
         cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
     }
 
-    /// Returns the maximum size of a user message, in bytes. When HashiCorp's wire protocol is used, its
-    /// limit also applies, because HashiCorp's memberlist silently drops larger messages.
+    /// Returns the maximum size of a user message, in bytes. With HashiCorp's wire protocol, the result is
+    /// capped at that protocol's size limit, because HashiCorp's memberlist silently drops larger messages.
     pub(crate) fn max_message(&self) -> usize {
         let has_keys = self.credentials.keyring.is_some();
         // Allow for encryption even while it is off, because it may be enabled before the message is sent.
@@ -191,7 +191,8 @@ impl NodeShared {
         self.config.max_shared_state.min(state / 2)
     }
 
-    /// Returns the size limit for the state under `key`, in bytes, assuming that no other state is shared.
+    /// Returns the maximum size of the shared state stored under `key`, in bytes. The result assumes that the
+    /// application shares no other state.
     pub(crate) fn max_share(&self, key: &str) -> usize {
         self.max_shares().saturating_sub(shared_state::OVERHEAD + key.len())
     }

@@ -14,8 +14,8 @@ use crate::runtime::{LogLine, log, logs};
 use super::NodeState;
 
 impl NodeState {
-    /// Counts a membership update in the test hooks, grouped by the current state of the member that it is
-    /// about.
+    /// Counts a membership update for the test hooks. Updates are grouped by the state that the member `id`
+    /// currently has in the local table, such as alive or suspect.
     pub(super) fn count_update(&self, kind: &'static str, id: &NodeId) {
         self.node.hooks.count_update(kind, || {
             let state = self.state.borrow();
@@ -33,8 +33,9 @@ impl NodeState {
         });
     }
 
-    /// Applies an update about a member. If the update introduces a new member other than `admitted`, it is
-    /// deferred until the application approves that member. If `quiet` is true, the update is not gossiped.
+    /// Applies an update about a member. An update that introduces a new member is deferred until the
+    /// application admits that member. The exception is `admitted`, a node that the application has already
+    /// admitted. If `quiet` is true, the update is not gossiped.
     pub(super) fn apply(&self, update: Remembered, quiet: bool, admitted: Option<&NodeId>, now: Instant) {
         if update.state == MemberState::Dead {
             self.report_own_death(&update.alive.id, update.alive.incarnation, None);
@@ -52,8 +53,8 @@ impl NodeState {
         }
     }
 
-    /// Asks the application to admit a new member, unless a request is pending or the application has already
-    /// refused.
+    /// Asks the application to admit a new member. Does nothing if an admission request for that member is
+    /// pending, or if the application has already rejected the member.
     pub(super) fn request_admission(&self, update: Remembered, quiet: bool, question: Admit, now: Instant) {
         let node = &self.node;
         let name = update.alive.id.shared_name().clone();
@@ -72,7 +73,7 @@ impl NodeState {
         }
     }
 
-    /// Applies the application's decision about a new member.
+    /// Applies the application's decision on whether to admit the new member `name`.
     pub(super) fn admitted(&self, name: &str, number: u64, verdict: Result<(), String>, now: Instant) {
         let waited = self.state.borrow_mut().admission.answer(name, number, verdict.is_ok(), now);
         let Some(waited) = waited else { return };

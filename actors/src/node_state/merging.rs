@@ -1,5 +1,5 @@
-//! Merges the full states that peers send. The work is split into batches, so that the actor stays
-//! responsive.
+//! Merges the full membership states that peers send during push/pull. The work is split into batches, so
+//! that the NodeState actor stays responsive.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -26,14 +26,14 @@ pub(super) struct Merging {
     /// The reason for the push/pull and its duration in milliseconds. `None` if the peer initiated the
     /// push/pull.
     why: Option<(PushPull, u32)>,
-    /// A summary of the local table before the merge: its member count, the digest of its live members, and
-    /// its version.
+    /// The member count, the digest of live members, and the version of the local membership table, all
+    /// recorded before the merge.
     before: (usize, u32, u64),
     reply: Option<Reply<Result<NodeId, Refusal>>>,
 }
 
 impl MembershipState {
-    /// Queues a full state to be merged.
+    /// Queues a peer's full membership state to be merged into the local table.
     pub(super) fn queue_merge(
         &mut self,
         peer: Box<State>,
@@ -48,8 +48,8 @@ impl MembershipState {
     }
 }
 
-/// Returns the label that the test hooks use to count a member record in the given state that arrived in a
-/// push/pull.
+/// Returns the label under which the test hooks count a member record received in a push/pull. The label
+/// depends on the member's `state`, such as alive or dead.
 fn update_kind(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "told-alive",
@@ -60,7 +60,7 @@ fn update_kind(state: MemberState) -> &'static str {
 }
 
 impl NodeState {
-    /// Returns this node's encoded full state.
+    /// Returns this node's full membership state, encoded for a push/pull.
     pub(super) fn own_state(&self, join: bool) -> OwnBytes {
         let MembershipState { members, own_state, .. } = &mut *self.state.borrow_mut();
         let own = own_state.at(members, join, now());
@@ -80,7 +80,8 @@ impl NodeState {
         }
     }
 
-    /// Checks the state of a peer that this node dialled, and queues it to be merged.
+    /// Checks the membership state that a peer returned in an outgoing push/pull, and queues that state to be
+    /// merged.
     pub(super) fn merge(
         &self,
         peer: Box<State>,
@@ -168,11 +169,11 @@ impl NodeState {
         true
     }
 
-    /// Returns whether the cluster already knows the members in this state, so that only this node needs to
-    /// learn them.
+    /// Returns whether this node is merely catching up on members that the rest of the cluster already knows.
+    /// If so, the members in the state being merged need not be gossiped.
     ///
-    /// A joining node does not gossip the members that it learns from its seed, or from other peers while it
-    /// is catching up. Otherwise, n nodes that join together would gossip n * n records.
+    /// This applies to the members that a joining node learns from its seed, or from other peers shortly
+    /// after the join. If those members were gossiped, n nodes that join together would gossip n * n records.
     fn is_behind(&self, merging: &Merging, now: Instant) -> bool {
         match merging.why.map(|(why, _)| why) {
             Some(PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. }) => true,

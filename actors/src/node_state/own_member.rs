@@ -36,8 +36,8 @@ impl NodeState {
         updated
     }
 
-    /// Marks a dead member as having left. This also works for a member that is not in the local table, if a
-    /// peer or the rejoin file lists it.
+    /// Marks a dead member as having left the cluster. The member need not be in the local membership table,
+    /// as long as a peer or the rejoin file lists it.
     pub(super) fn force_leave(&self, name: &str, now: Instant) -> Result<(), UpdateError> {
         let is_dead =
             self.node.view.borrow().get(name).is_some_and(|member| member.state == MemberState::Dead);
@@ -68,8 +68,8 @@ impl NodeState {
         })
     }
 
-    /// Records a forced leave that does not change the table, because the member has already left or has no
-    /// record.
+    /// Records that the member `name` was forced to leave. Used when the membership table does not change,
+    /// because the member has already left or is not in the table.
     fn note_gone(&self, name: &str, now: Instant) {
         let (node, view) = (&self.node, self.node.view.borrow().clone());
         let id =

@@ -1,5 +1,7 @@
-//! Schedules push/pulls, which exchange full states. They run periodically, after a join, and to repair
-//! updates that gossip missed (anti-entropy) or cannot keep up with.
+//! Schedules push/pulls, in which two nodes exchange their full membership states.
+//!
+//! Push/pulls run periodically and after a join. They also run when gossip has missed an update
+//! (anti-entropy), or when gossip cannot keep up with the rate of updates.
 
 use std::time::{Duration, Instant};
 
@@ -16,26 +18,27 @@ use crate::metrics::up;
 
 use super::{MembershipState, NodeState};
 
-/// Maximum number of follow-up push/pulls after a join. Once a follow-up finds no new members, only one more
-/// follow-up is performed.
+/// Maximum number of follow-up push/pulls that a node performs after joining, to discover nodes that joined
+/// at the same time. Once a follow-up finds no new members, only one more follow-up is performed.
 const MAX_FOLLOW_UPS: u32 = 8;
 
-/// Number of suspected or dead members that must become alive again to trigger an early push/pull. Applies
-/// only if `compare_views` is off.
+/// An early push/pull is triggered once this many suspected or dead members have become alive again. This
+/// trigger is used only if the `compare_views` setting is off.
 const RETURN_THRESHOLD: u32 = 3;
 
 /// Minimum delay before a follow-up push/pull, in gossip rounds. A node performs follow-up push/pulls after
 /// joining to discover other nodes that joined at the same time.
 const MIN_FOLLOW_UP_ROUNDS: f64 = 1.0;
 
-/// Number of gossip rounds within which an update is expected to spread through the cluster. A push/pull that
-/// waits this long finds only the updates that gossip missed.
+/// Number of gossip rounds within which an update is expected to spread through the cluster. If a push/pull
+/// is delayed by this many rounds, it finds only the updates that gossip missed.
 const SETTLE_ROUNDS: f64 = 10.0;
 
-/// Number of membership changes in one push/pull that causes the next catch-up push/pull to run sooner. While
-/// gossip has a backlog, reaching this number multiplies the delay by [`FAST_CATCH_UP_FACTOR`]. Catching up
-/// quickly matters because a node must learn that a peer has restarted before it declares the peer's previous
-/// instance dead.
+/// Number of membership changes in one push/pull at which this node speeds up its catch-up push/pulls.
+///
+/// Catch-up push/pulls run while gossip has a backlog. If a push/pull produces this many changes, the delay
+/// before the next one is multiplied by [`FAST_CATCH_UP_FACTOR`]. Speed matters because this node must learn
+/// of a peer's restart before it declares the peer's previous instance dead.
 const MANY_CHANGES: u64 = 16;
 const FAST_CATCH_UP_FACTOR: f64 = 0.2;
 
@@ -44,8 +47,8 @@ pub(super) struct PushPullSchedule {
     pub(super) next: Option<Instant>,
     /// Number of follow-up push/pulls that remain after a join.
     pub(super) follow_ups: u32,
-    /// The member through which this node joined. The next push/pull is with this member, because it knows
-    /// all other nodes that used it as their seed.
+    /// The seed, that is, the member through which this node joined. The next push/pull is with the seed,
+    /// because the seed knows all other nodes that joined through it.
     seed: Option<Name>,
     /// The time at which this node's most recent join started.
     joined: Instant,
@@ -55,8 +58,9 @@ pub(super) struct PushPullSchedule {
     /// The time of the next catch-up push/pull, which exchanges only the differences between two membership
     /// tables. Set only while gossip has a backlog.
     pub(super) catch_up: Option<Instant>,
-    /// Number of suspected or dead members that have become alive again since this count last triggered an
-    /// early push/pull. The count cannot trigger another push/pull before `next_return`.
+    /// Number of suspected or dead members that have become alive again. When enough members have recovered,
+    /// an early push/pull is triggered and the count restarts. No further early push/pull is triggered before
+    /// `next_return`.
     returned: u32,
     next_return: Instant,
 }
@@ -77,16 +81,16 @@ impl PushPullSchedule {
         }
     }
 
-    /// Returns whether this node is still learning the cluster's members after a join. It does not gossip
-    /// these members, because its peers already know them.
+    /// Returns whether this node is still learning the cluster's members after a join. During this period,
+    /// the node does not gossip the members that it learns, because its peers already know them.
     pub(super) fn is_learning(&self, now: Instant) -> bool {
         self.learning.is_some_and(|until| now < until)
     }
 }
 
 impl NodeState {
-    /// Starts a push/pull if one is due. The partner is the seed of a recent join, or otherwise a random
-    /// member.
+    /// Starts a push/pull if one is due. Shortly after a join, the push/pull is with the seed through which
+    /// this node joined. Otherwise, it is with a random member.
     pub(super) fn push_pull_if_due(&self, now: Instant) {
         let MembershipState { members, schedule, own_state, .. } = &mut *self.state.borrow_mut();
         if schedule.next.is_none_or(|at| now < at) {
@@ -111,8 +115,10 @@ impl NodeState {
 
     /// Runs a catch-up push/pull with a random member every few seconds while gossip has a backlog, for
     /// example after thousands of restarts. Only the differences between the two membership tables are
-    /// exchanged. Comparing digests cannot detect missed updates in that situation, because the digests keep
-    /// changing.
+    /// exchanged.
+    ///
+    /// The usual comparison of membership digests cannot detect missed updates during a backlog, because the
+    /// digests keep changing.
     pub(super) fn catch_up(&self, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
         let is_due = schedule.catch_up.take_if(|at| *at <= now).is_some();
@@ -163,10 +169,11 @@ impl NodeState {
         self.follow_up_with_seed(from, MAX_FOLLOW_UPS, now);
     }
 
-    /// Schedules a follow-up push/pull with the seed `from`. `left` is the number of follow-ups that remain.
+    /// Schedules a follow-up push/pull with `from`, the seed through which this node joined. `left` is the
+    /// number of follow-ups that remain.
     ///
-    /// The delay is half of the time since the join started, because a slow join suggests that many other
-    /// nodes are joining through the same seed.
+    /// The delay is half of the time that has elapsed since the join started. A slow join thus leads to a
+    /// longer delay, because it suggests that many other nodes are joining through the same seed.
     fn follow_up_with_seed(&self, from: &Name, left: u32, now: Instant) {
         let so_far = now.saturating_duration_since(self.state.borrow().schedule.joined);
         let rounds = so_far.as_secs_f64() / 2.0 / self.node.config.gossip_round().as_secs_f64();
@@ -177,8 +184,8 @@ impl NodeState {
         schedule.learning = schedule.next.map(|at| at + self.node.config.tcp_timeout);
     }
 
-    /// Schedules the next step after a follow-up push/pull. `found` is whether the push/pull found new
-    /// members.
+    /// Decides whether and when to run another follow-up push/pull after one has completed. `found` is true
+    /// if the completed push/pull discovered new members.
     pub(super) fn followed_up(&self, from: &Name, found: bool, now: Instant) {
         let left = self.state.borrow().schedule.follow_ups.saturating_sub(1);
         if found && left > 0 {
@@ -209,9 +216,11 @@ impl NodeState {
         *next = Some(next.map_or(at, |next| next.min(at)));
     }
 
-    /// Starts an anti-entropy push/pull with the named member. Called when the member's digest differs from
-    /// this node's although there have been no recent updates, which means that one of the two nodes missed
-    /// an update that is no longer being gossiped.
+    /// Starts an anti-entropy push/pull with the named member.
+    ///
+    /// Called when the member's membership digest differs from the local digest even though there have been
+    /// no recent updates. In that case, one of the two nodes has missed an update that is no longer being
+    /// gossiped.
     pub(super) fn start_anti_entropy(&self, name: &str, now: Instant) {
         let mut state = self.state.borrow_mut();
         let MembershipState { members, schedule, .. } = &mut *state;
@@ -226,8 +235,8 @@ impl NodeState {
         }
     }
 
-    /// Counts members that have become alive again, and schedules an early push/pull once several have, as
-    /// happens when a partition heals.
+    /// Counts suspected or dead members that have become alive again, for example after a partition heals.
+    /// Once several members have recovered, schedules an early push/pull.
     ///
     /// The push/pull is needed because each gossiped update fails to reach a few members in ten thousand. If
     /// `compare_views` is off, anti-entropy does not detect these missed updates.
@@ -245,16 +254,16 @@ impl NodeState {
     }
 }
 
-/// Returns the delay before a catch-up push/pull, which is the minimum anti-entropy delay multiplied by
-/// `part`, with jitter.
+/// Returns the delay before a catch-up push/pull. The delay is the minimum anti-entropy delay multiplied by
+/// `part`, with random jitter.
 fn catch_up_delay(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
     shortest_pause(config).mul_f64(part * (0.5 + rng.random::<f64>()))
 }
 
-/// Returns the number of suspected or dead members that `changes` report as alive again.
+/// Returns the number of suspected or dead members that are alive again according to `changes`.
 ///
-/// `raised` indicates that a member's incarnation number increased. If that happened without any change, the
-/// result is 1, because this node must have missed the member's earlier suspicion or death.
+/// `raised` is true if a member's incarnation number increased. If `raised` is true but `changes` is empty,
+/// the result is 1, because this node must have missed that member's earlier suspicion or death.
 pub(super) fn returned_members<'a>(changes: impl Iterator<Item = &'a Change>, raised: bool) -> u32 {
     let (mut all, mut back) = (0, 0);
     for change in changes {

@@ -12,7 +12,8 @@ use crate::runtime::{LogLine, log};
 use super::{MembershipState, NodeState};
 
 impl NodeState {
-    /// Records that peers suspect this node. Does nothing if `id` is another node.
+    /// Records that peers suspect this node of having failed. `id` is the suspected node, and the call does
+    /// nothing if `id` is not this node.
     pub(super) fn note_suspicion(&self, id: &NodeId, now: Instant) {
         let mut state = self.state.borrow_mut();
         if *id == state.members.local().id && !state.members.is_leaving() {
@@ -20,7 +21,8 @@ impl NodeState {
         }
     }
 
-    /// Records that the member `by` has declared this node dead. Does nothing if `id` is another node.
+    /// Records that the member `by` has declared this node dead. `id` is the node that was declared dead, and
+    /// the call does nothing if `id` is not this node.
     pub(super) fn note_death(&self, id: &NodeId, by: &Name, now: Instant) {
         let mut state = self.state.borrow_mut();
         if *id == state.members.local().id && !state.members.is_leaving() {
@@ -28,8 +30,8 @@ impl NodeState {
         }
     }
 
-    /// Checks whether this node has been probed since peers suspected it or declared it dead. Reports when
-    /// the node becomes unreachable or reachable again.
+    /// Checks whether any peer's probe has reached this node since peers suspected it or declared it dead.
+    /// Reports when this node becomes unreachable, and when it becomes reachable again.
     pub(super) fn check_reachability(&self, now: Instant) {
         let node = &self.node;
         let probed = node.contact.take_probed();
@@ -65,8 +67,8 @@ impl NodeState {
 }
 
 impl MembershipState {
-    /// Returns the report that this node, which listens on `port`, is unreachable. Returns `None` if no
-    /// member has declared this node dead.
+    /// Builds a report stating that peers cannot reach this node. `port` is the port on which this node
+    /// listens. Returns `None` if no member has declared this node dead.
     fn unreachable(&self, port: u16, now: Instant) -> Option<Accusation> {
         let at = self.members.local().addr;
         let (by, confirmed_by) = self.reachability.witnesses().split_first()?;

@@ -13,20 +13,20 @@ use crate::runtime::{LogLine, Subject, log, logs};
 
 use super::{MembershipState, NodeState};
 
-/// The source of an update, for the log.
+/// The source of a membership update, as shown in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpdateSource {
-    /// An alive message.
+    /// The update came from an alive message.
     Alive,
-    /// Any other message about a member.
+    /// The update came from a gossiped message other than an alive message.
     Gossip,
-    /// This node's failure detector, with the start time of the failed probe.
+    /// The update came from this node's failure detector. The value is the start time of the failed probe.
     Probe(Instant),
-    /// Another node's full state.
+    /// The update came from a peer's full membership state.
     State,
-    /// The application on this node.
+    /// The update came from the application on this node.
     User,
-    /// A timer.
+    /// The update was triggered by a timer.
     Time,
 }
 
@@ -42,7 +42,8 @@ impl UpdateSource {
     }
 }
 
-/// The start times of an unresolved suspicion, used for the duration metrics.
+/// The times at which an unresolved suspicion and the probe that caused it started. Used for the metrics on
+/// how long suspicions last.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspected {
     at: Instant,
@@ -100,7 +101,8 @@ impl MembershipState {
 }
 
 impl NodeState {
-    /// Records the source of a message, for the log lines and metrics that the message causes.
+    /// Records where the inbox message `item` came from, so that the resulting log lines and metrics can name
+    /// the source.
     pub(super) fn note_source(&self, item: &ToState) {
         self.source.set(match item {
             ToState::Alive { .. } => UpdateSource::Alive,
@@ -185,11 +187,11 @@ impl NodeState {
         log!(node, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
-    /// Logs that peers have declared this node dead. Does nothing if `id` is another node. The line is logged
-    /// once per incarnation, even if the node already refuted a suspicion in that incarnation.
+    /// Logs that peers have declared this node dead. Does nothing if `id` is not this node. The message is
+    /// logged once per incarnation, even if this node has already refuted a suspicion in that incarnation.
     ///
-    /// `accuser` is `None` if the report came from a push/pull, because a full state does not say who
-    /// declared the death.
+    /// `accuser` is the member that declared this node dead. It is `None` if the report came from a
+    /// push/pull, because a full membership state does not include that information.
     pub(super) fn report_own_death(&self, id: &NodeId, incarnation: u32, accuser: Option<(&Name, Evidence)>) {
         let node = &self.node;
         let is_self = {
@@ -240,8 +242,8 @@ pub(super) fn kind(change: &Change) -> String {
 /// Returns the ID of the node instance that a membership update is about. In the gossip queue, an update
 /// replaces older updates with the same ID.
 ///
-/// Because the ID identifies an instance rather than a name, a restarted node's alive message does not
-/// replace the report of its old instance's death. Without that report, members that still list the old
+/// The ID identifies an instance rather than a name. A restarted node's alive message therefore does not
+/// replace the report that its old instance is dead. Without that report, members that still list the old
 /// instance would detect a name conflict.
 pub(super) fn subject(name: &Name, message: &Message) -> NodeId {
     match message {

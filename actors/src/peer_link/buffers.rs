@@ -38,7 +38,8 @@ pub(super) struct WriteBuffer {
     /// The large payloads, each with the offset in `small` at which it must be inserted into the output.
     large: VecDeque<(usize, Bytes)>,
     large_bytes: usize,
-    /// Number of bytes already written from `small` and from the first large payload.
+    /// The write progress, as two byte counts: the bytes already written from `small`, and the bytes already
+    /// written from the first large payload.
     at: (usize, usize),
 }
 
@@ -54,7 +55,7 @@ impl WriteBuffer {
         }
     }
 
-    /// Returns the buffer for appending frames without a payload.
+    /// Returns the underlying byte buffer, so that the caller can append frames that have no payload.
     pub(super) fn frames(&mut self) -> &mut Vec<u8> {
         &mut self.small
     }
@@ -129,15 +130,15 @@ impl WriteBuffer {
 /// Received bytes that have not been handled yet.
 pub(super) struct ReadBuffer {
     buffer: Vec<u8>,
-    /// Range of the unhandled bytes in `buffer`.
+    /// The start offset of the unhandled bytes in `buffer`. They end at offset `to`.
     from: usize,
     to: usize,
     /// Remaining bytes of a frame that is being discarded.
     discard_len: usize,
     /// Whether the last read filled the buffer, in which case the buffer should grow.
     was_filled: bool,
-    /// Maximum frame length, in bytes. A frame whose length is between `long` and `max` is read only if the
-    /// connection's `LinkEnd` accepts it.
+    /// Maximum frame length, in bytes. A frame that is within this limit but longer than the threshold `long`
+    /// is read only if the connection's `LinkEnd` accepts it.
     max: usize,
     long: usize,
 }
@@ -203,7 +204,8 @@ impl ReadBuffer {
         if len > self.max { Err(WireError::TooLong) } else { Ok(Some(len)) }
     }
 
-    /// Returns the range of the next frame if it has been received completely.
+    /// Returns the start and end offsets of the next frame in the buffer, if that frame has been received
+    /// completely.
     pub(super) fn frame(&self) -> Result<Option<(usize, usize)>, WireError> {
         let at = self.from + LENGTH;
         Ok(self.length()?.map(|len| (at, at + len)).filter(|(_, to)| *to <= self.to))
@@ -233,8 +235,9 @@ impl ReadBuffer {
         Ok(())
     }
 
-    /// If the next frame is longer than `long` and its header has arrived, returns the part received so far
-    /// and the frame's total length.
+    /// Returns the part of the next frame that has been received so far, and the frame's total length.
+    /// Returns `None` unless the frame's header has arrived and the frame is longer than the threshold
+    /// `long`.
     pub(super) fn partial_frame(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
         let there = &self.buffer[self.from..self.to];
         match self.length()? {

@@ -52,7 +52,8 @@ pub(super) trait LinkEnd {
         Err(WireError::Kind.into())
     }
 
-    /// Handles a frame that refers to the receiving end's clock.
+    /// Handles a frame that carries a time on the receiving node's clock, such as a clock reading or a
+    /// request's deadline.
     fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError>;
 
     /// Returns whether to read the rest of a long, partially received frame. If this returns false,
@@ -64,8 +65,8 @@ pub(super) trait LinkEnd {
     /// Appends frames to `out` until the buffer is full. Called again when `cx` is woken or data arrives.
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError>;
 
-    /// Returns the time by which any frames that this end is holding back, such as acknowledgements, must be
-    /// sent. [`fill`](Self::fill) must be called by that time, even if the connection is otherwise idle.
+    /// Returns the deadline for sending delayed frames, such as acknowledgements, if there are any.
+    /// [`fill`](Self::fill) must be called by that deadline, even if the connection is otherwise idle.
     fn due(&self) -> Option<Instant> {
         None
     }
@@ -200,7 +201,7 @@ fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'
     delay.poll(cx).is_ready()
 }
 
-/// Returns whether the timer has fired without any data being received since it was set.
+/// Returns whether the keepalive timer has fired and no data was received during the keepalive interval.
 fn poll_silence(mut sleep: Pin<&mut Sleep>, received: &mut bool, cx: &mut Context<'_>) -> bool {
     if sleep.as_mut().poll(cx).is_pending() {
         return false;
@@ -218,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    /// A link end that must acknowledge after every three frames.
+    /// A test implementation of `LinkEnd` that must send an acknowledgement after every three frames.
     #[derive(Default)]
     struct AckEveryThird {
         handled: u64,

@@ -23,7 +23,7 @@ use crate::send_queues::link::peer_queue::Link;
 use crate::streams::{FramedStream, StreamError, dial};
 
 /// Sends queued messages to a peer until the link is idle. The first message is sent over `connection`, and
-/// each later message over a new connection. Stores the time at which sending started in `up`.
+/// each later message opens a new connection. Sets `up` to the time at which sending started.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,

@@ -50,16 +50,17 @@ pub(super) struct Inbound {
     pub(super) closed: Cell<Option<Instant>>,
 }
 
-/// The state of one inbound connection: its identity within the link, its sender and the sender's
-/// capabilities.
+/// The state of one inbound connection. It identifies the connection within its link, and records the sending
+/// peer and the features that the peer supports.
 pub(super) struct InboundConnection {
     pub(super) at: ConnectionId,
     pub(super) from: Sender,
     /// Whether the peer supports flow control, and can therefore pause a message kind.
     pub(super) can_pause: bool,
-    /// The message types that the peer has described.
+    /// The message types whose schemas the peer has sent on this connection.
     pub(super) types: ReceivedTypes,
-    /// Whether the peer supports clock frames.
+    /// Whether the peer supports clock frames, which let it send request deadlines as times on this node's
+    /// clock.
     pub(super) reads_clock: bool,
     /// The trace context of the next message.
     pub(super) trace: Cell<Option<TraceContext>>,
@@ -83,7 +84,8 @@ impl InboundConnection {
     }
 }
 
-/// Converts a request with an absolute deadline on this node's clock into a request with a relative timeout.
+/// Converts a request's absolute deadline, given as a time on this node's clock, into a relative timeout.
+/// Returns the resulting request frame.
 pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Result<Frame<'a>, WireError> {
     match frame {
         ClockFrame::Request { lane, number, kind, until, payload } => {
@@ -94,17 +96,19 @@ pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Re
     }
 }
 
-/// The receive-side state of all links from peers. State is kept separately for authenticated and
-/// unauthenticated senders, so a sender cannot affect a peer's link by claiming its name. A peer is
-/// authenticated by encryption or by its address.
+/// The receive-side state of all links from peers.
+///
+/// State is kept separately for authenticated and unauthenticated senders, so an unauthenticated sender
+/// cannot affect a peer's link by using that peer's name. A peer is authenticated by encryption or by its
+/// address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
     all: RefCell<BTreeMap<(NodeId, bool), Rc<Inbound>>>,
 }
 
 impl Inbounds {
-    /// Returns the state of the link from a peer, creating it if necessary. Returns `None` if the table is
-    /// full.
+    /// Returns the receive-side state of the link from a peer, creating the state if necessary. Returns
+    /// `None` if the limit on the number of inbound links has been reached.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Rc<Inbound>> {
         let mut all = self.all.borrow_mut();
         // The sender keeps its state for one `link_window`, so two windows are enough here.
@@ -289,7 +293,7 @@ impl AnswerSink for AnswerBox {
     }
 }
 
-/// Returns the error that replaces an answer that exceeds the peer's size limit.
+/// Returns the error response that is sent in place of a response that exceeds the peer's size limit.
 fn oversized_answer(bytes: &Bytes, max: usize) -> (AnswerKind, Bytes) {
     let why = format!("reply too large for the requester: {} bytes (max {max})", bytes.len());
     (AnswerKind::Unfit, Bytes::from(why))

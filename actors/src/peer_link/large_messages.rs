@@ -1,9 +1,9 @@
-//! The bulk connection of a link. Large messages use a separate connection so that they do not delay small
+//! The bulk connection of a link. Large messages use this separate connection so that they do not delay small
 //! messages.
 //!
-//! Each large message is acknowledged before the next is sent, but small messages on this connection are
-//! pipelined. The TCP window provides backpressure. Incoming messages use the memory budget that all streams
-//! share.
+//! Each large message must be acknowledged before the next is sent. The few small messages that use this
+//! connection are pipelined. The TCP window provides backpressure. Incoming messages count against the memory
+//! budget that all streams share.
 
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
@@ -39,9 +39,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum transfer rate, in bytes per second. Slower transfers are aborted. At this rate, 20 MiB take 80 s.
 const MIN_TRANSFER_RATE: u32 = 256 * 1024;
 
-/// Number of bytes that may be sent before the sender waits for acknowledgements. A large message exceeds
-/// this limit by itself, so the value matters only for small messages. On this connection, those are
-/// broadcasts for a member that gossip does not reach.
+/// Number of bytes that may be sent on the bulk connection before the sender waits for acknowledgements.
+///
+/// A single large message already exceeds this limit, so the value matters only for small messages. The only
+/// small messages on the bulk connection are broadcasts to a member that gossip does not reach.
 const MAX_UNACKED_BYTES: usize = 64 << 10;
 
 /// Sends the large messages of a link until the link is idle.
@@ -92,8 +93,8 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// A message with its sequence number, the type description that must precede it (if any), and its trace
-/// context.
+/// The next message to send on the bulk connection. The tuple contains the sequence number, kind and payload,
+/// followed by an optional type description to send first and an optional trace context.
 type NextMessage = (u64, MessageKind, Bytes, Option<Vec<u8>>, Option<TraceContext>);
 
 /// Takes the next message. If the queue is empty, `waker` is woken when a message is queued.

@@ -30,8 +30,8 @@ use crate::streams::StreamError;
 /// Maximum number of messages delivered before yielding to other tasks.
 const MAX_MESSAGES_PER_TURN: usize = 64;
 
-/// Delivers the messages that this node has queued for itself on `carrier` to their handlers, until the link
-/// is idle. Stores the time at which delivery started in `up`.
+/// Delivers the messages that this node has sent to itself, until the link is idle. `carrier` selects the
+/// main or the bulk queue. Sets `up` to the time at which delivery started.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
@@ -83,14 +83,15 @@ struct Loopback<'a> {
     answers: Arc<LoopbackAnswers>,
     /// The receive-side state, which the link's main and bulk connections share.
     inbound: Rc<Inbound>,
-    /// The message types, as tracked by the sending side and by the receiving side.
+    /// The message types that the sending side of the loopback link has described. The receiving side tracks
+    /// these types separately.
     sent: RefCell<SentTypes>,
     types: ReceivedTypes,
 }
 
 impl Loopback<'_> {
-    /// Delivers queued messages to their handlers. Returns true if there were any, or if the link has ended.
-    /// Otherwise, `waker` is woken when a message is queued.
+    /// Delivers queued messages to their handlers. Returns true if any message was queued or the link has
+    /// ended. If this returns false, `waker` is woken when a message is queued.
     fn turn(&self, waker: &Waker) -> bool {
         // Collect the messages first, because handler code must not run while the link is locked.
         let mut taken: Vec<(Lane, u64, MessageKind, Bytes, Option<TraceContext>)> = Vec::new();

@@ -30,8 +30,8 @@ use crate::send_queues::link::peer_queue::Link;
 use crate::send_queues::link::types::SentTypes;
 use crate::streams::{FramedStream, StreamError, count, dial};
 
-/// Maximum size of a welcome, the peer's reply in the link handshake, in bytes. The limit is large because a
-/// welcome lists the rejected messages of two priority classes.
+/// Maximum size of the peer's reply in the link handshake (the welcome), in bytes. The limit is large because
+/// the reply lists the messages that the peer has rejected, for two priority classes.
 const MAX_WELCOME: usize = 256 * 1024;
 
 /// Number of unacknowledged answers that triggers an immediate acknowledgement. The peer buffers answers
@@ -153,7 +153,8 @@ struct SendingEnd<'a> {
     node: &'a Rc<LinkNode>,
     link: &'a Link,
     addr: SocketAddr,
-    /// The number of answers received, and the number of answers acknowledged.
+    /// Two counters: the number of responses that this node has received, and the number of those responses
+    /// that it has acknowledged.
     answers: (u64, u64),
     /// Total size of the responses that this node has received but not yet acknowledged, in bytes.
     unacknowledged: usize,
@@ -165,13 +166,13 @@ struct SendingEnd<'a> {
     pinged: Option<Instant>,
     /// The round-trip time that the last ping measured.
     round_trip: Option<Duration>,
-    /// The last time that the peer acknowledged something, or had nothing to acknowledge.
+    /// The last time that the peer either sent an acknowledgement or had no messages left to acknowledge.
     acknowledged: Instant,
     /// The time at which the link became idle.
     idle: Option<Instant>,
-    /// The next time to check whether paused messages have expired.
+    /// The time at which to check next whether messages held back by flow control have expired.
     pauses_end: Option<Instant>,
-    /// The message types that have been described to the peer.
+    /// The message types whose schemas have been sent to the peer on this connection.
     types: SentTypes,
     /// Whether the peer supports trace contexts.
     sends_traces: bool,
@@ -352,7 +353,7 @@ impl LinkEnd for SendingEnd<'_> {
 }
 
 impl SendingEnd<'_> {
-    /// Fails the messages that have been paused for too long.
+    /// Fails the messages that flow control has held back for too long.
     fn end_pauses(&mut self, at: Instant) {
         if self.pauses_end.is_some_and(|end| end <= at) {
             self.pauses_end = self.link.end_pauses(self.node, at).then_some(at + KEEPALIVE_INTERVAL);

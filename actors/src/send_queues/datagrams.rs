@@ -3,8 +3,9 @@
 //! Messages for the same node are packed into shared packets as they are queued, so each message is copied
 //! once and needs no allocation.
 //!
-//! A node whose handler queues are full requests a pause, and is sent nothing for a few milliseconds. This
-//! queue then fills, and senders get an error. Pings bypass this queue, so user traffic never delays them.
+//! When a peer's handler queues are full, the peer requests a pause, and this node sends it no user datagrams
+//! for a few milliseconds. If this queue fills up as a result, senders get an error. Pings bypass this queue,
+//! so user traffic never delays them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -43,7 +44,8 @@ pub(crate) struct UntypedDatagram {
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) addr: SocketAddr,
-    /// The intended node. `None` means any node at the address.
+    /// The ID of the intended recipient. If `None`, any node at the destination address may receive the
+    /// datagram.
     pub(crate) id: Option<NodeId>,
     /// The instance number of the recipient, if known. The datagram is encrypted for that instance.
     pub(crate) run: u64,
@@ -73,7 +75,8 @@ struct DatagramQueue {
     nodes: BTreeMap<Key, NodeQueue>,
     /// The nodes whose packets may be sent, in round-robin order.
     ready: VecDeque<Key>,
-    /// The nodes that have requested a pause, ordered by the end of the pause.
+    /// The destination nodes that have asked this node to pause sending, ordered by the time at which each
+    /// pause ends.
     held: TimerQueue<Key>,
     bytes: usize,
     spare: Vec<Vec<u8>>,
@@ -128,8 +131,8 @@ impl UserDatagrams {
         around_direct(self.name, to.id.as_ref().map_or(0, |id| id.name().len()))
     }
 
-    /// Queues an untyped message. A message that does not fit into a packet of the `usual` size gets its own
-    /// packet of up to `longest` bytes.
+    /// Queues an untyped message. `usual` is the normal packet size, in bytes. A message that does not fit
+    /// into such a packet is sent in a separate packet of up to `longest` bytes.
     pub(crate) fn push_bytes(
         &self,
         to: &Target,

@@ -17,8 +17,8 @@ use crate::runtime::{Reply, now};
 pub(crate) enum DeliveryReport {
     /// The outcome is sent to the caller that sent a one-way message.
     One(Reply<Result<(), NotSent>>),
-    /// A delivery failure is sent to the caller that made a request. The link takes over the reply channel
-    /// when it assigns the request a sequence number.
+    /// The message is a request, and a delivery failure is reported to the caller through this reply channel.
+    /// The link takes the channel out of this variant when it assigns the request a sequence number.
     Ask(Option<Reply<Result<Bytes, AskError>>>),
     /// The outcome contributes to the combined result of a broadcast that is sent to many peers.
     Part(FanoutPart),
@@ -40,8 +40,9 @@ impl DeliveryReport {
         }
     }
 
-    /// Returns how many bytes of the links' shared memory budget a message of `len` bytes uses. The per-peer
-    /// copies of a broadcast use none, because they share one buffer that has a separate limit.
+    /// Returns how many bytes a message of `len` bytes counts against the memory budget that all links share.
+    /// The result is 0 for a broadcast, because its deliveries to all peers share one buffer that has a
+    /// separate limit.
     pub(crate) fn queue_bytes(&self, len: usize) -> usize {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
@@ -78,8 +79,8 @@ impl QueuedBroadcast {
         }
     }
 
-    /// Reports the outcome of a gossiped membership update or user broadcast. If the message was transmitted
-    /// the full number of times, also records in the metrics how long that took.
+    /// Reports the outcome of a gossiped membership update or user broadcast. If the message reached its
+    /// retransmit limit, also records in the metrics how long the transmissions took.
     pub(crate) fn sent(counters: &Counters, ticket: Ticket<Self>, end: BroadcastOutcome) {
         let (at, spread) = match &ticket {
             Ticket::News(at) => (Some(*at), &counters.spread_news),
@@ -102,8 +103,8 @@ pub(crate) fn is_refusal(why: NotSent) -> bool {
 /// Returns the precedence of one member's delivery outcome. The outcome with the highest precedence becomes
 /// the result of the whole broadcast.
 ///
-/// Rejections have the highest precedence, because the sender can act on them. A missing handler has low
-/// precedence, because a broadcast is meant only for members that have a handler.
+/// Rejections have the highest precedence, because the sender can act on them. The outcome "no handler" has
+/// low precedence, because a broadcast is meant only for members that have a handler.
 fn rank(outcome: Result<(), NotSent>) -> u8 {
     match outcome {
         Err(NotSent::Never(Cause::TooLarge)) => 6,
@@ -130,7 +131,8 @@ pub(crate) struct BroadcastFanout {
 }
 
 impl BroadcastFanout {
-    /// Creates the fan-out for a broadcast of `len` bytes.
+    /// Creates the tracker for a broadcast of `len` bytes that is sent to each member separately. The
+    /// combined result is sent to `spread`.
     pub(crate) fn new(len: usize, spread: Reply<Result<(), NotSent>>) -> Arc<Self> {
         let (highest, spread) = (Mutex::default(), Mutex::new(Some(spread)));
         Arc::new(Self { highest, len, cancelled: false.into(), spread })

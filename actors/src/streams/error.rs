@@ -45,8 +45,8 @@ impl From<io::Error> for StreamError {
     }
 }
 
-/// Converts the error that occurs when the peer acknowledges messages that were not sent over this
-/// connection.
+/// Converts an invalid acknowledgement into a stream error. An acknowledgement is invalid if it covers
+/// messages that were not sent over this connection.
 impl From<InvalidAck> for StreamError {
     fn from(_: InvalidAck) -> Self {
         Self::Refused(Refusal::Overtaken)

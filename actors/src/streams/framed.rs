@@ -32,15 +32,14 @@ use crate::node_context::NodeLocal;
 use crate::security::mismatch::PacketClaims;
 use crate::streams::limits::StreamPermit;
 
-/// The key and label with which a key command is sent to a peer.
+/// The encryption key and cluster label to use for a stream that carries a key rotation command to a peer.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamCredentials {
     pub(crate) key: KeyId,
     pub(crate) label: Option<Envelope>,
 }
 
-/// The factor by which the timeout of an idle stream is shortened while other streams are waiting to be
-/// accepted.
+/// While other streams are waiting to be accepted, the timeout of an idle stream is divided by this number.
 const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 
 /// One stream to or from a peer.
@@ -57,20 +56,23 @@ pub(crate) struct FramedStream<'a> {
     received: usize,
     /// The key that the stream is encrypted with.
     key: Option<KeyId>,
-    /// The encryption state, if the stream uses a key that this node does not normally use.
+    /// The encryption state for a stream that uses a different key from the keys that this node normally
+    /// uses. `None` for all other streams.
     other_key: Option<Encryption>,
-    /// The label that the dialling side sent. Empty for an unencrypted stream that this node dialled.
+    /// The cluster label sent by the node that opened the stream. Empty for an unencrypted stream that this
+    /// node opened.
     label: SmallVec<[u8; 32]>,
     /// Whether the peer closed the stream in the middle of a frame.
     pub(crate) ended: bool,
-    /// The first byte of the next message, if it has already been read. Used only with HashiCorp's protocol,
-    /// as is `next`, which stores the message that was read to determine the stream's purpose.
+    /// The first byte of the next message, if that byte has already been read. This field and `next` are used
+    /// only with HashiCorp's protocol. `next` stores the message that was read to determine the stream's
+    /// purpose.
     early: Vec<u8>,
     next: Option<Bytes>,
-    /// Memory reserved for the last frame.
+    /// The memory reservation for the most recently read frame.
     held: Option<SemaphorePermit<'a>>,
-    /// The memory reserved for the last frame from the per-address budget of the peer. Used only for incoming
-    /// streams.
+    /// The memory that the most recently read frame has reserved from the budget for the peer's IP address.
+    /// Used only for incoming streams.
     held_source_memory: Option<OwnedSemaphorePermit>,
     pub(crate) source_memory: Option<Arc<Semaphore>>,
 }
@@ -102,15 +104,17 @@ impl<'a> FramedStream<'a> {
         &mut self.channel
     }
 
-    /// Tells the test fault injector that the stream from the remote address `seen` belongs to the peer that
-    /// advertises `addr`. Then waits until no injected fault blocks that peer.
+    /// Tells the test fault injector which peer this stream belongs to, and then waits until no injected
+    /// fault blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised
+    /// address.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
         timeout(self.limit, self.node.pass_injected_faults(seen, addr))
             .await
             .map_err(|_| StreamError::Timeout)
     }
 
-    /// Calls [`met`](Self::met) with the address of the member that `id` names, if known.
+    /// Waits until no injected test fault blocks the member `id`. If that member is known, this calls
+    /// [`met`](Self::met) with the member's address.
     pub(crate) async fn await_member_faults(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
         let addr = self.node.view.borrow().get(id.name()).map(|member| member.addr);
         match addr {
@@ -124,17 +128,18 @@ impl<'a> FramedStream<'a> {
         self.key
     }
 
-    /// Returns the label that the dialling side sent.
+    /// Returns the cluster label sent by the node that opened the stream.
     pub(crate) fn label(&self) -> &[u8] {
         &self.label
     }
 
-    /// Returns the label and key ID that the dialling side has presented so far.
+    /// Returns the cluster label and key ID that the connecting node has sent so far during the handshake.
     pub(crate) fn claims(&self) -> PacketClaims<'_> {
         PacketClaims { label: Some(&self.label), key: self.key }
     }
 
-    /// Returns the key and label that the dialling side used, which can be used to dial it back.
+    /// Returns the key and cluster label that the connecting node used. This node can use them to open a
+    /// stream back to that node.
     pub(crate) fn credentials(&self) -> Option<StreamCredentials> {
         let label = std::str::from_utf8(&self.label).ok().and_then(|label| Envelope::new(label).ok());
         Some(StreamCredentials { key: self.key?, label: Some(label?) })
@@ -176,8 +181,8 @@ impl<'a> FramedStream<'a> {
         }
     }
 
-    /// Reads the next frame. Returns `None` if the peer has closed the stream, or is silent while other
-    /// streams are waiting to be accepted.
+    /// Reads the next frame. Returns `None` if the peer has closed the stream. Also returns `None` if the
+    /// peer sends nothing for a while and other streams are waiting to be accepted.
     pub(crate) async fn next_frame_unless_preempted(
         &mut self,
         max: usize,
@@ -196,7 +201,7 @@ impl<'a> FramedStream<'a> {
         self.body([first[0], rest[0], rest[1], rest[2]], max).await.map(Some)
     }
 
-    /// Reads the answer of the peer that this node dialled.
+    /// Reads the peer's reply on a stream that this node opened.
     pub(crate) async fn answer(&mut self, max: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
             return self.read_hashicorp(max).await;
@@ -205,7 +210,8 @@ impl<'a> FramedStream<'a> {
         self.answer_of(len, max).await
     }
 
-    /// Reads the peer's answer when its first byte has already been read.
+    /// Reads the rest of the peer's reply. `first` is the reply's first byte, which the caller has already
+    /// read.
     pub(crate) async fn rest_of_answer(&mut self, first: u8, max: usize) -> Result<Bytes, StreamError> {
         let mut rest = [0; 3];
         self.read_exact(&mut rest, Instant::now() + self.limit).await?;

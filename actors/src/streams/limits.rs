@@ -10,8 +10,9 @@ use memberlist_protocol::config::Config;
 
 use crate::streams::sources::StreamSources;
 
-/// The category of a stream. Each category has its own limit, so that heavy user traffic cannot stop other
-/// nodes from joining through this node, and inbound streams cannot stop this node from joining.
+/// The category of a stream. Each category has its own limit on open streams. As a result, heavy user traffic
+/// cannot prevent other nodes from joining through this node. Likewise, inbound streams cannot prevent this
+/// node from joining a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamUse {
     /// A stream that this node opens, such as a ping or push/pull. These streams may use all of
@@ -115,7 +116,7 @@ impl StreamPermit {
         room
     }
 
-    /// Returns whether other streams are waiting for this permit.
+    /// Returns whether other streams are waiting for the capacity that this permit occupies.
     pub(crate) fn is_wanted(&self) -> bool {
         self.1.get().1.is_some_and(|from| self.0.is_crowded(from))
     }

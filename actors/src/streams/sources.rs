@@ -1,8 +1,9 @@
-//! Limits accepted streams per source address, and queues the excess.
+//! Limits the number of incoming streams that are served per source address, and queues the remaining
+//! streams.
 //!
-//! An address that keeps opening streams cannot lock out other addresses, and many nodes behind one address
-//! are all served in turn. Loopback streams are not limited, because all processes on the host share that
-//! address.
+//! An address that keeps opening streams cannot lock out other addresses. If many nodes share one address,
+//! their streams are served in turn. Loopback streams are not limited, because all processes on the host
+//! share the loopback address.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -27,12 +28,12 @@ struct SourceStreams {
 /// The streams of all source addresses.
 pub(crate) struct StreamSources {
     by: BTreeMap<IpAddr, SourceStreams>,
-    /// The addresses that have a waiting stream and are below their limit again, in the order in which they
-    /// will be served.
+    /// The source addresses that have a queued stream and have dropped below their stream limit. The
+    /// addresses are served in this order.
     ready: VecDeque<IpAddr>,
     waiting: usize,
-    /// Maximum number of streams from one address that are served concurrently. The same number of further
-    /// streams may wait in the address's queue.
+    /// Maximum number of streams from one address that are served concurrently. This is also the maximum
+    /// number of streams that may wait in the address's queue.
     max: usize,
     max_waiting: usize,
     max_memory: usize,
@@ -44,7 +45,8 @@ pub(crate) enum StreamEntry {
     Serve(Accepted),
     /// The stream has been queued.
     Wait,
-    /// The stream has been closed, because too many streams are waiting for its address or in total.
+    /// The stream has been closed, because the limit on queued streams was reached, either for its source
+    /// address or for all addresses together.
     Refuse,
 }
 

@@ -21,7 +21,8 @@ use crate::transport::TransportNode;
 use crate::transport::push_pull::Joiner;
 use crate::transport::{key_commands, push_pull, uploads};
 
-/// Serves an accepted stream. An error is logged, and reported to the peer if the peer can understand it.
+/// Serves an incoming stream. If that fails, the error is logged. The error is also reported to the peer if
+/// the peer's protocol allows it.
 pub(crate) async fn serve(
     node: Rc<TransportNode>,
     permit: StreamPermit,

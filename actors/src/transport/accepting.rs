@@ -1,4 +1,5 @@
-//! Accepts streams within `max_streams`, fairly across source addresses, and with a backoff after errors.
+//! Accepts incoming streams, up to the `max_streams` limit. Capacity is shared fairly between source
+//! addresses, and accept errors trigger a backoff.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -93,7 +94,7 @@ impl TransportState {
 }
 
 impl Transport {
-    /// Spawns a task for each accepted stream, as far as the limit allows.
+    /// Spawns a task to serve each accepted stream, until the limit on open streams is reached.
     pub(super) fn serve_accepted(&self) {
         loop {
             let mut state = self.state.borrow_mut();

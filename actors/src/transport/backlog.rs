@@ -31,8 +31,9 @@ const MAX_BYTES: usize = 32 << 20;
 /// milliseconds to process a backlog of this size.
 const PAUSE_THRESHOLD: usize = 1 << 20;
 
-/// How long a member is asked to pause, in milliseconds, for every [`PAUSE_THRESHOLD`] bytes in the backlog.
-/// Handlers take longer than this to process that many bytes, so they do not become idle during the pause.
+/// How long a member is asked to pause sending, in milliseconds per [`PAUSE_THRESHOLD`] bytes of backlog. The
+/// pause is shorter than the time that handlers need to process the backlog, so the handlers do not become
+/// idle.
 const PAUSE_MILLIS: u8 = 2;
 
 /// Minimum interval between pause requests to the same member.
@@ -49,8 +50,8 @@ const MESSAGES_PER_TURN: usize = 512;
 /// hundreds of messages during these retries, so only a slow handler loses messages.
 const RETRIES: u8 = 10;
 
-/// Interval between attempts to deliver to a handler whose queue is full. If the whole thread stalls for
-/// longer than this, only one retry is used up.
+/// Interval between attempts to deliver a message to a handler whose queue is full. If the whole thread
+/// stalls for several intervals, the stall uses up only one retry.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Maximum number of packets that may wait for their sender to be verified. Further packets are delivered
@@ -74,8 +75,8 @@ struct WaitingPacket {
 pub(crate) struct Backlog {
     packets: VecDeque<WaitingPacket>,
     bytes: usize,
-    /// The time at which delivery of the first packet is retried next. `retries` is the number of retries
-    /// that remain after that attempt.
+    /// The time of the next attempt to deliver the packet at the front of the backlog. The field `retries`
+    /// holds the number of retries that remain after that attempt.
     pub(super) until: Option<Instant>,
     retries: u8,
     pub(super) waker: Option<Waker>,
@@ -83,14 +84,17 @@ pub(crate) struct Backlog {
     asked: BTreeMap<NodeId, Instant>,
     /// The members to which a pause request is about to be sent.
     asking: Vec<Arc<Member>>,
-    /// A lock that makes sender verifications run one at a time, so that one ping verifies all of a member's
-    /// packets and the packets stay in order. Each waiting packet holds a clone of this `Rc`, which is how
-    /// these packets are counted.
+    /// A lock that ensures that only one sender is verified at a time. This keeps packets in order, and lets
+    /// a single ping verify all packets from one member.
+    ///
+    /// Each packet that is waiting for verification holds a clone of this `Rc`, so the reference count tracks
+    /// the number of waiting packets.
     proofs: Rc<Mutex<()>>,
 }
 
 impl Backlog {
-    /// Returns true if the first packet can be delivered or a retry is due.
+    /// Returns true if the packet at the front of the backlog can be delivered, or if a delivery retry is
+    /// due.
     pub(super) fn is_ready(&self, node: &TransportNode) -> bool {
         let Some(WaitingPacket { message, count, .. }) = self.packets.front() else { return false };
         self.has_room(node, message, *count) || self.until.is_some_and(|until| until <= Instant::now())
@@ -101,7 +105,7 @@ impl Backlog {
         message.parts.kinds().all(|kind| node.handlers.takes(kind, count, waker))
     }
 
-    /// Schedules a pause request to the sender if the backlog is too large.
+    /// If the backlog is too large, schedules a request that asks the member `from` to pause sending.
     fn ask(&mut self, node: &TransportNode, from: &NodeId) {
         if self.bytes < PAUSE_THRESHOLD {
             self.asked.clear();
@@ -162,8 +166,9 @@ impl Transport {
     /// Queues a user message for its handlers. `by` is the instance number of the node that encrypted the
     /// packet, if known.
     ///
-    /// If the sender is not a verified member, handlers of untyped messages see only its address. Handlers of
-    /// typed messages see the name that the sender claims, unless that name belongs to a member.
+    /// If the sender is not a verified member, handlers of untyped messages see only the sender's address.
+    /// Handlers of typed messages see the sender name given in the packet, unless that name belongs to a
+    /// member.
     pub(super) fn queue_user_message(&self, message: Direct, addr: SocketAddr, by: u64) {
         let node = &self.node;
         if message.to.as_ref().is_some_and(|to| node.view.borrow().local().id != *to) {
@@ -185,8 +190,8 @@ impl Transport {
         backlog.put(node, message, senders);
     }
 
-    /// Pings `member` to verify that the packet's source address `addr` belongs to it, and then queues the
-    /// packet.
+    /// Pings `member` to verify that the packet's source address `addr` belongs to that member, and then
+    /// queues the packet.
     fn verify_sender(&self, proofs: Rc<Mutex<()>>, member: Arc<Member>, message: Direct, addr: SocketAddr) {
         let (node, state) = (self.node.clone(), self.state.clone());
         self.node.spawn("sender", async move {

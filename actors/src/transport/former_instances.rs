@@ -21,15 +21,17 @@ const MAX_INSTANCES: usize = 4;
 /// The intended recipient of a packet that cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Addressee {
-    /// A previous instance of this node.
+    /// The packet is for a previous instance of this node.
     Former,
-    /// Possibly a previous instance, which this node may not know yet because it has just started.
+    /// The packet may be for a previous instance of this node. This node has only just started, so it may not
+    /// have learned of all its previous instances yet.
     PossiblyFormer,
-    /// No instance of this node.
+    /// The packet is not for any instance of this node.
     Nobody,
 }
 
-/// The previous instances of this node, each with the time at which this node learned of it.
+/// This node's previous instances, that is, its earlier starts. Each is stored with the time at which this
+/// node learned of it.
 pub(crate) struct FormerInstances {
     start: Instant,
     runs: Vec<(u64, Instant)>,

@@ -37,7 +37,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Sends a command to the node at `addr`, and returns that node's status.
+/// Sends a key rotation command to the node at `addr`, and returns that node's rotation status.
 pub(crate) async fn send(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -71,7 +71,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Receives and executes a peer's command.
+/// Receives a key rotation command from a peer and executes it.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -117,11 +117,11 @@ pub(crate) async fn serve(
     stream.write(&[&native::encode_standing(&status)]).await
 }
 
-/// Sends the current key and label to a node that joined with an outdated key or label, because other members
-/// would reject the outdated values.
+/// Sends the current key and cluster label to a node that joined with an outdated key or label, because other
+/// members would reject the outdated values.
 ///
-/// If the joining node's operator has configured both the old and the new value, as during a manual rotation,
-/// that node keeps its current setting.
+/// The joining node keeps its setting if its operator has configured both the old and the new value, as
+/// happens during a manual rotation.
 pub(crate) fn hand_over(
     node: &Rc<TransportNode>,
     open: &Rc<StreamLimits>,

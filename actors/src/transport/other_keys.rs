@@ -1,13 +1,13 @@
-//! Tries this node's other keys when peers reject the key that it is using.
+//! Tries this node's other encryption keys when peers reject the key that it is currently using.
 //!
-//! The key in use was set by the last rotation that reached this node. That key may be wrong, because the
-//! rotation may have continued without this node. The operator may also have corrected the configuration, or
-//! added the key of a rotation that this node missed.
+//! The current key was set by the last key rotation that reached this node. That key may be wrong, because
+//! the rotation may have continued without this node. The operator may also have corrected the configuration,
+//! or added the key from a rotation that this node missed.
 //!
-//! The correct key is the one that peers accept. If a node has no live peers and its key is rejected, it
-//! sends one encrypted ping with each of its other keys. Only a peer that has the same key can answer. Until
-//! a peer answers, the configured key is not used to send or accept anything else. A key that was replaced on
-//! this node is never tried, because it may have been stolen.
+//! The correct key is the one that peers accept. If this node has no live peers and its current key is
+//! rejected, it sends one encrypted ping with each of its other keys. Only a peer that has the same key can
+//! answer such a ping. Until a peer answers, a configured key that is being tried is not used for any other
+//! traffic. A key that was replaced on this node is never tried, because it may have been stolen.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,17 +22,17 @@ use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, answers_ping, dial};
 use crate::transport::TransportNode;
 
-/// Returns the keys to try after a peer has rejected the key in use. The list is empty if this node has live
-/// peers, because the key in use must then be correct.
+/// Returns the keys to try after a peer has rejected this node's current key. Returns no keys if this node
+/// has live peers, because the current key must then be correct.
 pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
     let ring = node.credentials.keyring.as_ref();
     let ring = ring.filter(|_| node.credentials.encrypts() && node.view.borrow().alive_count() == 1);
     ring.map(Keyring::others).unwrap_or_default()
 }
 
-/// Tries this node's other keys after the node at `addr` has rejected the key `refused`, and switches to the
-/// first key that the peer accepts. Returns true if the primary key has changed, so that the caller should
-/// retry.
+/// Tries this node's remaining encryption keys after the node at `addr` has rejected the key `refused`.
+/// Switches to the first key that the peer accepts. Returns true if the primary key has changed, in which
+/// case the caller should retry.
 pub(crate) async fn try_other_keys(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,

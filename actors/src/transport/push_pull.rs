@@ -7,11 +7,12 @@
 //! dialler  -> acceptor:  confirmation (empty), or a refusal   (only for a tentative join)
 //! ```
 //!
-//! Both sides must consent to a join. Without the confirmation, a node whose application refuses the join
-//! would still be listed as a member of that cluster. The accepting side therefore merges the joining node's
-//! state only after the confirmation.
+//! Both sides must consent to a join, so the accepting side merges the joining node's state only after the
+//! joining node has confirmed the join. Otherwise, the cluster would list the joining node as a member even
+//! if that node's application had refused the join.
 //!
-//! An exchange of [`differences`] takes two such round trips on one stream.
+//! A push/pull that exchanges only the [`differences`] between two membership tables takes two round trips on
+//! one stream.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -53,7 +54,7 @@ const READ_PER_TURN: usize = 1024;
 const MAX_UNKNOWN_DEAD: usize = 256;
 
 /// Runs a push/pull with the node at `addr`, and returns that node's ID once its state is merged. If the peer
-/// refuses this node's key, the [other keys](other_keys) are tried.
+/// rejects this node's current encryption key, this node tries its [other keys](other_keys).
 pub(crate) async fn push_pull(
     node: &Rc<TransportNode>,
     permit: StreamPermit,
@@ -105,8 +106,8 @@ pub(crate) async fn push_pull(
     Ok(id)
 }
 
-/// Returns the parts of this node's first push/pull message, and whether a confirmation must follow the
-/// peer's answer.
+/// Builds the first message that this node sends in a push/pull, as three byte buffers. The returned flag is
+/// true if this node must confirm the join after the peer has replied.
 async fn own_part(
     node: &Rc<TransportNode>,
     why: PushPull,
@@ -241,8 +242,8 @@ fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamErr
     }
 }
 
-/// Returns a state that contains only this node's record, for exchanges in which only the peer's state
-/// matters.
+/// Returns a membership state that contains only this node's own member record. Used for push/pulls in which
+/// this node only needs to receive the peer's state.
 fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
     let local = node.view.borrow().local().clone();
     let (from, versions) = (local.id.clone(), local.versions);
@@ -253,10 +254,10 @@ fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
     OwnBytes { header, members: members.into() }
 }
 
-/// Returns the dead members that the node at `addr` lists but that this node has never seen.
+/// Returns the dead members that are known to the node at `addr` but unknown to this node.
 ///
-/// Gossip about a death does not reach nodes that join later, but full states include dead members. The
-/// peer's state is not merged.
+/// The members are read from the peer's full membership state, because gossip about a death does not reach
+/// nodes that join later. The peer's state is not merged.
 pub(crate) async fn unknown_dead(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -280,7 +281,7 @@ pub(crate) async fn unknown_dead(
 }
 
 /// Logs that a peer has rejected this node. The log line includes the label or key that this node used,
-/// because the peer's rejection message does not.
+/// because the peer's rejection message does not include them.
 fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
     let (own, who) = (node.credentials.read(), Subject::At(addr));
     let used = match refusal {
@@ -306,8 +307,8 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
     );
 }
 
-/// Returns the ID of the node that sent the state `peer`. If the state has no sender name, the sender's
-/// address is used as the name.
+/// Returns the ID of the node that sent the membership state `peer`. If the state does not include the
+/// sender's name, the sender's address is used as the name.
 fn named(peer: &State, addr: SocketAddr) -> NodeId {
     match &peer.header.from {
         id if id.is_anybody() => NodeId::new(addr.to_string(), NodeId::ANY_RUN),
@@ -315,10 +316,11 @@ fn named(peer: &State, addr: SocketAddr) -> NodeId {
     }
 }
 
-/// Parses a full state, yielding between batches so that a large state does not block other tasks.
+/// Parses a peer's full membership state, yielding between batches so that a large state does not block other
+/// tasks.
 ///
-/// Records that this node already has are skipped, except in a join, where the application may want to see
-/// all records.
+/// Member records that this node already has are normally skipped. During a join they are kept, because the
+/// application may want to see all records.
 async fn read(
     node: &Rc<TransportNode>,
     bytes: Bytes,
@@ -372,8 +374,8 @@ async fn ask<T>(
     answer.await.map_err(|_| StreamError::Unserved)
 }
 
-/// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if there are
-/// none or the request gets no reply.
+/// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
+/// is shared or if the actor does not reply.
 async fn export(node: &Rc<TransportNode>, joining: bool) -> Bytes {
     if node.shares.load(Relaxed) == 0 {
         return Bytes::new();

@@ -97,8 +97,8 @@ impl Transport {
         }
     }
 
-    /// Returns whether a packet that cannot be decrypted was, or may have been, addressed to a previous
-    /// instance of this node, and logs the packet if so. If this returns false, the packet may be forged.
+    /// Returns whether an undecryptable packet may have been addressed to a previous instance of this node.
+    /// If so, the packet is logged. If not, the packet may be forged.
     fn is_for_former_instance(&self, datagram: &mut [u8], from: SocketAddr) -> bool {
         let (node, who) = (&self.node, Subject::At(from));
         let member = || node.logs.member(&who);
@@ -212,9 +212,9 @@ impl Transport {
 
     /// Passes a received message to the actor that is responsible for it.
     ///
-    /// To prevent amplification attacks, a request is handled only if the response fits into `allowance`, the
-    /// response budget for this datagram. Messages that no actor would use are dropped here, to avoid waking
-    /// an actor needlessly.
+    /// `allowance` limits how much this node may send in response to the datagram. To prevent amplification
+    /// attacks, a request is handled only if its response fits within that limit. Messages that no actor
+    /// would use are dropped here, to avoid waking an actor needlessly.
     fn dispatch(
         &self,
         message: Message,
@@ -336,7 +336,7 @@ impl Transport {
     /// Queues a message that reports this node as suspect or dead.
     ///
     /// The inbox keeps only the report with the highest incarnation. Reports that this node would ignore are
-    /// therefore filtered out here, so that they cannot displace a report that it must refute.
+    /// therefore filtered out first. Otherwise, such a report could displace one that this node must refute.
     fn queue_accusation(&self, incarnation: u32, accusation: ToState) {
         let own = self.node.view.borrow().local().incarnation;
         match incarnation.checked_sub(own) {

@@ -42,9 +42,9 @@ impl Transport {
         Ok(())
     }
 
-    /// Returns the member with the ID `claimed`, whether or not it is alive, if the packet verifiably came
-    /// from that member. The packet must have been encrypted by that member's instance, or sent from one of
-    /// the member's known addresses.
+    /// Returns the member with the ID `claimed` if the packet verifiably came from that member. The member
+    /// need not be alive. A packet is verified if that member's instance encrypted it, or if it was sent from
+    /// one of the member's known addresses.
     fn verified_sender(
         &self,
         claimed: &NodeId,

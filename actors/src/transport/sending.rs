@@ -1,4 +1,5 @@
-//! Sends user datagrams, and sends and applies pause requests for backpressure.
+//! Sends user datagrams. For backpressure, this module also asks peers to pause their user datagrams, and
+//! honours such requests from peers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,8 +27,8 @@ const MAX_BATCH_PACKETS: usize = 16;
 /// Maximum number of bytes per send call, which is about the size of the largest datagram.
 const MAX_BATCH_BYTES: usize = 65_000;
 
-/// Maximum time for which a peer can ask this node to stop sending it user datagrams. Longer requests are
-/// shortened to this value.
+/// Maximum duration of a pause in user datagrams that a peer can request from this node. If a peer requests a
+/// longer pause, the pause is shortened to this value.
 const MAX_PAUSE_DURATION: Duration = Duration::from_millis(20);
 
 impl Transport {

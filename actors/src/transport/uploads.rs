@@ -48,7 +48,7 @@ const MAX_PIECE_SIZE: usize = 64 * 1024;
 const MAX_PREFIX_LEN: usize = 1024;
 
 /// A flag bit in the byte that stores the length of the message KIND. If the bit is set, the next frame
-/// contains the schema of the upload's head message and result type.
+/// contains a schema. That schema describes the upload's head message and the handler's result type.
 const HAS_SCHEMA: u8 = 0x80;
 
 /// Maximum time for which either side of an upload may send nothing before the upload times out.
@@ -77,9 +77,10 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
     drop(permit);
 }
 
-/// Sends an upload's head message and then its body, and returns the handler's response. `may_have_arrived`
-/// is set to true when writing of the head starts, because the peer may receive the upload from that point
-/// on.
+/// Sends an upload's head message and then its body, and returns the handler's response.
+///
+/// `may_have_arrived` is set to true as soon as this function starts writing the head, because from then on
+/// the peer may receive the upload.
 async fn transfer(
     node: &Rc<TransportNode>,
     to: &NodeId,
@@ -115,7 +116,8 @@ async fn transfer(
     Ok(answers::decode(how, answer.slice(1..)))
 }
 
-/// Sends the pieces of a body until the answer arrives, which may happen before the body ends.
+/// Sends an upload's body piece by piece until the handler's response arrives. The response may arrive before
+/// the whole body has been sent.
 async fn send_body(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -219,8 +221,8 @@ async fn begin(
     ))
 }
 
-/// Passes the pieces of a body to its handler. Returns the handler's answer if it arrives before the body
-/// ends.
+/// Receives an upload's body and passes it to the handler piece by piece. If the handler responds before the
+/// body ends, returns that response.
 async fn receive_body(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,

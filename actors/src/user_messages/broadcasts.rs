@@ -1,4 +1,4 @@
-//! Duplicate detection for user broadcasts, and the choice between datagrams and streams.
+//! Detects duplicate user broadcasts, and decides whether a broadcast is sent in datagrams or over streams.
 
 use std::cell::RefCell;
 
@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::node_context::NodeShared;
 use crate::runtime::Core;
 
-/// The set of broadcasts that this node has received. The Delegates actor adds entries, and the Transport and
-/// BroadcastQueue actors check them to avoid requesting a broadcast again.
+/// The set of broadcasts that this node has received. The Delegates actor adds entries. The Transport and
+/// BroadcastQueue actors consult the set so that they do not request a broadcast that has already arrived.
 #[derive(Default)]
 pub(crate) struct SeenBroadcasts(RefCell<DuplicateFilter>);
 

@@ -1,7 +1,8 @@
 //! Dispatches incoming messages and uploads to their handlers.
 //!
-//! Peers may know of a handler as soon as the application has registered it, which can be before Delegates
-//! has processed the registration. If no handler is found, pending registrations are therefore applied first.
+//! Peers may send messages to a handler as soon as the application has registered it, even if the Delegates
+//! actor has not processed the registration yet. If no handler is found for a message, pending registrations
+//! are therefore applied before the message is rejected.
 
 use std::rc::Rc;
 

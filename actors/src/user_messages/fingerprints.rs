@@ -29,8 +29,8 @@ use crate::send_queues::answers::HandlerResult;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage};
 
-/// The message KIND that is used to request a schema from a peer. The request's payload is a KIND with its
-/// type fingerprint, and the response is the schema of that type.
+/// The message KIND that is used to request a schema from a peer. The request's payload identifies a message
+/// type by its KIND and type fingerprint. The response is the schema of that type.
 pub(super) const DESCRIBE: &str = "memberlist.describe/1";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

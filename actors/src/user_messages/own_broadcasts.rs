@@ -55,15 +55,16 @@ impl Broadcast {
 ///
 /// - A relayed broadcast is finished when the relaying members have acknowledged it, or after one second
 ///   without their acknowledgements.
-/// - A broadcast over streams is finished when every member has received it or has proved unreachable.
-///   Unreachable members are counted as `undelivered`.
+/// - A broadcast over streams is finished when every member has received it or has proved unreachable. Each
+///   unreachable member is counted in the metrics as `undelivered`.
 /// - A gossiped broadcast is finished when it reaches the retransmit limit. If gossip and probes are
-///   disabled, it stays queued until peers contact this node.
+///   disabled, the broadcast stays queued until peers contact this node.
 ///
-/// Members can refuse a broadcast that is sent over streams. `Never` with `TooLarge`, `Undecodable` or `Busy`
-/// means that at least one member refused the broadcast, although other members may have received it. The log
-/// names the member that refused. `Never(NoHandler)` means that no member has a handler for the broadcast.
-/// Refusals of datagrams are not reported.
+/// Members can reject a broadcast that is sent over streams. The error `Never` with the cause `TooLarge`,
+/// `Undecodable` or `Busy` means that at least one member rejected the broadcast, although other members may
+/// have received it. The log names the member that rejected the broadcast. The error `Never(NoHandler)` means
+/// that no member has a handler for the broadcast. If a broadcast is sent in datagrams, rejections are not
+/// reported.
 #[derive(Debug)]
 #[doc(alias = "broadcast outcome")]
 pub struct Spread(pub(crate) Outcome);

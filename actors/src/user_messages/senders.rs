@@ -1,11 +1,12 @@
-//! Sender verification, which prevents other nodes from impersonating a member. The same rule applies to
+//! Sender verification, which prevents other nodes from impersonating a member. The rules below apply to
 //! datagrams, links and uploads.
 //!
-//! An encrypted message is trusted to come from the member that it names. A datagram must be encrypted by
-//! that member's instance, whereas a stream may come from any holder of the key.
+//! An encrypted message is trusted to come from the member that it names as its sender. A datagram must be
+//! encrypted by that member's instance, whereas a stream may come from any node that has the encryption key.
 //!
 //! An unencrypted message must come from the member's advertised address, or from an address that has
-//! answered a ping to the advertised address. If the source address is not known yet, the member is pinged.
+//! answered a ping sent to the advertised address. If the source address is not known yet, this node pings
+//! the member to verify it.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -27,7 +28,7 @@ const MAX_PING_ATTEMPTS: usize = 3;
 pub(crate) struct Senders(RefCell<SenderAddresses>);
 
 impl Senders {
-    /// Records that a ping to `pinged` was answered from the address `from`.
+    /// Records that the ack for a ping sent to the address `pinged` came from the IP address `from`.
     pub(crate) fn answered(&self, pinged: SocketAddr, from: IpAddr) {
         self.0.borrow_mut().answered(pinged, from);
     }

@@ -22,7 +22,7 @@ impl AnswerSink for ThreadAnswers {
 }
 
 impl ThreadAnswers {
-    /// Waits for the given number of answers.
+    /// Waits until `questions` responses have been recorded, and returns them.
     async fn to(&self, questions: usize) -> Vec<(u64, HandlerResult, ThreadId)> {
         loop {
             let more = self.more.notified();
@@ -55,7 +55,7 @@ impl Handler<Number> for StoppingCounter {
     }
 }
 
-/// Starts a node with a counter on a separate thread, and sends the counter 1,000 requests.
+/// Starts a node whose counting handler runs on a separate thread, and sends 1,000 requests to that handler.
 async fn ask_elsewhere(last: u32) -> (TestNode, Arc<ThreadAnswers>, Arc<Mutex<Vec<u32>>>, Arbiter) {
     let (node, answers, arbiter) = (node().await, Arc::<ThreadAnswers>::default(), Arbiter::new());
     let seen = Arc::<Mutex<Vec<u32>>>::default();
@@ -126,7 +126,8 @@ fn stopped_handler_on_another_thread_fails_each_request_once() {
     });
 }
 
-/// A handler that blocks its thread on each number below 10 until the test releases it.
+/// A test handler that blocks its thread whenever it receives a number below 10. The thread stays blocked
+/// until the test releases it.
 struct Blocker {
     seen: Arc<Mutex<Vec<u32>>>,
     resume: mpsc::Receiver<()>,

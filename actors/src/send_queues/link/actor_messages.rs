@@ -8,13 +8,13 @@ messages! {
     /// A message to the PeerLink of one peer.
     ToLink;
 
-    /// Requests a connection, because a message has been queued for it. Sent by the code that queues the
-    /// message.
+    /// Asks the actor to establish the given connection, because a message has been queued for that
+    /// connection. Sent by the code that queues the message.
     "wanted" Wanted(Carrier),
     /// Reports that a connection has been established. Sent by the connection's task.
     "up" Up(Carrier),
-    /// Reports that a connection has ended. `up` is the time at which it was established, or `None` if it
-    /// never was. Sent by the connection's task.
+    /// Reports that a connection has ended. `up` is the time at which the connection was established, or
+    /// `None` if connecting failed. Sent by the connection's task.
     "ended" Ended { carrier: Carrier, up: Option<std::time::Instant> },
     /// Reports that the peer is alive or has a new address. Sent by NodeState.
     "alive" Alive,

@@ -1,5 +1,6 @@
-//! Logs undelivered messages whose sender cannot learn which peer missed them. These are broadcasts, and
-//! messages sent through a `Recipient`, which cannot return an error.
+//! Logs undelivered messages in cases where the sender cannot learn which peer missed the message. This
+//! applies to broadcasts. It also applies to messages sent through a `Recipient`, because a `Recipient`
+//! cannot return a delivery error.
 
 use std::fmt::Display;
 
@@ -35,7 +36,8 @@ pub(super) fn log_lost(
     }
 }
 
-/// Counts a broadcast that could not be queued for a member, and returns its outcome.
+/// Handles a broadcast that could not be queued for the member `to`. Counts the failure in the metrics, and
+/// returns the delivery outcome that corresponds to `error`.
 pub(crate) fn not_queued(core: &Core, to: &NodeId, error: &SendError) -> NotSent {
     core.counters.drop(DropReason::Undelivered);
     let why = NotSent::Never(match error {

@@ -19,8 +19,8 @@ use crate::send_queues::delivery::DeliveryReport;
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageKind {
-    /// A one-way message for the named handler. If the name's KIND is empty, the message consists of untyped
-    /// bytes.
+    /// A one-way message for the named handler. If the KIND in the handler name is empty, the message
+    /// consists of untyped bytes.
     Tell(HandlerName<'static>),
     /// A request for the named handler, with the deadline for the response.
     Ask(HandlerName<'static>, Instant),
@@ -30,10 +30,11 @@ pub(crate) enum MessageKind {
 }
 
 impl MessageKind {
-    /// Appends the frame header for a message with a payload of `len` bytes that is sent at `at`.
+    /// Appends the frame header for a message. `len` is the payload size in bytes, `at` is the send time, and
+    /// `room` is scratch space for the handler's name.
     ///
-    /// A request carries its deadline, as a time on the peer's clock if that clock is known, and otherwise as
-    /// a relative timeout. `room` is scratch space for the handler's name.
+    /// The header of a request includes the request's deadline. If the peer's clock is known, the deadline is
+    /// a time on that clock. Otherwise, it is a relative timeout.
     pub(crate) fn begin_frame(
         self,
         (lane, number): (Lane, u64),
@@ -113,7 +114,7 @@ pub(super) struct LostMessage {
     pub(super) of: Option<FindType>,
 }
 
-/// Messages whose outcomes are reported after the link's lock is released.
+/// Completed messages, collected so that their outcomes can be reported after the link's lock is released.
 pub(super) type EndedMessages = Vec<EndedMessage>;
 
 /// Converts a delivery outcome into the result that the sender receives.
@@ -130,8 +131,9 @@ pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
     }
 }
 
-/// Creates a stand-in handshake reply for a peer that does not perform the link handshake or send
-/// acknowledgements. Messages that were still in flight get an unknown outcome.
+/// Creates a substitute handshake reply for a peer that supports neither the link handshake nor
+/// acknowledgements. With this reply, the outcome of any message that was still in flight is reported as
+/// unknown.
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
     let heard = |next| ReceivedRange { next, refused: Vec::new() };
     let lanes = hello.lanes.iter().map(|sent| heard((sent.first == sent.next).then_some(sent.next)));

@@ -14,17 +14,18 @@ const DRIFT: u32 = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerClock {
     reading: u64,
-    /// The time at which the reading arrived.
+    /// The local time at which the reading of the peer's clock arrived.
     at: Instant,
 }
 
 impl PeerClock {
-    /// Creates an estimate from the first reading, which arrived at `at`.
+    /// Creates an estimate from the first reading of the peer's clock. `at` is the local time at which the
+    /// reading arrived.
     pub(super) fn new(reading: u64, at: Instant) -> Self {
         Self { reading, at }
     }
 
-    /// Returns the lower bound on the peer's clock at `time`.
+    /// Returns a lower bound on the value of the peer's clock at the local time `time`.
     pub(super) fn at(&self, time: Instant) -> u64 {
         let since = time.saturating_duration_since(self.at);
         let before = self.at.saturating_duration_since(time);
@@ -32,9 +33,10 @@ impl PeerClock {
         self.reading.saturating_add(since as u64).saturating_sub(before as u64)
     }
 
-    /// Updates the estimate with a clock reading that arrived in the reply to a ping. The previous estimate
-    /// is clamped to the range that is consistent with the new reading, because the peer's clock may have
-    /// stopped while its host was suspended.
+    /// Updates the estimate with a reading of the peer's clock that arrived in the reply to a ping.
+    ///
+    /// The previous estimate is clamped to the range of values that the new reading allows. This is necessary
+    /// because the peer's clock may have stopped while the peer's host was suspended.
     pub(super) fn update(&mut self, reading: u64, at: Instant, round_trip: Duration) {
         let latest = reading.saturating_add(round_trip.as_millis() as u64 + 1);
         *self = Self { reading: self.at(at).clamp(reading, latest), at };

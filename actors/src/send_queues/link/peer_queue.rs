@@ -48,8 +48,8 @@ struct LinkConnection {
     up: bool,
     /// Whether the PeerLink actor has already been asked to establish this connection.
     asked: bool,
-    /// The sequence number of the last connection of this kind (main or bulk) whose handshake the peer
-    /// accepted.
+    /// The sequence number of the most recent connection whose handshake the peer accepted. The main and bulk
+    /// connections each track this number separately.
     welcomed: u64,
     /// Whether a message was acknowledged since PeerLink last checked.
     progress: bool,
@@ -85,14 +85,14 @@ pub struct LinkStatus {
 struct LinkState {
     out: LinkSender<OutboundMessage>,
     requests: PendingRequests,
-    /// Sequence number of the next expected answer.
+    /// The sequence number of the next response that this node expects from the peer.
     answers: u64,
     connections: [LinkConnection; 2],
     /// The sequence number of the link's most recent connection. It increases with each handshake.
     connection: u64,
     /// The peer's message size limits, once known.
     limits: Option<Limits>,
-    /// The estimate of the peer's clock, if the peer sends readings.
+    /// The estimate of the peer's clock. `None` if the peer has not sent any clock readings.
     clock: Option<PeerClock>,
     /// The message kinds that the peer has asked this node to stop sending for now.
     paused: Vec<Box<str>>,
@@ -229,8 +229,8 @@ impl Link {
         self.lock().connections[carrier as usize].up
     }
 
-    /// Returns whether the connection is needed, because messages are queued or replies are expected. If not,
-    /// queueing the next message asks the PeerLink actor for a connection again.
+    /// Returns whether the connection is needed, which is the case if messages are queued or responses are
+    /// expected. If this returns false, the PeerLink actor is notified again when the next message is queued.
     pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
         // Answers and resume frames arrive over the main connection.
@@ -263,8 +263,8 @@ impl Link {
         std::mem::take(&mut self.lock().connections[carrier as usize].progress)
     }
 
-    /// Records that the peer is gone, and notifies PeerLink. The cause is stored in the link so that it
-    /// survives a restart of PeerLink.
+    /// Records that the peer is gone, and notifies the PeerLink actor. `cause` is the reason why the peer is
+    /// gone. It is stored in the link so that it survives a restart of the actor.
     pub(crate) fn leave(&self, cause: Cause) {
         self.lock().gone.get_or_insert(cause);
         let _ = self.inbox.push_unbounded(ToLink::Gone);
@@ -350,7 +350,8 @@ impl Link {
         .await;
     }
 
-    /// Applies an acknowledgement from the peer. Returns whether it covers any new messages.
+    /// Applies an acknowledgement from the peer. Returns whether it covers any messages that had not been
+    /// acknowledged before.
     pub(crate) fn acknowledged(
         &self,
         core: &Core,
@@ -372,7 +373,7 @@ impl Link {
         self.lock().status.rtt = Some(rtt);
     }
 
-    /// Returns the estimate of the peer's clock, if the peer sends readings.
+    /// Returns the estimate of the peer's clock, or `None` if the peer has not sent any clock readings.
     pub(crate) fn clock(&self) -> Option<PeerClock> {
         self.lock().clock
     }
@@ -386,8 +387,8 @@ impl Link {
         }
     }
 
-    /// Removes the requests that have expired or that no caller is waiting for, and the messages that have
-    /// been cancelled.
+    /// Removes cancelled messages from the queue. Also removes requests that have expired or whose caller has
+    /// stopped waiting.
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
             state.requests.retain(|_, reply| !reply.is_closed());
@@ -425,8 +426,8 @@ impl Link {
         })
     }
 
-    /// Calls `change` on the link's state while holding the lock. The outcomes of any messages that `change`
-    /// completes are counted, and are reported to their senders after the lock is released.
+    /// Locks the link's state and calls the closure `change` on it. If the closure completes any messages,
+    /// their outcomes are counted, and are reported to the senders after the lock is released.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();

@@ -25,27 +25,28 @@ use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
 
-/// Maximum number of type descriptions per connection. A type that is sent to several handlers is counted
-/// once for each. `MAX_BYTES` separately limits the total size of the distinct schemas. Beyond either limit,
-/// messages of new types are sent without a description and are not type-checked.
+/// Maximum number of type descriptions (schemas) that may be sent on one connection. A type counts once for
+/// each handler that it is sent to. `MAX_BYTES` separately limits the total size of the distinct schemas.
+/// Once either limit is reached, messages of new types are sent without a schema and are not type-checked.
 const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
 /// Maximum number of type mismatches that a node remembers to avoid logging the same mismatch twice.
 const MAX_LOGGED: usize = 4096;
 
-/// The types that have been described to the peer on one connection.
+/// The message types whose schemas have been sent to the peer on one connection.
 #[derive(Default)]
 pub(crate) struct SentTypes {
     /// Whether the peer supports schemas.
     is_enabled: bool,
-    /// The type of the previous message, which is usually also the type of the next.
+    /// The type of the most recently sent message. It is cached because the next message usually has the same
+    /// type.
     last: Option<Sent>,
-    /// Indexes into `current`, by described type and handler number.
+    /// Maps a message type and handler number to the index of the corresponding entry in `current`.
     index_by_type: BTreeMap<Sent, usize>,
-    /// Indexes into `current`, by handler name.
+    /// Maps a handler name to the index of the corresponding entry in `current`.
     names: BTreeMap<HandlerName<'static>, usize>,
-    /// For each of the peer's handlers, the message type that was described to it most recently.
+    /// The message type whose schema was most recently sent for each of the peer's handlers.
     current: Vec<Sent>,
     types: Vec<MessageType>,
     bytes: usize,
@@ -101,8 +102,8 @@ impl SentTypes {
         self.types.iter().map(MessageType::kind).find(|known| *known == kind)
     }
 
-    /// Returns the first type sent under `kind` that is incompatible with `served`, the schema that the
-    /// peer's handler expects, together with the mismatch.
+    /// Finds the first message type sent under `kind` that is incompatible with `served`, the schema that the
+    /// peer's handler expects. Returns that type and a description of the mismatch.
     pub(super) fn differing(&self, kind: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
         let of_kind = self.types.iter().filter(|of| of.kind() == kind);
         let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
@@ -110,7 +111,7 @@ impl SentTypes {
     }
 }
 
-/// The types that a peer has described on a connection, for each handler.
+/// The message types whose schemas a peer has sent on one connection, grouped by local handler.
 #[derive(Default)]
 pub(crate) struct ReceivedTypes {
     handlers: RefCell<BTreeMap<Box<str>, Described>>,
@@ -120,31 +121,31 @@ pub(crate) struct ReceivedTypes {
     bytes: Cell<usize>,
     /// The number of type descriptions that are stored for this connection.
     count: Cell<usize>,
-    /// A cache of the handlers that are known to be compatible with the type that the peer currently sends
-    /// them. Each entry is the handler's message type and its handler number.
+    /// A cache of the local handlers that are known to accept the message type that the peer currently sends
+    /// them. Each entry consists of a handler's message type and its handler number.
     compatible: RefCell<BTreeSet<(TypeId, u64)>>,
     /// The most recently used entry of `compatible`. Consecutive messages are usually for the same handler.
     last: Cell<Option<(TypeId, u64)>>,
-    /// The node's handler registration count at the last lookup. If the count changes, the compatibility
-    /// cache is cleared.
+    /// The total number of handler registrations on this node, as of the last compatibility check. When that
+    /// number changes, the `compatible` cache is cleared.
     registrations: Cell<u64>,
-    /// The handlers whose message type is incompatible with the peer's, and about which the peer has not been
-    /// notified yet.
+    /// The local handlers whose message type is incompatible with the type that the peer sends. An entry is
+    /// removed once the peer has been notified of the mismatch.
     differing: RefCell<Vec<(Box<str>, MessageType)>>,
 }
 
-/// A type that the peer has described.
+/// A message type whose schema the peer has sent.
 struct ReceivedType {
     schema: Rc<[u8]>,
     /// The local type with which this schema was last compared, and the result of that comparison.
     compared: Option<(TypeId, Compatibility)>,
 }
 
-/// The types that were described for one handler.
+/// The message types whose schemas the peer has sent for one local handler.
 #[derive(Default)]
 struct Described {
     types: Vec<ReceivedType>,
-    /// Index of the type of the messages that are currently arriving.
+    /// The index of the type that the peer is currently using for its messages to this handler.
     current: usize,
 }
 
@@ -153,7 +154,8 @@ struct Described {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Compatibility {
     Nothing,
-    /// Only one-way messages, because the result types are incompatible.
+    /// The handler can accept one-way messages but not requests, because the peer expects an incompatible
+    /// result type.
     Messages,
     All,
 }
@@ -228,8 +230,9 @@ impl ReceivedTypes {
         compatibility > if is_request { Compatibility::Messages } else { Compatibility::Nothing }
     }
 
-    /// Returns whether the handler can accept one-way messages and requests of the type that the peer most
-    /// recently described for it.
+    /// Compares the handler's message type with the schema that the peer most recently sent for that handler.
+    /// The result states whether the handler can accept one-way messages, and whether it can also accept
+    /// requests.
     fn compatibility(
         &self,
         core: &Core,
@@ -310,8 +313,8 @@ impl ReceivedTypes {
         compatibility
     }
 
-    /// Calls `send` with the local handler's schema for each type mismatch that has not been reported to the
-    /// peer yet.
+    /// Reports new type mismatches to the peer. For each mismatch, calls `send` with a frame that contains
+    /// the local handler's schema.
     pub(crate) fn send_differing(&self, mut send: impl FnMut(TypeFrame<'_>)) {
         if !self.differing.borrow().is_empty() {
             for (name, served) in self.differing.take() {

@@ -14,9 +14,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{FramedStream, MAX_PING, StreamError};
 
-/// Minimum and maximum number of bytes of memory that are reserved at a time while a frame is read. Within
-/// this range, each reservation matches the amount already received, so a peer cannot exhaust memory merely
-/// by announcing a large frame.
+/// The minimum and maximum size of one memory reservation while a frame is being read, in bytes. Within this
+/// range, each reservation equals the number of bytes received so far. A peer therefore cannot exhaust memory
+/// merely by announcing a large frame.
 pub(super) const RESERVE_STEP: std::ops::RangeInclusive<usize> = 16 * 1024..=512 * 1024;
 
 /// Number of bytes of a large frame that are read or written before the task yields. Processing this many
@@ -169,7 +169,8 @@ impl FramedStream<'_> {
         Ok(len)
     }
 
-    /// Reads a body in compressed blocks. Returns their length on the wire.
+    /// Reads a frame body that consists of compressed blocks. Returns the total size of the blocks on the
+    /// wire, in bytes.
     async fn blocks(
         &mut self,
         len: usize,

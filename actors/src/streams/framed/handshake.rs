@@ -18,14 +18,14 @@ use super::{FramedStream, StreamError, unless_preempted};
 use crate::metrics::up;
 use crate::streams::limits::StreamPermit;
 
-/// The factor by which a stream's timeout is shortened while a refusal is being sent to the peer.
+/// While a refusal message is being sent to the peer, the stream's timeout is divided by this number.
 const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
 
 /// Maximum number of bytes that are read and discarded from a refused peer.
 const MAX_DRAINED: u64 = 1 << 20;
 
-/// Maximum length of a refusal message, in bytes. A peer must send at least this many bytes before a refusal
-/// is sent to it.
+/// Maximum length of the message that tells a peer that its stream was rejected, in bytes. That message is
+/// sent only after the peer has sent at least this many bytes.
 const MAX_REFUSAL: usize = OTHER_WIRE.len();
 
 impl FramedStream<'_> {
@@ -50,7 +50,8 @@ impl FramedStream<'_> {
         self.handshake(kind, opened).await
     }
 
-    /// Performs the handshake with a key that this node does not normally use.
+    /// Performs the handshake on an outgoing stream, encrypting it with `key` instead of the key that this
+    /// node normally uses.
     pub(crate) async fn open_under(&mut self, kind: StreamKind, key: &Key) -> Result<(), StreamError> {
         self.other_key = Some(Encryption::new(std::slice::from_ref(key)));
         self.open_sealed(kind, key.id(), None).await

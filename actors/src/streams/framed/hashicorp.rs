@@ -25,7 +25,8 @@ use super::{FramedStream, MAX_PING, StreamError};
 const MAX_OVERHEAD: usize = 128;
 
 impl FramedStream<'_> {
-    /// Prepares a dialled stream, so that the label is sent before the first message.
+    /// Prepares an outgoing stream in HashiCorp's protocol, so that the cluster label is sent before the
+    /// first message.
     pub(super) fn begin_hashicorp(&mut self) {
         let label = self.node.codec().label().to_owned();
         let mut first = Vec::new();

@@ -19,8 +19,8 @@ use crate::runtime::now;
 use crate::transport::TransportNode;
 
 /// Returns whether the peer belongs to the cluster that this node was in before it restarted. That is the
-/// case if this node knew the peer, or any live member in the peer's state. The check is needed because
-/// another cluster may have reused the same addresses.
+/// case if, before the restart, this node knew either the peer or one of the live members that the peer
+/// lists. The check is needed because another cluster may have reused the same addresses.
 pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State) -> bool {
     let Some(known) = node.joining.last_run.get() else { return false };
     if known.contains(peer.header.from.name()) {
@@ -39,8 +39,8 @@ pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State)
     false
 }
 
-/// Asks the application to approve a join and, if the peer is not yet a member, to admit the peer. Returns
-/// true if the application was asked about the peer and admitted it.
+/// Asks the application to approve a join. If the peer is not yet a member, also asks the application to
+/// admit the peer. Returns true only if the application was asked to admit the peer and agreed.
 pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAddr) -> Result<bool, Refusal> {
     if !node.gated {
         return Ok(false);

@@ -20,25 +20,26 @@ use crate::security::mismatch::refused;
 use crate::streams::{FramedStream, StreamCredentials, StreamError};
 use crate::transport::TransportNode;
 
-/// Maximum size of a refusal, which consists of a code and a reason, in bytes.
+/// Maximum size of the message that rejects a push/pull, in bytes. The message consists of an error code and
+/// a reason.
 const MAX_REFUSAL: usize = 1024;
 
-/// Maximum size, in bytes, of a reply with membership differences that can be sent without reserving memory
-/// from the reply budget.
+/// Size limit for small push/pull replies, in bytes. A reply that lists membership differences and is within
+/// this limit is sent without reserving memory from the budget for replies.
 const SHORT_ANSWER: usize = 64 << 10;
 
 /// Approximate size of a member record with a short name and no tags, in bytes.
 const SHORT_RECORD: usize = 40;
 
-/// A node that has just joined, with the key and label that it used. Even if that key and label are outdated,
-/// they must be used to contact the node.
+/// A node that has just joined, together with the encryption key and cluster label that it used. Streams to
+/// that node must use the same key and label, even if they are outdated.
 pub(crate) struct Joiner {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,
     pub(crate) credentials: StreamCredentials,
 }
 
-/// A peer's push/pull state to which this node has already replied.
+/// The membership state that a peer sent in a push/pull, after this node has replied to it.
 struct Answered {
     peer: State,
     /// The peer's advertised address.
@@ -81,7 +82,8 @@ pub(crate) async fn serve(
     Ok(joiner)
 }
 
-/// Reads a state and replies to it. Returns `None` if the reply is a refusal.
+/// Reads a peer's membership state from the stream and sends this node's reply. Returns `None` if this node
+/// rejected the push/pull.
 async fn answer(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -138,9 +140,10 @@ fn state_size(node: &TransportNode) -> usize {
     (node.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * node.view.borrow().members().len())
 }
 
-/// Waits until `len` bytes can be reserved from the memory budget for push/pull replies. Each join changes
-/// the membership table and so needs a separately encoded reply. Without the budget, a seed that thousands of
-/// nodes join would keep hundreds of replies in memory.
+/// Waits until `len` bytes can be reserved from the memory budget for push/pull replies.
+///
+/// Each join changes the membership table, so each joining node needs a separately encoded reply. Without the
+/// budget, a seed would keep hundreds of replies in memory when thousands of nodes join through it.
 async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     // Time out before the peer does.
     let room =

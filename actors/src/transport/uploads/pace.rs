@@ -7,10 +7,11 @@ use tokio::time::sleep;
 
 use crate::runtime::Core;
 
-/// Number of upload bytes between checks for other traffic.
+/// Number of bytes that an upload transfers before it checks again whether links are carrying small messages.
 const BURST: usize = 64 * 1024;
 
-/// Delay after each burst while there is other traffic. This is the shortest delay that a timer supports.
+/// Delay after each burst of upload data while links are carrying small messages. This is the shortest delay
+/// that a timer supports.
 const THROTTLE_DELAY: Duration = Duration::from_millis(1);
 
 /// The rate limiter for one end of an upload. While links carry small messages, the upload is limited to

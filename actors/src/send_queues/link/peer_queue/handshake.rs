@@ -1,5 +1,5 @@
-//! The handshake of a link's connection. This node sends a hello, and the peer replies with a welcome that
-//! reports the received messages and the peer's size limits.
+//! The handshake of a link's connection. This node sends a hello, and the peer replies with a welcome. The
+//! welcome reports which messages the peer has received and which size limits the peer has.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -74,8 +74,9 @@ impl Link {
 }
 
 impl LinkState {
-    /// Applies the peer's size limits to unsent messages. A message that is too large for its connection
-    /// moves to the bulk connection, or fails. Returns whether any message was moved.
+    /// Applies the peer's size limits to unsent messages. A message that is too large for the main connection
+    /// moves to the bulk connection. A message that is too large for the bulk connection fails. Returns
+    /// whether any message was moved.
     fn apply_limits(&mut self, limits: Limits, ended: &mut EndedMessages) -> bool {
         if self.limits.replace(limits) == Some(limits) {
             return false;

@@ -13,8 +13,9 @@ use crate::runtime::Core;
 use crate::send_queues::link::ToLink;
 use crate::send_queues::link::message::{MessageKind, OutboundMessage};
 
-/// Maximum number of message kinds that a peer can pause at the same time. Pause requests for further kinds
-/// are ignored, so the peer rejects any of those messages that its handlers cannot queue.
+/// Maximum number of message kinds that a peer can pause at the same time. If the peer asks to pause more
+/// kinds, this node keeps sending them. The peer then rejects any messages that do not fit into its handlers'
+/// queues.
 const MAX_PAUSED: usize = 1024;
 
 fn is_of(what: MessageKind, name: HandlerName<'_>) -> bool {
@@ -42,13 +43,14 @@ impl LinkState {
 }
 
 impl Link {
-    /// Returns the seconds since the link was created, a timestamp small enough to store with each message.
+    /// Returns the number of seconds from the link's creation until `at`. This compact timestamp is small
+    /// enough to store with each message.
     pub(super) fn second(&self, at: Instant) -> u32 {
         at.saturating_duration_since(self.since).as_secs() as u32
     }
 
-    /// Stops sending messages of `kind` at the peer's request. They stay queued until the peer resumes that
-    /// kind, and fail if they have waited for `link_window`.
+    /// Stops sending messages of `kind` at the peer's request. The messages stay queued until the peer
+    /// resumes that kind. A message fails if it stays paused for the configured `link_window` duration.
     pub(crate) fn pause(&self, kind: &str, at: Instant) {
         let (mut state, second) = (self.lock(), self.second(at));
         if state.paused.len() >= MAX_PAUSED || state.paused.iter().any(|paused| **paused == *kind) {
@@ -79,7 +81,8 @@ impl Link {
         state.wake_connections();
     }
 
-    /// Fails the messages that have been paused for `link_window`. Returns whether any kind is still paused.
+    /// Fails the messages that flow control has held back for the configured `link_window` duration. Returns
+    /// whether any message kind is still paused.
     pub(crate) fn end_pauses(&self, core: &Core, at: Instant) -> bool {
         let second = self.second(at);
         let window = core.config.link_window.as_secs().max(1);

@@ -14,7 +14,7 @@ use crate::send_queues::answers;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage, outcome};
 
-/// The reply channels of pending requests, by lane and sequence number.
+/// The reply channels of pending requests, keyed by priority class (`Lane`) and sequence number.
 pub(super) type PendingRequests = BTreeMap<(Lane, u64), Reply<Result<Bytes, AskError>>>;
 
 impl Link {
@@ -62,7 +62,8 @@ impl Link {
     }
 }
 
-/// Adds a message to `ended`. If the message is a request that was not delivered, also fails the request.
+/// Adds a completed message to `ended`, the list of outcomes to report. If the message is a request that was
+/// not delivered, also sends an error to the requester.
 pub(super) fn end_message(
     ended: &mut EndedMessages,
     requests: &mut PendingRequests,
