@@ -23,14 +23,15 @@ use crate::entry::Entry;
 /// A name and a message KIND. One actor at a time can claim each pair.
 pub(crate) type ClaimKey = (Arc<str>, Arc<str>);
 
-/// The amount subtracted from the previous claim's priority number if that claim was released gracefully.
-/// `DEATH_STEP` is subtracted instead if the claim's node died.
+/// The step by which a new claim's priority number is lower than that of the previous claim of the same name,
+/// if the previous claim was released gracefully. If the previous claim's node died, the step is
+/// `DEATH_STEP`.
 const GRACEFUL_STEP: u64 = 1;
 const DEATH_STEP: u64 = 1000;
 
-/// The amount added to the previous claim's priority number when fewer than half of the members are
-/// reachable, so that the new claim loses conflicts. If there was no previous claim, `FIRST_MINORITY_PENALTY`
-/// is added to the node's start time instead.
+/// The penalty for claiming a name while fewer than half of the members are reachable. It is added to the
+/// previous claim's priority number, so that the new claim loses conflicts (the lower number wins). If there
+/// was no previous claim, `FIRST_MINORITY_PENALTY` is added to the node's start time instead.
 const MINORITY_PENALTY: u64 = 1000;
 const FIRST_MINORITY_PENALTY: u64 = 1 << 40;
 
@@ -57,7 +58,7 @@ pub(crate) struct EndedClaim {
 /// Tracks which members this node can reach.
 #[derive(Debug)]
 pub(crate) struct Reachability {
-    /// When tracking started.
+    /// When this node started tracking the reachability of members.
     began: Instant,
     /// The number of members that are alive and not suspected, including this node.
     reachable: usize,
@@ -81,11 +82,11 @@ struct LostMember {
 /// The effect of a membership change on claims.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReachabilityChange {
-    /// When this node last received a response from any member that is now suspected or dead. Set only if
-    /// this change reduces the reachable members to fewer than half.
+    /// The estimated start of a partition: the last time that any of the suspected or dead members responded
+    /// to this node. Set only if this membership change leaves fewer than half of the members reachable.
     pub(crate) partitioned_since: Option<Instant>,
-    /// If a suspected or dead member is alive again, the time at which it was first suspected or declared
-    /// dead.
+    /// Set if a suspected or dead member is alive again. Holds the time at which that member was first
+    /// suspected or declared dead.
     pub(crate) returned: Option<Instant>,
 }
 
@@ -162,7 +163,8 @@ impl Reachability {
         self.answers.retain(|id, _| is_known(id));
     }
 
-    /// Returns when a member became unresponsive, if this node saw it as suspected.
+    /// Returns when a member became unresponsive, or `None` if this node never saw the member in the
+    /// suspected state.
     pub(crate) fn unresponsive_since(&self, id: &NodeId) -> Option<Instant> {
         self.lost.get(id).filter(|lost| lost.was_suspected).map(|lost| lost.since)
     }
@@ -190,9 +192,10 @@ impl Reachability {
         (if self.has_half() && self.is_in_touch(last) { majority } else { minority }, minority)
     }
 
-    /// Returns whether any peer has responded since the node of the previous claim became unresponsive. If
-    /// peers exist and none has responded, this node is partitioned, although its membership view does not
-    /// show that yet.
+    /// Returns whether this node still appears to have contact with its peers. The test is whether any peer
+    /// has responded since the node that held the previous claim (`last`) became unresponsive. If there are
+    /// peers and none has responded, this node is partitioned, even though its membership view does not show
+    /// that yet.
     fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
         let unresponsive_since = last.and_then(|last| last.unresponsive_since);
         self.members <= 2
@@ -213,15 +216,16 @@ impl EndedClaims {
         self.0.get(key)
     }
 
-    /// Handles a new claim. If the same node has just ended a claim with a lower priority number, the claim
-    /// was only [renumbered](crate::inner::Inner::renumber_claims), so the record of its end is dropped.
+    /// Updates the ended claims when a new claim appears. If the claiming node has just ended a claim of the
+    /// same name with a lower priority number, that claim was only
+    /// [renumbered](crate::inner::Inner::renumber_claims). The record of its end is then dropped.
     pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
         if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
             self.0.remove(key);
         }
     }
 
-    /// Records the end of the claim that owned the name.
+    /// Records that the winning claim for the name and KIND in `key` has ended.
     pub(crate) fn record_end(&mut self, key: ClaimKey, ended: EndedClaim) {
         self.0.insert(key, ended);
         if self.0.len() > MAX_ENDED {

@@ -13,11 +13,13 @@ pub const MAX_NAME: usize = 255;
 /// The KIND of the registry entry that marks a node as a standby, that is, as waiting to claim a name.
 pub(crate) const STANDBY: &str = "services.waits/1";
 
-/// The KIND of the entry for a host of keyed actors. The label holds the placement mode.
+/// The KIND of the registry entry for a host of keyed actors. The entry's label holds the host's placement
+/// mode.
 pub(crate) const HOST: &str = "services.host/1";
 
 /// The KIND of the registry entry with which a host of keyed actors announces that it is ready to own slots
-/// (shards of keys). The label holds the host number and the lease duration in milliseconds.
+/// (shards of keys). The entry's label holds the host's registration number and its lease duration in
+/// milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
 /// The type of a registry entry.
@@ -35,7 +37,7 @@ pub(crate) enum Role {
     Subscriber,
 }
 
-/// The replicated part of an entry.
+/// The part of a registry entry that is replicated to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) name: Arc<str>,
@@ -72,7 +74,8 @@ impl Record {
 pub struct Entry {
     pub(crate) record: Record,
     pub(crate) node: NodeId,
-    /// The registration number, which is unique on the entry's node and addresses messages to the actor.
+    /// The registration number, which is unique on the entry's node. Messages to the actor are addressed with
+    /// this number.
     pub(crate) number: u64,
     /// The reason why the entry ended. Unset while the entry is live.
     pub(crate) ended: OnceLock<Ended>,

@@ -52,18 +52,18 @@ pub enum RegisterError {
     /// The registry has reached its size limit.
     #[error("the registry is full: its {entries} entries use {bytes} of {max} bytes")]
     Full {
-        /// The number of entries.
+        /// The number of entries in the registry.
         entries: usize,
-        /// The total size of the entries, in bytes.
+        /// The total size of the registry's entries, in bytes.
         bytes: usize,
-        /// The size limit, in bytes.
+        /// The registry's size limit, in bytes.
         max: usize,
     },
     /// Another message type registered on this node has the same
     /// [`KIND`](actix_memberlist::PeerMessage::KIND) but different fields.
     #[error("{} and {} both have the KIND {kind:?}; give each type a unique KIND", .types[0], .types[1])]
     SameKind {
-        /// The shared KIND.
+        /// The KIND that both message types use.
         kind: &'static str,
         /// The names of the two types, in order of registration.
         types: [&'static str; 2],
@@ -91,7 +91,7 @@ pub enum RegisterError {
     /// does not convert an older state type into the state type that `hand_over` uses.
     #[error("the migration from {from} does not end in the state type of `hand_over`")]
     Migration {
-        /// The name of the older type.
+        /// The name of the older state type that cannot be converted.
         from: &'static str,
     },
 }

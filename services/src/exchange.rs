@@ -32,7 +32,7 @@ mod past_claims;
 pub use self::known::NotKnown;
 use self::past_claims::PullClaims;
 
-/// The interval of the actor's periodic work.
+/// The interval between two ticks, in which the replication actor does its periodic work.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The minimum time between two broadcasts. Local changes are batched in the meantime.
@@ -41,7 +41,8 @@ const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum time that startup waits for the registry entries of peers, in ticks.
 const STARTUP_TICKS: u32 = 12;
 
-/// The number of ticks to wait for a new member to announce its entries before pulling them.
+/// The number of ticks to wait for a new member to announce its registry entries. After that, this node pulls
+/// the entries itself.
 const ANNOUNCE_TICKS: u32 = 3;
 
 /// The timeout for a request to a peer.
@@ -56,8 +57,8 @@ pub(crate) struct Changes {
     changes: Vec<Change>,
 }
 
-/// A request for the registry updates that the sender is missing. It asks for the entries of the nodes in
-/// `known`, or of all nodes if `of_all` is set.
+/// A request for the registry updates that the sender is missing. The request covers the nodes listed in
+/// `known`, or all nodes if `of_all` is set.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Missing")]
 #[peer_message(kind = "services.pull/1")]
@@ -72,13 +73,14 @@ pub(crate) struct Missing {
     more: bool,
 }
 
-/// The registry version that the sender has for each node. It is part of every push/pull.
+/// The version of the sender's copy of each node's registry entries. This digest is included in every
+/// push/pull exchange.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.digest/1")]
 struct Digest(Vec<NodeVersion>);
 
-/// Starts the actor on the node's thread.
+/// Starts the actor that replicates the registry. The actor runs on the node's thread.
 pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let (inner, weak) = (inner.clone(), node.downgrade());
@@ -180,12 +182,14 @@ pub(crate) struct Exchange {
     pulling: bool,
     catching_up: bool,
     ticks: u32,
-    /// The number of consecutive ticks in which some member had not announced its entries.
+    /// The number of consecutive ticks in which at least one member had not yet announced its registry
+    /// entries.
     unconfirmed_ticks: u32,
-    /// The number of messages that the links had dropped at the last check.
+    /// The total number of messages that the links to peers had dropped, as of the last check.
     undelivered: u64,
-    /// A suspected or dead member that is alive again, and the earliest time at which contact with any such
-    /// member was lost. The next tick asks the member which claims have ended since then.
+    /// Set when a suspected or dead member is alive again. Holds that member and the time at which contact
+    /// was lost (the earliest time, if several members have returned). On the next tick, this node asks the
+    /// member which claims have ended since that time.
     away: Option<(NodeId, Instant)>,
 }
 
@@ -255,8 +259,8 @@ impl Exchange {
         ctx.run_later(TICK_INTERVAL, Self::tick);
     }
 
-    /// Pulls all entries from a peer after this node regains contact, because it missed the broadcasts in the
-    /// meantime.
+    /// Pulls all registry entries from a peer. Called when this node regains contact with the cluster,
+    /// because it missed all broadcasts while it was disconnected.
     fn catch_up(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
         if self.pulling {
             return;
@@ -279,7 +283,8 @@ impl Exchange {
         }
     }
 
-    /// Sets whether this node has the entries of all peers, and wakes the tasks that wait for that.
+    /// Records whether this node has received the registry entries of all peers, and wakes the tasks that are
+    /// waiting for those entries.
     fn complete(&self, is_complete: bool) {
         let Some(inner) = self.inner.upgrade() else { return };
         if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)
@@ -290,7 +295,8 @@ impl Exchange {
         }
     }
 
-    /// Pulls missing entries from a peer, if any are missing. `first` is a peer that is known to be ahead.
+    /// Pulls any missing registry entries from a peer. If given, `first` is a peer that is known to have
+    /// newer entries than this node.
     fn pull(&mut self, first: Option<&NodeId>, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade().filter(|_| !self.pulling) else { return };
         let Some(node) = inner.node.upgrade() else { return };

@@ -45,7 +45,7 @@ pub(crate) struct Inner {
     /// jobs so that they check again.
     pub(crate) paused_jobs: Mutex<Vec<Waker>>,
     pub(crate) jobs: Jobs,
-    /// The pending requests to keyed actors.
+    /// The requests that this node has sent to keyed actors and that are still waiting for an answer.
     pub(crate) answers: Answers,
 }
 
@@ -122,7 +122,8 @@ impl Inner {
         self.end(number, Ended::Stopped);
     }
 
-    /// Ends a local claim whose actor has stopped, if the periodic check has not done so yet.
+    /// Ends the local claim of `name` and `kind` if its actor has stopped. The periodic check for stopped
+    /// actors may already have ended the claim.
     pub(crate) fn withdraw_stopped_claim(&self, name: &str, kind: &str) {
         let state = self.read();
         let claim = state.registry.claim(name, kind).filter(|claim| claim.node == state.id);
@@ -145,9 +146,9 @@ impl Inner {
         self.finish(state, removed);
     }
 
-    /// Re-registers the local claims made after `since` with a worse priority number, so that they lose to
-    /// claims from the majority side. This node made those claims while on the minority side of a partition
-    /// that it had not detected yet.
+    /// Demotes the local claims that were made after `since`, when this node was on the minority side of a
+    /// partition that it had not detected yet. Each claim is registered again with a higher priority number,
+    /// so that it loses to a claim from the majority side.
     pub(crate) fn renumber_claims(&self, since: Instant) {
         let Some(node) = self.node.upgrade() else { return };
         let mut guard = self.write();
@@ -190,8 +191,9 @@ impl Inner {
         removed.into_iter().for_each(|number| self.end(number, Ended::NoMajority));
     }
 
-    /// Handles an ended claim reported by a peer. If the local claim of that name is older, another node held
-    /// the name while this node was disconnected, so the local claim ends.
+    /// Handles a peer's report that a claim has ended. If this node holds an older claim of the same name,
+    /// the local claim ends too, because another node must have held the name while this node was
+    /// disconnected.
     pub(crate) fn learn_ended_claim(&self, key: ClaimKey, ended: EndedClaim) {
         let mut state = self.write();
         let own = state.registry.claim(&key.0, &key.1).filter(|claim| claim.node == state.id);

@@ -27,7 +27,8 @@ use crate::state::now;
 /// The KIND under which a job claims its name. A job handles no messages.
 pub(crate) const JOB: &str = "services.job/1";
 
-/// The initial and maximum delay before a node tries to claim a job's name again after the job has panicked.
+/// The initial and maximum backoff after a job has panicked. The node waits this long before it tries to
+/// claim the job's name again.
 const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 impl Services {
@@ -105,7 +106,8 @@ impl Services {
         self.wait_for(key, Arc::new(|| true), serve, delay).await
     }
 
-    /// Runs a job while a claim is valid. Returns `None` if the job was dropped first.
+    /// Runs a job for as long as this node holds the claim to the job's name. Returns `None` if the job was
+    /// cancelled before it finished.
     pub(crate) async fn while_held<T>(
         &self,
         claim: &Registration,
@@ -141,14 +143,15 @@ impl Services {
 #[derive(Clone)]
 pub(crate) struct Leave {
     node: NodeId,
-    /// The time at which the node stops waiting for its jobs.
+    /// The time at which the leaving node stops waiting for its jobs to finish.
     pub(crate) deadline: Instant,
-    /// The deadline after which the leave is assumed to have been cancelled, if the node is still running as
-    /// the same instance.
+    /// If the node is still running as the same instance at this time, its graceful leave is assumed to have
+    /// been cancelled.
     cancelled_at: Instant,
 }
 
-/// The jobs of a node. Jobs of `Numbered::while_claimed` are not included, because their hosts stop them.
+/// Tracks the singleton jobs and scheduled jobs of a node. Jobs started with `Numbered::while_claimed` are
+/// not included, because each has a host that stops it.
 #[derive(Default)]
 pub(crate) struct Jobs {
     /// The most recent graceful leave that this node started, if any.
@@ -178,8 +181,8 @@ impl Jobs {
         }
     }
 
-    /// Stops the running jobs if a seed has rejected this node's join request. Such jobs can have started
-    /// while no seed was reachable.
+    /// Stops the running jobs if a seed has rejected this node's join request. Jobs can be running at that
+    /// point because they may start while no seed is reachable.
     pub(crate) fn stop_if_refused(&self, node: &Cluster) {
         if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
             self.refusal.send_replace(());

@@ -28,7 +28,7 @@ pub(crate) struct JoinGate {
 }
 
 impl JoinGate {
-    /// Returns whether the node may claim `name` now. Logs the reason for a delay whenever that reason
+    /// Returns whether the node may claim `name` now. If the node must wait, the reason is logged whenever it
     /// changes.
     pub(crate) fn is_open(&mut self, node: &Cluster, name: &str) -> bool {
         let state = node.join_state();

@@ -29,8 +29,8 @@ pub trait Register: 'static {
     /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.
     fn read(&self, name: &str) -> impl Future<Output = Result<(u64, Vec<u8>), RegisterFailure>>;
 
-    /// Stores `value` with the version number `number + 1`, if the current number of `name` is `number`.
-    /// Returns whether the value was stored.
+    /// Stores `value` under `name` with the version number `number + 1`, provided that the current version
+    /// number is `number`. Returns whether the value was stored.
     ///
     /// After an error, it is unknown whether the value was stored.
     fn compare_and_swap(

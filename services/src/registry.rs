@@ -19,8 +19,8 @@ mod updates;
 
 pub(crate) use self::updates::{NodeVersion, Update};
 
-/// The base capacity of a node's change log. The log keeps this many changes, plus one for each entry of that
-/// node.
+/// The base capacity of the log of a node's registry changes. The log keeps this many changes, plus one more
+/// for each registry entry of that node.
 const MIN_LOG_LEN: usize = 256;
 
 /// How long the entries of a dead or departed node are retained, in case the node returns.
@@ -56,10 +56,11 @@ struct NodeEntries {
     /// The highest version of this node's entries that the node or any peer has announced.
     announced: u64,
     covered: Option<u64>,
-    /// Whether this copy has been confirmed as up to date since the node last joined or rejoined.
+    /// Whether this copy of the node's entries has been confirmed as up to date since the node last joined or
+    /// rejoined.
     is_confirmed: bool,
     entries: BTreeMap<u64, Arc<Entry>>,
-    /// The total size of the entries, in bytes.
+    /// The total size of the node's registry entries, in bytes.
     bytes: usize,
     log: VecDeque<Change>,
 }
@@ -79,13 +80,13 @@ impl NodeEntries {
 /// All entries of all nodes.
 pub(crate) struct Registry {
     nodes: BTreeMap<NodeId, NodeEntries>,
-    /// The visible entries by name, sorted by node and number. This is a hash map because a lookup in a tree
-    /// of 100,000 names takes twice as long.
+    /// The visible entries, by name. Each list is sorted by node and registration number. A hash map is used
+    /// because a lookup among 100,000 names takes twice as long in a tree.
     names: HashMap<Arc<str>, Vec<Arc<Entry>>>,
     /// The keys of `names` in sorted order, for prefix patterns.
     order: BTreeSet<Arc<str>>,
-    /// Claims of current members that are hidden from lookups. Each has either lost to a claim with a lower
-    /// priority number, or may be stale.
+    /// The claims that are hidden from lookups although their nodes are current members. A claim is hidden if
+    /// it has lost to a claim with a lower priority number, or if it may be stale.
     hidden_claims: Vec<Arc<Entry>>,
     /// The interned KINDs. There are few, so entries share the strings.
     kinds: BTreeSet<Arc<str>>,
@@ -138,7 +139,7 @@ impl Registry {
         copy.is_some_and(|copy| copy.present && copy.covered.is_none() && copy.version >= number)
     }
 
-    /// Applies a change to this node's own entries, as their next version.
+    /// Applies a change to this node's own registry entries, and gives the change the next version number.
     pub(crate) fn change_own(&mut self, own: &NodeId, change: Change, events: &mut Vec<Event>) {
         self.change(own, change, events);
         let copy = self.nodes.entry(own.clone()).or_default();
@@ -337,7 +338,7 @@ impl Registry {
         copy.entries.values().filter(counts).cloned().collect()
     }
 
-    /// Drops the nodes that have been absent for longer than the retention time.
+    /// Drops the entries of the nodes that have been dead or departed for longer than `RETENTION`.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.nodes.retain(|_, copy| {
             copy.present || at.saturating_duration_since(*copy.absent.get_or_insert(at)) < RETENTION
@@ -359,7 +360,7 @@ fn rank(entry: &Entry) -> (u64, &NodeId, u64) {
     (claim, &entry.node, entry.number)
 }
 
-/// Returns the index of an entry in `all`, which is sorted by node and number.
+/// Returns the index of an entry in `all`, which is sorted by node and registration number.
 fn place_of(entry: &Entry, all: &[Arc<Entry>]) -> usize {
     all.partition_point(|other| (&other.node, other.number) < (&entry.node, entry.number))
 }

@@ -24,7 +24,7 @@ use crate::service::{Choice, Service};
 /// The capacity of the relay's mailbox. `Recipient::do_send` ignores this limit.
 const MAILBOX_CAPACITY: usize = 1024;
 
-/// The minimum time between two warnings about messages that were lost in the same way.
+/// The minimum time between two warnings about lost messages with the same kind of failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the relay on the node's thread. The relay stops when its last address is dropped.
@@ -47,7 +47,8 @@ where
     Ok(addr.map_or_else(|| Addr::new(sender).recipient(), Recipient::from))
 }
 
-/// Runs a relay until its last address is dropped. A supervisor would hold an address, and so keep the relay alive.
+/// Runs a relay actor until its last address is dropped. An actix supervisor is not used, because it would
+/// hold an address and keep the relay alive.
 #[expect(clippy::disallowed_methods, reason = "the task catches and logs its panics")]
 fn spawn_relay(relay: Relay, mailbox: AddressReceiver<Relay>) {
     let losses = relay.losses.clone();
@@ -67,7 +68,8 @@ struct Relay {
     services: Arc<Inner>,
     within: Duration,
     losses: Arc<Losses>,
-    /// The mailbox that is used instead of the plain one if the node has a trace hook.
+    /// A mailbox with tracing support, which replaces the relay's ordinary mailbox if the node has a trace
+    /// hook.
     traced: Option<TracedMailbox<Self>>,
 }
 

@@ -24,8 +24,8 @@ use crate::watch::{Next, ServiceEvent, Watch, WatchQueue};
 /// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
 pub const MAX_BYTES: usize = 64 << 20;
 
-/// The registries of the nodes in this process. Each node has only one, because a second registry would take
-/// over the handlers of the first.
+/// The registries of the nodes in this process. Each node has only one registry, because a second registry
+/// would replace the message handlers of the first.
 static RUNNING: Mutex<Vec<(WeakCluster, Weak<Inner>)>> = Mutex::new(Vec::new());
 
 /// A handle to the cluster-wide registry of named actors. Clones refer to the same registry.
@@ -289,7 +289,7 @@ impl Services {
         Topic::new(&self.inner, name)
     }
 
-    /// Returns the number of entries that this node knows, and their total size in bytes.
+    /// Returns the number of registry entries known to this node, and their total size in bytes.
     pub fn size(&self) -> (usize, usize) {
         let state = self.inner.read();
         (state.registry.len(), state.registry.bytes())

@@ -28,7 +28,7 @@ use crate::state::{IsConnected, ServeClaim, State};
 /// discover each other.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
-/// How long each standby has to claim a free name before the next standby in line may try.
+/// How long a standby gets to claim a free name before the next standby in line may try.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -158,7 +158,8 @@ impl Services {
     }
 }
 
-/// Returns the number of standbys ahead of `own`, or `None` while the name is taken.
+/// Returns the number of standbys that are ahead of `own` in the line for the name in `key`. Returns `None`
+/// while the name is claimed.
 fn position_in_line(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let (view, state) = (node.view(), inner.read());

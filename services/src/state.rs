@@ -17,8 +17,8 @@ use crate::watch::{ServiceEvent, Watchers};
 /// The state that a [`Registration`](crate::Registration) and the registry share.
 #[derive(Debug)]
 pub(crate) struct RegistrationState {
-    /// The registration number. It changes if the node detects that it was partitioned and re-registers its
-    /// claim.
+    /// The actor's registration number. It changes if the node detects that it was partitioned and registers
+    /// the actor's claim again.
     pub(crate) number: AtomicU64,
     ended: watch::Sender<Option<Ended>>,
 }
@@ -67,8 +67,8 @@ pub(crate) type ServeClaim = dyn Fn(&Cluster, u64) -> Result<Option<Subscription
 /// A claim held by this node.
 pub(crate) struct OwnClaim {
     pub(crate) made: Instant,
-    /// The priority number that the claim is given if this node later finds that it made the claim on the
-    /// minority side of a partition.
+    /// The fallback priority number of the claim. It replaces the claim's current number if this node later
+    /// discovers that it was on the minority side of a partition when it made the claim.
     pub(crate) minority_number: u64,
     /// Whether the claim ends when this node cannot reach a quorum.
     pub(crate) needs_majority: bool,
@@ -98,15 +98,18 @@ pub(crate) struct State {
     pub(crate) own: BTreeMap<u64, LocalActor>,
     /// The version of the first local change that has not been broadcast yet.
     pub(crate) unsent: u64,
-    /// Whether to send the next broadcast even without changes, so that peers learn of this node.
+    /// Whether to send the next registry broadcast even if there are no changes to report, so that peers
+    /// learn of this node.
     pub(crate) announces: bool,
     /// Whether the node has stopped.
     pub(crate) closed: bool,
     pub(crate) reachability: Reachability,
     pub(crate) ended_claims: EndedClaims,
-    /// Wakes the standbys for a name when its claim or its set of standbys changes.
+    /// A notifier for each claimed name. It wakes the name's standbys when the claim or the set of standbys
+    /// changes.
     claim_notifier: BTreeMap<ClaimKey, Arc<Notify>>,
-    /// Notifies the hosts and callers of keyed actors when the hosts of their name change.
+    /// A channel for each named group of keyed actors. It notifies the group's local hosts and callers when
+    /// the group's set of hosts changes.
     host_changes: BTreeMap<Arc<str>, watch::Sender<()>>,
     pub(crate) watchers: Watchers,
     /// The tasks that are waiting for an entry to end.
@@ -140,8 +143,9 @@ impl State {
         }
     }
 
-    /// Changes the registry and dispatches the resulting events. Also returns the local actors whose
-    /// registrations ended. Drop those after releasing the lock, because dropping them runs application code.
+    /// Changes the registry and dispatches the resulting events. The return value includes the local actors
+    /// whose registrations ended. The caller must release the lock before dropping them, because dropping
+    /// them runs application code.
     #[must_use]
     pub(crate) fn change<T>(
         &mut self,
@@ -171,7 +175,8 @@ impl State {
         (result, removed)
     }
 
-    /// Waits until an entry ends. `known` is the reason if the entry has already ended.
+    /// Waits until a registry entry ends, and returns the reason. If the entry has already ended, the caller
+    /// passes that reason as `known`.
     pub(crate) fn end_of(
         &mut self,
         entry: (NodeId, u64),
@@ -299,8 +304,8 @@ impl State {
         self.reachability.forget(|node| self.registry.knows(node));
     }
 
-    /// Returns the existing claim that prevents a new claim of `key`. This is either the winning claim, or
-    /// the claim of a node that has rejoined and not yet confirmed it.
+    /// Returns the existing claim that prevents a new claim of `key`. This is either the winning claim, or an
+    /// earlier claim whose node has rejoined but has not yet confirmed that it still claims the name.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unconfirmed_claim(key))
     }

@@ -65,8 +65,8 @@ struct Inbox<M: Send + Sync + 'static> {
     waiting: AtomicUsize,
     /// The number of missed messages that have not been reported to the subscriber yet.
     missed: AtomicU64,
-    /// A lock that is held while events are sent, to keep them in order. If `flush` finds it locked, the
-    /// thread that holds the lock reports the missed messages instead.
+    /// A lock that keeps the subscriber's events in order. It is held while events are sent. If `flush`
+    /// cannot acquire the lock, it leaves the reporting of missed messages to the thread that holds the lock.
     order: Mutex<()>,
 }
 
@@ -77,7 +77,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
     }
 
     /// Sends a retained message to a new subscriber, after reporting any missed messages. The limit on
-    /// pending messages does not apply, because a new subscriber has had no chance to handle any.
+    /// pending messages does not apply, because a new subscriber has had no time to handle messages yet.
     pub(crate) fn replay(&self, from: &NodeId, missed: u64, msg: Option<M>) {
         let to = &self.0.to;
         if missed > 0 {
@@ -117,7 +117,8 @@ impl<M: Send + Sync + 'static> Inbox<M> {
         }
     }
 
-    /// Reports the missed messages once the subscriber's backlog has dropped to half of the limit.
+    /// Tells the subscriber how many messages it has missed, but only after its pending messages have dropped
+    /// to half of `MAX_PENDING`.
     fn flush(&self) {
         while self.waiting.load(SeqCst) <= MAX_PENDING / 2 && self.missed.load(SeqCst) > 0 {
             let Ok(_order) = self.order.try_lock() else { return };

@@ -100,7 +100,8 @@ pub(crate) struct WatchQueue {
 #[derive(Default)]
 struct QueueState {
     events: VecDeque<ServiceEvent>,
-    /// Whether events are being queued. If not, a snapshot is due, which will cover the skipped events.
+    /// Whether new events are added to the queue. If `false`, events are skipped because the watcher is about
+    /// to receive a snapshot that includes their effects.
     is_current: bool,
     closed: bool,
 }

@@ -20,8 +20,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Asks whether the receiver has applied the sender's registry changes up to the given version and considers
-/// the sender's entries live.
+/// Asks a peer to confirm two things: that it has applied the sender's registry changes up to the given
+/// version, and that it considers the sender's entries live.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
 #[peer_message(kind = "services.knows/1")]
@@ -69,7 +69,7 @@ impl Registration {
 }
 
 impl Inner {
-    /// Waits until all peers have this node's changes up to version `number`.
+    /// Waits until all peers have applied this node's registry changes up to version `number`.
     pub(crate) fn known(
         self: &Arc<Self>,
         number: u64,
@@ -98,8 +98,8 @@ impl Inner {
         }
     }
 
-    /// Ensures that a peer has this node's changes up to version `number`. Returns `false` if the peer does
-    /// not confirm in time.
+    /// Ensures that a peer has applied this node's registry changes up to version `number`. Returns `false`
+    /// if the peer does not confirm this before `until`.
     async fn is_known_by(&self, peer: &Peer, number: u64, until: Instant) -> bool {
         let mut backoff = INITIAL_BACKOFF;
         while peer.member().is_some() {

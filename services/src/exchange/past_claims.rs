@@ -24,7 +24,7 @@ const MAX_PAGE_BYTES: usize = 32 << 10;
 pub(super) struct PullClaims {
     /// The pagination cursor. The page starts after this key, in the order of names and KINDs.
     after: Option<ClaimKey>,
-    /// If set, only claims that ended within this many milliseconds are returned.
+    /// If set, the response includes only the claims that ended at most this many milliseconds ago.
     within: Option<u64>,
 }
 
@@ -66,8 +66,8 @@ impl Handler<PullClaims> for Exchange {
 }
 
 impl Exchange {
-    /// Pulls the claims that ended after `since` from a peer. If `since` is `None`, pulls all ended claims
-    /// and then marks the registry as complete.
+    /// Fetches from a peer the claims that ended after `since`. If `since` is `None`, fetches all ended
+    /// claims and then marks the local registry as complete.
     pub(super) fn pull_claims(&self, from: &NodeId, since: Option<Instant>, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         let Some(peer) = inner.node.upgrade().and_then(|node| node.peer(from)) else { return };

@@ -27,14 +27,15 @@ use super::turns;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long to wait after an actor fails to start before its key can start another. The delay prevents a
-/// flood of requests from causing a flood of start attempts.
+/// The backoff after a keyed actor fails to start. No new actor is started for the same key during this time,
+/// so that a flood of requests does not cause a flood of start attempts.
 const FAILED_START_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The default timeout for an actor to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The default limit on the time that a stopping actor may spend on requests whose callers are still waiting.
+/// The default limit on how long a stopping actor may keep handling requests for callers that are still
+/// waiting.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 
 /// How many more times an actor is polled after its stop deadline, in case the thread was too busy to poll it
@@ -79,18 +80,21 @@ pub(super) struct Activation {
     has_state: Cell<bool>,
     /// A counter, shared by all activations on this host, of the activations that have actor state.
     host_states: Rc<Cell<usize>>,
-    /// The reason why the state cannot be handed off, if known before the actor ends.
+    /// The reason why the actor's state cannot be handed off. Set only if the reason is known before the
+    /// actor ends.
     loss: RefCell<Option<(Loss, String)>>,
     /// Whether the actor was started because its key moved to this host, rather than by an incoming request.
     pub(super) is_resumed: Cell<bool>,
     /// Whether the key's slot (shard) is open on this host, meaning that its actors may handle requests.
     pub(super) is_open: Cell<bool>,
-    /// Whether the actor has been created. The next field records whether it has begun handling a request.
+    /// Whether the actor has been created. It may not have begun handling a request yet, which the next
+    /// field records.
     pub(super) is_started: Cell<bool>,
     pub(super) has_begun: Cell<bool>,
     /// The number of requests that the actor has begun but not answered.
     pub(super) unanswered: Cell<usize>,
-    /// The total size of the unanswered requests, in bytes. The next field is the latest of their deadlines.
+    /// The total size of the requests that the actor has begun but not answered, in bytes. The next field
+    /// holds the latest deadline among those requests.
     pub(super) unanswered_bytes: Cell<usize>,
     pub(super) latest_deadline: Cell<Option<Instant>>,
     /// The time at which the current poll of the actor began.
@@ -99,8 +103,8 @@ pub(super) struct Activation {
     pub(super) last_active: Cell<Instant>,
     /// The actor's panic message, kept while its other requests are still being answered.
     pub(super) panic: RefCell<Option<String>>,
-    /// When the host's lease was due to expire at the moment the actor was asked to stop. The actor is
-    /// dropped at that time at the latest.
+    /// The expiry time of the host's lease, recorded when the actor was asked to stop. If the actor is still
+    /// running at that time, it is dropped.
     lease_end: Cell<Option<Instant>>,
     late_polls: Cell<u8>,
     limits: Limits,
@@ -224,8 +228,8 @@ impl Activation {
         self.is_open.get() && self.stop_by.get().is_none() && self.permit.may_begin()
     }
 
-    /// Checks the actor's lease and timeouts. Returns the time at which to check again or, if the actor must
-    /// not be polled any more, an error that says how it ended.
+    /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor
+    /// must not be polled any more, returns an error that describes how the actor ended.
     fn check(&self, now: Instant) -> Result<Instant, Ending> {
         if !self.permit.may_run() {
             self.stop(StopReason::Lost);
@@ -314,7 +318,7 @@ impl Activation {
     }
 }
 
-/// Calls application code, and returns the panic message as the error if it panics.
+/// Calls application code and catches panics. If the code panics, returns the panic message as the error.
 pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(panic_text)
 }

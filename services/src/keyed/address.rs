@@ -29,8 +29,9 @@ use crate::services::Services;
 /// the time since the request was first sent.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 
-/// How long to keep retrying a request while the host reports that it has no handler, which also happens when
-/// the host has just stopped. After this time, the host is assumed not to support the message type.
+/// How long to keep retrying a request while the key's host reports that it has no handler for the message
+/// type. Retrying is worthwhile because a host that has just stopped causes the same error. After this time,
+/// the host is assumed not to support the message type.
 const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a caller that is waiting for a result checks that the host's node is still a cluster member.
@@ -61,7 +62,8 @@ pub struct KeyedActor {
 struct Route {
     inner: Arc<Inner>,
     name: Arc<str>,
-    /// The cached hosts, and a receiver that signals when the cache is stale.
+    /// The cached list of hosts for this group of keyed actors, and a receiver that signals when the cache is
+    /// stale.
     hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
     invalid_name: Option<&'static str>,
     /// For each message `KIND`, the last time that a warning about a missing handler was logged.
@@ -352,7 +354,7 @@ impl Route {
         Ok(peer)
     }
 
-    /// Fails if the host that accepted a request can no longer answer it.
+    /// Returns an error if the host that accepted a request can no longer send the answer.
     fn check_present(&self, peer: &Peer) -> Result<(), AskError> {
         let cause = match self.inner.node.upgrade().filter(Cluster::is_running) {
             None => Cause::Stopped,

@@ -1,8 +1,8 @@
-//! The local requests that are waiting for an [`Answer`].
+//! Tracks the requests that this node has sent to keyed actors and that are waiting for an [`Answer`].
 //!
-//! A handler can have at most 64 requests from links in flight. To keep slow actors from blocking other
-//! requests, a busy host responds immediately that an answer will follow, and later sends the answer as a
-//! separate message.
+//! A message handler can have at most 64 requests from peers in flight. To keep slow actors from blocking
+//! other requests, a busy host responds immediately that an answer will follow. It later sends the answer as
+//! a separate message.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
@@ -64,7 +64,7 @@ impl Answers {
     }
 }
 
-/// The table entry of one request. Dropping the ticket removes the entry.
+/// A request's entry in the table of pending answers. Dropping the ticket removes the entry.
 pub(super) struct Ticket<'a> {
     pub(super) number: u64,
     pub(super) answer: oneshot::Receiver<Outcome>,

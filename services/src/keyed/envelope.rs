@@ -13,8 +13,9 @@ use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 
-/// Returns how long before its deadline a queued request is rejected, given the remaining time `left`.
-/// Rejecting the request early lets the caller learn that it was not executed before the caller times out.
+/// Returns the safety margin for a queued request that has `left` until its deadline. The host rejects the
+/// request this long before the deadline, so that the caller learns that the request was not executed instead
+/// of timing out.
 pub(super) fn margin(left: Duration) -> Duration {
     (left / 8).min(Duration::from_millis(100))
 }
@@ -28,12 +29,13 @@ const MAX_BYTES: usize = 64 << 20;
 pub(super) struct Load {
     pub(super) requests: Cell<usize>,
     bytes: Cell<usize>,
-    /// The number of requests for which the host delays its response until the outcome is ready, instead of
-    /// sending the outcome as a separate message.
+    /// The number of requests that will get their outcome in the host's direct response, which is delayed
+    /// until then. The outcomes of other requests are sent as separate messages.
     pub(super) held: Cell<usize>,
     /// The number of requests that have exceeded their deadline since the host last published its statistics.
     pub(super) overdue: Cell<u64>,
-    /// The remaining budget, in bytes, for outcomes that are waiting for link capacity.
+    /// The remaining buffer space, in bytes, for request outcomes that cannot be sent yet because the link to
+    /// the caller is full.
     pub(super) answer_budget: Arc<Semaphore>,
 }
 
@@ -49,9 +51,9 @@ impl Load {
         }
     }
 
-    /// Returns whether the host can accept another request of the given size. New requests are also rejected
-    /// while many outcomes are waiting to be sent, so that enough buffer space remains for the outcomes of
-    /// requests that were already accepted.
+    /// Returns whether the host can accept another request of the given size. Also returns `false` while many
+    /// outcomes are waiting to be sent, because the remaining buffer space is needed for the outcomes of
+    /// accepted requests.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
         self.requests.get() < MAX_REQUESTS && self.bytes.get() + bytes <= MAX_BYTES && answers_leave
@@ -106,7 +108,8 @@ impl Queue {
         std::iter::from_fn(|| self.pop()).for_each(|envelope| envelope.caller.refuse(why.clone()));
     }
 
-    /// Refuses the expired requests, and returns the next expiry time.
+    /// Rejects the queued requests that have expired. Returns the time at which the next remaining request
+    /// expires.
     pub(super) fn refuse_expired(&self, now: Instant, why: &Refusal) -> Option<Instant> {
         let next_expiry = || self.envelopes.borrow().iter().map(|envelope| envelope.expires).min();
         if next_expiry()? <= now {

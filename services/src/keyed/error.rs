@@ -39,8 +39,8 @@ pub enum NotHandled {
     /// The key is moving to another node, and its previous owner has not released it yet.
     #[error("the key is moving to another node; retry later")]
     Moving,
-    /// The node that hosts the key may not run actors, because it could not renew its lease by reading the
-    /// register in time. Contains the reason.
+    /// The node that hosts the key is not allowed to run actors, because it could not read the register in
+    /// time to renew its lease. The string describes why the renewal failed.
     #[error("the key's host has no lease: {0}")]
     NoLease(String),
     /// The key's host has lost contact with its peers, which may have taken over the key.
@@ -49,7 +49,7 @@ pub enum NotHandled {
     /// The actor or its host is overloaded.
     #[error("the actor or its host is overloaded; retry later")]
     Busy,
-    /// The actor was still starting.
+    /// The actor had not finished starting.
     #[error("the actor is still starting")]
     Starting,
     /// The actor could not be started. Contains the error or the panic message.
@@ -67,7 +67,8 @@ pub enum NotHandled {
         /// The host of the key.
         node: NodeId,
     },
-    /// The name is invalid, so no node can host it. Contains the reason.
+    /// The name of the keyed actors is invalid, so no node can host them. The string explains why the name is
+    /// invalid.
     #[error("the name of the keyed actors is invalid: {0}")]
     InvalidName(&'static str),
 }

@@ -95,7 +95,8 @@ impl HostSettings {
     }
 }
 
-/// Where a host gets the assignment of slots to hosts from: its own membership view, or the shared register.
+/// The source of a host's placement (the assignment of slots to hosts): either the node's own membership view
+/// or the shared register.
 enum Source {
     View(ByView),
     Register(Box<ByRegister>),
@@ -106,7 +107,7 @@ pub(super) struct Host {
     settings: Rc<HostSettings>,
     reporter: Rc<RefCell<Reporter>>,
     hosts: Hosts,
-    /// Signals when `hosts` is stale.
+    /// Signals that the registry has changed, so the cached list in `hosts` must be reloaded.
     hosts_changed: watch::Receiver<()>,
     source: Source,
     permit: Rc<Permit>,

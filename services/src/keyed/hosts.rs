@@ -1,7 +1,7 @@
-//! The registry entries that describe the hosts of a name.
+//! The registry entries that describe the hosts of a named group of keyed actors.
 //!
-//! A host has one entry for as long as it runs. It has a second entry, its offer, while it is ready to own
-//! slots. A host that is leaving or cannot read the register withdraws its offer, but still responds to
+//! A host has one entry for as long as it runs. While it is ready to own slots, it has a second entry, called
+//! its offer. A host that is leaving or cannot read the register withdraws its offer, but still responds to
 //! requests.
 
 use std::sync::Arc;
@@ -53,7 +53,8 @@ impl Hosting {
             .filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
     }
 
-    /// Returns a host of `name` that uses the other placement mode, if any.
+    /// Returns the registry entry of a host of `name` whose placement mode differs from that of `self`, if
+    /// there is one.
     pub(super) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         let other = match self {
             Self::ByView => Self::Numbered,
@@ -86,7 +87,7 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// Reads the hosts of `name` that have one of the given types.
+    /// Reads the hosts of `name` from the registry. Only hosts whose type is listed in `kinds` are included.
     pub(super) fn read(state: &State, name: &str, kinds: &[Hosting]) -> Self {
         let hosts = kinds.iter().flat_map(|kind| kind.entries(state, name));
         let mut all: Vec<_> = hosts.map(|entry| HostId::new(&entry.node, entry.number)).collect();

@@ -96,7 +96,7 @@ pub enum StopReason {
 pub struct Term(u64);
 
 impl Term {
-    /// The number of low bits of a fencing token that hold a per-host counter of actor starts. The remaining
+    /// The number of low bits in a fencing token that count the actors started by one host. The remaining
     /// bits hold the register version.
     const START_BITS: u32 = 22;
 
@@ -104,8 +104,8 @@ impl Term {
     /// be reached after 69,000 years.
     pub(super) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
 
-    /// Builds a fencing token from the register version `number` and the count of actors started under that
-    /// version. Returns `None` if the count is too large to fit.
+    /// Builds a fencing token from the register version `number` and from `starts`, the number of actors that
+    /// the host has started under that version. Returns `None` if `starts` does not fit in the token.
     pub(super) fn new(number: u64, starts: u64) -> Option<Self> {
         (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))
     }

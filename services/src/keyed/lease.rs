@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use super::placement::{HostId, NumberHistory, Offer, Placement, Rule};
 
-/// Sets the safety margin for clock drift. Before taking over a host's slots, peers wait for its lease plus
-/// `lease / DRIFT_DIVISOR`.
+/// Determines the safety margin for clock drift. Before peers take over a host's slots, they wait for the
+/// host's lease duration plus `lease / DRIFT_DIVISOR`.
 const DRIFT_DIVISOR: u32 = 50;
 
-/// The upper limit for the delay before a host writes a new placement. A host waits for this delay after the
-/// set of ready hosts changes, and once more for each host ahead of it in the list.
+/// The upper limit for the delay before a host writes a new placement to the register. The delay starts when
+/// the set of ready hosts changes. So that hosts take turns, each host waits one additional delay for every
+/// host that precedes it in the placement's host list.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// A record of when a register call was sent, and of what the host knew at that time.
@@ -29,8 +30,8 @@ pub(super) struct CallStart {
 /// The effect of a register response on the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// The response does not renew the lease, because it arrived too late or a newer response has already
-    /// been processed.
+    /// The register's response does not renew the lease, because it arrived too late or a newer response has
+    /// already been processed.
     Late,
     /// The register has lost writes, so it may reuse a version number.
     WentBack,
@@ -44,8 +45,8 @@ pub(super) struct PeerView<'a> {
     pub(super) offers: &'a [Offer],
     /// The number of hosts in the placement whose nodes are suspected, dead or unknown.
     pub(super) unreachable: usize,
-    /// Whether every host in the placement is on a node that has left or restarted. If so, none of those
-    /// hosts will update the placement.
+    /// Whether the nodes of all hosts in the placement have left or restarted. If so, none of those hosts
+    /// will update the placement.
     pub(super) is_abandoned: bool,
     /// Whether this node has had recent contact with its peers, or has no peers.
     pub(super) is_in_touch: bool,
@@ -63,13 +64,13 @@ pub(super) struct Lease {
     seen: NumberHistory,
     /// When this host first saw the current register version, or when the lease began if that is later.
     renewed: Instant,
-    /// When the set of ready hosts began to differ from the hosts in the placement. The next field is the
-    /// time at which the set of ready hosts last changed.
+    /// The time since which the placement has been out of date, meaning that it does not list exactly the
+    /// hosts that are ready. The next field holds the time at which the set of ready hosts last changed.
     differs_since: Option<Instant>,
     offers_changed: Instant,
     /// When this lease began.
     granted: Instant,
-    /// The hosts in the placement that this host has seen announce their readiness in the registry.
+    /// The hosts in the placement whose readiness announcements this host has seen in the registry.
     offered: BTreeSet<HostId>,
 }
 
@@ -132,7 +133,8 @@ impl Lease {
         Renewal::Granted
     }
 
-    /// Returns the oldest register version that some host may still be acting on under an unexpired lease.
+    /// Returns the oldest register version that may still be in use, because a host may still hold a lease
+    /// that was granted under that version.
     pub(super) fn oldest(&mut self, now: Instant) -> u64 {
         self.seen.passed(now).max(self.placement.oldest)
     }
@@ -187,10 +189,10 @@ impl Lease {
         is_due.then(|| self.next(offers, now))
     }
 
-    /// Returns the hosts that the next placement should list, sorted. In addition to the ready hosts, this
-    /// includes recently added hosts whose announcements have not reached the local registry yet. Dropping
-    /// such a host would move its slots back, possibly to an older release that cannot read their actor
-    /// states.
+    /// Returns the sorted list of hosts for the next placement. The list contains the hosts that are known to
+    /// be ready. It also keeps recently added hosts whose readiness announcements have not reached the local
+    /// registry yet. Dropping such a host would move its slots back to their previous owners, which may run
+    /// an older release that cannot read the actor states.
     fn expected_offers(&mut self, me: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let mut offers = self.placement.without_resigned(offers, oldest);
         self.offered.retain(|host| self.placement.lists(host));
@@ -202,8 +204,9 @@ impl Lease {
         offers
     }
 
-    /// Returns the next placement that a leaving host should write, if any. The first write removes the host
-    /// from the list. Once `is_drained` is true, a second write records that the host has released its slots.
+    /// Returns the next placement that a leaving host should write to the register, if any. The first write
+    /// removes the host from the placement's host list. Once `is_drained` is true, a second write records
+    /// that the host has released its slots.
     pub(super) fn resignation(
         &mut self,
         me: &HostId,

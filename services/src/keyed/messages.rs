@@ -19,8 +19,8 @@ pub(super) struct Deliver<M> {
     /// The ID that matches an [`Answer`] to this request.
     pub(super) ticket: u64,
     pub(super) body: Bytes,
-    /// Always `None`. The field puts `M` into the schema, so that links check the type of `body` against the
-    /// handler's type.
+    /// Always `None`. The field only adds `M` to the message schema, so that the link can check that `body`
+    /// has the message type that the handler expects.
     pub(super) of: Option<M>,
 }
 
@@ -59,7 +59,7 @@ pub(super) enum Outcome {
     Done(Bytes),
     /// The actor began the request, but ended without a result.
     Interrupted,
-    /// The result cannot be sent, for the given reason.
+    /// The actor's result cannot be sent to the caller. The string gives the reason.
     Unsendable(String),
     /// No actor began the request.
     Refused(Refusal),
@@ -68,7 +68,7 @@ pub(super) enum Outcome {
 /// The reason why a host did not pass a request to an actor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Refusal {
-    /// The slot belongs to another host, or has no owner.
+    /// The key's slot belongs to the given other host, or has no owner if the value is `None`.
     Elsewhere(Option<HostId>),
     /// The key's slot is moving to this host, and its previous owners have not released it yet.
     Moving,
@@ -147,14 +147,15 @@ pub(super) struct StatesRefused {
     pub(super) count: u32,
 }
 
-/// A host's confirmation that it neither owns a slot nor runs an actor in it.
+/// A host's confirmation that it has released a slot: the host does not own the slot and runs no actors in
+/// it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Released {
     pub(super) slot: Slot,
     #[serde(rename = "baton")]
     pub(super) handoff: HandoffState,
-    /// The other host to which the responder recently handed off this slot, if any. The requester may not
-    /// know about that host yet.
+    /// The host to which the responding host has recently handed off this slot, if any. The requesting host
+    /// may not know about that host yet.
     pub(super) given_to: Option<HostId>,
 }
 
@@ -185,14 +186,15 @@ pub(super) struct HandedState {
 }
 
 impl HandedState {
-    /// Returns an upper bound on the encoded size in a response, in bytes.
+    /// Returns an upper bound on the number of bytes that this actor state occupies in a handoff response.
     pub(super) fn size(&self, key: &str) -> usize {
         key.len() + self.kind.len() + self.bytes.len() + 16
     }
 }
 
-/// Notifies another host that the sender's placement or slots have changed. The receiver reads the register
-/// if `number` is newer than its own register version, and repeats any pending release request to the sender.
+/// Notifies another host that the sender's placement or slots have changed. The receiver repeats any pending
+/// release request to the sender. It also reads the register if `number` is newer than the last register
+/// version that it has read.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]

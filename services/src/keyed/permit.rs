@@ -16,8 +16,8 @@ pub(super) struct Permit {
 }
 
 pub(super) enum Basis {
-    /// In best-effort placement, actors may begin requests only if the node has not lost contact with its
-    /// peers since the host last confirmed its slots with them.
+    /// Best-effort placement. Once the node has lost contact with its peers, actors may not begin requests
+    /// until the host has confirmed with the peers that it still owns its slots.
     View {
         services: Arc<Inner>,
         was_out_of_touch: Cell<bool>,
@@ -38,7 +38,7 @@ impl Permit {
             }
     }
 
-    /// Returns whether actors may start and begin new requests.
+    /// Returns whether new actors may be started, and whether running actors may begin new requests.
     pub(super) fn may_begin(&self) -> bool {
         let Basis::View { services, was_out_of_touch } = &self.basis else { return self.may_run() };
         was_out_of_touch.update(|was| was || !services.is_up_to_date());

@@ -1,9 +1,9 @@
 //! The current and recent assignment of slots to hosts.
 //!
 //! Each version of a placement has a number. A placement lists each host together with the range of versions
-//! that include the host. This list alone determines the owner of every slot, both in the current version and
-//! in each earlier version whose owners may still be running actors. A node that has missed some versions
-//! therefore still knows which hosts to wait for.
+//! that include the host. This list alone determines the owner of every slot in the current version. It also
+//! determines the owners in recent versions, which matters because those owners may still be running actors.
+//! A node that has missed some versions therefore still knows which hosts to wait for.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher;
@@ -39,7 +39,7 @@ pub(super) fn slot_of(key: &str) -> Slot {
 pub(super) struct HostId {
     name: Arc<str>,
     run: u64,
-    /// The registration number that addresses the host's handlers.
+    /// The host's registration number, with which messages are addressed to its handlers.
     pub(super) number: u64,
 }
 
@@ -80,7 +80,8 @@ impl Rendezvous {
 pub(super) enum Rule {
     /// Spreads [`SLOTS`] slots over all hosts by hashing. Used for keyed actors.
     Hashed,
-    /// Assigns a single slot to the first host in the list. Used for singleton jobs.
+    /// Uses a single slot, and assigns it to the first host in the placement's host list. Used for singleton
+    /// jobs.
     Seniority,
 }
 
@@ -103,11 +104,11 @@ pub(super) struct Offer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listed {
     offer: Offer,
-    /// The first placement version that includes the host. `until` is the first version that no longer
-    /// includes it.
+    /// The first placement version that includes the host. The `until` field holds the first later version
+    /// that does not include the host.
     from: u64,
     until: Option<u64>,
-    /// Whether the host removed itself from the list.
+    /// Whether the host removed itself from the placement's host list, as opposed to being removed by a peer.
     has_resigned: bool,
     /// Whether the host has recorded that all its actors have stopped.
     has_released: bool,
@@ -149,8 +150,8 @@ impl Placement {
         self.listed().any(|offer| offer.host == *host)
     }
 
-    /// Returns the current hosts that were added later than `host` and also later than placement version
-    /// `oldest`.
+    /// Returns the currently listed hosts that were added to the placement after `host`. Hosts that were
+    /// added in or before placement version `oldest` are excluded.
     pub(super) fn newer_than(&self, host: &HostId, oldest: u64) -> impl Iterator<Item = &Offer> {
         let current = self.hosts.iter().filter(|listed| listed.until.is_none());
         let own =
@@ -176,7 +177,8 @@ impl Placement {
         self.hosts.iter().any(|listed| listed.offer.host == *host && !listed.has_released)
     }
 
-    /// Returns whether the host of an ownership period has recorded the release of its slots.
+    /// Returns whether the host named in `period` has recorded in the placement that it has released its
+    /// slots.
     pub(super) fn is_released(&self, period: &OwnershipPeriod) -> bool {
         let is_it = |listed: &&Listed| listed.offer.host == period.host && listed.is_at(period.from);
         self.hosts.iter().find(is_it).is_some_and(|listed| listed.has_released)
@@ -221,7 +223,8 @@ impl Placement {
         }
     }
 
-    /// Records that a host has removed itself from the list, and whether all its actors have stopped.
+    /// Records that `host` has removed itself from the placement's host list. `has_released` indicates
+    /// whether all of that host's actors have stopped.
     pub(super) fn resign(&mut self, host: &HostId, has_released: bool) {
         for listed in
             self.hosts.iter_mut().filter(|listed| listed.offer.host == *host && listed.until.is_some())
@@ -231,9 +234,9 @@ impl Placement {
         }
     }
 
-    /// Returns `offers` without the hosts that removed themselves from the placement after version `oldest`.
-    /// The filter is needed because the registry lags behind the register, and may still show those hosts as
-    /// ready.
+    /// Filters `offers`, the list of ready hosts, by removing the hosts that withdrew from the placement
+    /// after version `oldest`. The filter is needed because the registry lags behind the register, and may
+    /// still show those hosts as ready.
     pub(super) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
         let resigned: BTreeSet<_> = resigned.map(|listed| &listed.offer.host).collect();
@@ -290,7 +293,7 @@ pub(super) struct NumberHistory {
 }
 
 impl NumberHistory {
-    /// Records that no host can act on a placement version older than `number` after the time `passes`.
+    /// Records that all placement versions older than `number` will be out of use by the time `passes`.
     pub(super) fn note(&mut self, number: u64, passes: Instant) {
         self.numbers.push_back((number, passes));
     }

@@ -23,7 +23,8 @@ const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes the statistics and warnings of a host. The reporter outlives restarts of the host.
 pub(super) struct Reporter {
-    /// The current values. Handles and the node's metrics see them after [`publish`](Self::publish).
+    /// The host's current statistics. They become visible to handles and to the node's metrics when
+    /// [`publish`](Self::publish) is called.
     pub(super) stats: KeyedStats,
     pub(super) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
@@ -83,9 +84,9 @@ impl Reporter {
         }
     }
 
-    /// Returns a callback that the watchdog calls if the host's thread hangs. The callback reports all of the
-    /// host's actor states as lost, because the hung host cannot do so itself, and returns how many there
-    /// were.
+    /// Returns a callback for the watchdog to call if the host's thread hangs. The callback reports all of
+    /// the host's actor states as lost, because the hung host cannot do so itself. It returns the number of
+    /// lost states.
     pub(super) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
         self.written_off.store(0, Relaxed);
         let (published, metrics, written_off) =

@@ -45,8 +45,8 @@ pub(crate) struct Numbering {
     pub(crate) lease: Duration,
 }
 
-/// The result of a register call: the version and the placement that were read or written. `Ok(None)` means
-/// that a write failed because another host won the compare-and-swap.
+/// The result of a register call. On success, it holds the placement that was read or written, and its
+/// version. `Ok(None)` means that a write failed because another host won the compare-and-swap.
 pub(super) type RegisterResponse = Result<Option<(u64, Placement)>, String>;
 
 /// The register entry that stores the placement of one group of keyed actors or one job.

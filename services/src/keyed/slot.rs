@@ -32,9 +32,9 @@ pub(super) const MAX_SLOT_STATES: usize = 4 << 20;
 /// fetch them.
 const STATE_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a slot waits for a possible previous owner that may never respond. Best-effort placement uses
-/// this timeout for a host that is not yet known as a member, and for a host that is asked only as a
-/// precaution.
+/// How long a slot's new owner waits for a host that may have owned the slot but may never respond. Used only
+/// in best-effort placement, for hosts whose nodes are not known members yet and for hosts that are asked
+/// only as a precaution.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,16 +61,17 @@ pub(super) enum SlotAction {
     Stop(StopReason),
 }
 
-/// A host that may still run actors in a slot, or hold its states.
+/// A previous owner of a slot. Such a host may still be running actors in the slot, or may still hold their
+/// saved states.
 #[derive(Debug)]
 pub(super) struct PreviousOwner {
     pub(super) period: OwnershipPeriod,
     /// Until this time, the slot waits for this previous owner even if its node is not a known member. Used
     /// only in best-effort placement.
     pub(super) grace_until: Option<Instant>,
-    /// Whether this host is asked to release the slot only as a precaution, without evidence that it ever
-    /// owned the slot. If so, the slot stops waiting for it when the grace period ends. Used only in
-    /// best-effort placement.
+    /// Whether the previous owner is asked to release the slot only as a precaution, without evidence that it
+    /// ever owned the slot. If so, the new owner stops waiting for it when the grace period ends. Used only
+    /// in best-effort placement.
     pub(super) is_precaution: bool,
 }
 
@@ -82,7 +83,8 @@ enum Custody {
     #[default]
     Unknown,
     Held,
-    /// The states were sent, and this host stays responsible until the receiver acknowledges them.
+    /// This host has sent the slot's actor states to another host, and stays responsible for them until the
+    /// receiver acknowledges them.
     Sent {
         to: HostId,
         at: Instant,
@@ -101,8 +103,8 @@ enum Awaiting {
     /// All other hosts must release the slot, because its previous owner is unknown. `asked` is the sorted
     /// list of hosts asked so far. Used only in best-effort placement.
     AllHosts { asked: Vec<HostId> },
-    /// No further release is needed, because the host that was responsible for the slot's states has handed
-    /// them off. Used only in best-effort placement.
+    /// No other host needs to release the slot, because the host that was responsible for the slot's actor
+    /// states has already handed them off. Used only in best-effort placement.
     Nobody,
 }
 
@@ -111,7 +113,7 @@ enum Awaiting {
 pub(super) struct SlotState {
     pub(super) owner: Option<HostId>,
     pub(super) phase: Phase,
-    /// The time from which the age of the states is measured.
+    /// The time from which the age of the slot's saved actor states is measured.
     since: Option<Instant>,
     running: usize,
     is_draining: bool,
@@ -121,16 +123,19 @@ pub(super) struct SlotState {
     pub(super) wait: u64,
     awaiting: Awaiting,
     pub(super) previous_owners: Vec<PreviousOwner>,
-    /// The releases whose `given_to` redirect has already been followed during the current wait, as pairs of
-    /// sender and generation. This prevents a loop when two hosts redirect to each other. Used only in
-    /// best-effort placement.
+    /// The release responses that redirected this host to another previous owner (`given_to`) during the
+    /// current wait, as pairs of sender and generation. Each redirect is followed only once, which prevents a
+    /// loop when two hosts redirect to each other. Used only in best-effort placement.
     followed: Vec<(HostId, u64)>,
-    /// The lowest generation of actor states that is still valid. Older states are stale, because a later
-    /// owner of the slot did not hand off its states.
+    /// The lowest handoff generation whose actor states are still valid. States from earlier generations are
+    /// stale, because the slot has since had an owner that did not hand off its own states.
     min_generation: u64,
-    /// Like `min_generation`, but applies only to copies of actor states, and only in fenced placement. It is
-    /// raised when a later owner has left after releasing all its slots. That owner may have superseded a
-    /// copy, but it never received states that another host is still responsible for.
+    /// The lowest handoff generation for which a copy of actor states is still valid. Used only in fenced
+    /// placement.
+    ///
+    /// The value is raised when a later owner of the slot has left after releasing all its slots, because
+    /// that owner may have produced newer states than the copy. The limit does not apply to states that
+    /// another host is still responsible for, because the later owner never received them.
     min_copy_generation: u64,
 
     custody: Custody,
@@ -186,8 +191,9 @@ impl SlotState {
         self.begin_wait(Awaiting::AllHosts { asked: Vec::new() });
     }
 
-    /// If no actor has ever run in the slot, puts the slot back into the `Waiting` phase until `hosts`
-    /// release it, because one of them may have owned it all along. Used only in best-effort placement.
+    /// Makes this host wait for `hosts` to release the slot, because one of them may have owned it all along.
+    /// The slot returns to the `Waiting` phase. Does nothing if an actor has already run in the slot. Used
+    /// only in best-effort placement.
     pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
@@ -205,8 +211,8 @@ impl SlotState {
         self.followed.clear();
     }
 
-    /// Stops waiting for previous owners. Drops the slot's actor states if another host may have had newer
-    /// ones.
+    /// Stops waiting for the slot's previous owners. Drops the slot's saved actor states if another host may
+    /// have had newer states.
     fn end_wait(&mut self, mode: PlacementMode) {
         let for_copies = std::mem::take(&mut self.min_copy_generation);
         let min_generation =
@@ -239,8 +245,9 @@ impl SlotState {
 
 /// Methods that the slot's new owner uses during a handoff.
 impl SlotState {
-    /// If the slot must be released by all other hosts, adds each of `hosts` that has not been asked yet to
-    /// its previous owners. Used only in best-effort placement.
+    /// Adds each of `hosts` to the slot's previous owners, unless that host has already been asked to release
+    /// the slot. Applies only while the slot is waiting for a release from all other hosts. Used only in
+    /// best-effort placement.
     pub(super) fn ask_all<'h>(&mut self, hosts: impl Iterator<Item = &'h HostId>) {
         for host in hosts {
             let Awaiting::AllHosts { asked } = &mut self.awaiting else { return };
@@ -370,9 +377,9 @@ impl SlotState {
 
 /// Methods that the slot's previous owner uses during a handoff.
 impl SlotState {
-    /// Returns whether the slot can be released to the host `to` now. Responsibility for the actor states is
-    /// transferred only to the slot's current owner, because any other requester will soon learn that it does
-    /// not own the slot.
+    /// Returns whether the slot can be released to the host `to` now. Only the slot's current owner may take
+    /// over responsibility for the actor states. Any other host that requests the slot will soon learn that
+    /// it is not the owner.
     pub(super) fn may_release(&self, mode: PlacementMode, to: &HostId) -> bool {
         let may_ask = self.owner.as_ref() == Some(to) || mode == PlacementMode::ByView && !self.has_custody();
         self.phase == Phase::Elsewhere && !self.is_draining && may_ask
@@ -446,7 +453,8 @@ impl SlotState {
         &self.states
     }
 
-    /// Records the start of an actor. Returns the state that was handed off for its key.
+    /// Records that the actor for `key` has started. Returns the actor state that was handed off for that
+    /// key, if any.
     pub(super) fn started(&mut self, key: &str) -> Option<HandedState> {
         self.running += 1;
         self.is_used = true;
@@ -468,7 +476,7 @@ impl SlotState {
         self.since = Some(now);
     }
 
-    /// Keeps the state of a key for its next actor.
+    /// Stores the saved state of a stopped actor, so that the next actor for `key` can restore it.
     pub(super) fn keep_state(&mut self, key: Arc<str>, handed: HandedState) {
         self.state_bytes += handed.size(&key);
         self.states.insert(key, handed);
@@ -498,7 +506,8 @@ impl SlotState {
         }
     }
 
-    /// Drops the states whose keys have had no request within the idle timeout, and returns their number.
+    /// Drops the saved actor states whose keys have had no request within the idle timeout. Returns the
+    /// number of dropped states.
     pub(super) fn expire_if_idle(&mut self, idle: Duration, now: Instant) -> usize {
         if self.phase != Phase::Open || !self.is_older_than(idle, now) {
             return 0;

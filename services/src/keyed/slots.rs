@@ -1,4 +1,5 @@
-//! Applies placements and handoff messages to all slots of a name on one host.
+//! Manages all slots of a group of keyed actors on one host, by applying placements and handoff messages to
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -78,7 +79,8 @@ impl Slots {
         }
     }
 
-    /// Applies a placement whose hosts have not changed. This is cheaper than [`apply`](Self::apply).
+    /// Applies a new placement version that lists the same hosts as the previous version. This is cheaper
+    /// than [`apply`](Self::apply).
     pub(super) fn renew(&mut self, number: u64, placement: &Placement, now: Instant) {
         if self.is_lost { self.apply(number, placement, false, now) } else { self.number = number }
     }
@@ -96,8 +98,9 @@ impl Slots {
         }
     }
 
-    /// Pauses every slot of this host until all other hosts have confirmed that they do not own it, because
-    /// they may have declared this node dead. Used only in best-effort placement.
+    /// Pauses every slot of this host until all other hosts have confirmed that they do not own the slot.
+    /// This is needed when peers may have declared this node dead and taken over its slots. Used only in
+    /// best-effort placement.
     pub(super) fn pause_all(&mut self) {
         for (slot, state) in (0..).zip(&mut self.all).filter(|(_, state)| state.phase != Phase::Elsewhere) {
             state.pause();
@@ -105,9 +108,9 @@ impl Slots {
         }
     }
 
-    /// Asks newly discovered hosts to release the slots in which this host has never run an actor. Those
-    /// hosts may have been serving the slots without this host's knowledge, for example because its first
-    /// connection attempt failed. Used only in best-effort placement.
+    /// Asks newly discovered hosts to release the slots in which this host has never run an actor. The other
+    /// hosts may have been serving those slots unnoticed, for example because this node's first connection
+    /// attempt failed. Used only in best-effort placement.
     pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, is_precaution, now));
     }
@@ -131,8 +134,8 @@ impl Slots {
         }
     }
 
-    /// Returns the release requests that this host needs to send. Each previous owner maps to the slots to
-    /// request from it, together with each slot's current `wait` counter.
+    /// Returns the release requests that this host needs to send, grouped by previous owner. Each request
+    /// lists the slots to ask for, with the current `wait` counter of each slot.
     pub(super) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (slot, state) in (0..).zip(&self.all) {
@@ -189,8 +192,8 @@ impl Slots {
         }
     }
 
-    /// Releases those of the requested slots that can be handed to the host `to` now. The actor states in the
-    /// result total at most `max_bytes`.
+    /// Handles a release request from the host `to`, and releases each requested slot that can be handed off
+    /// now. The total size of the returned actor states is at most `max_bytes`.
     pub(super) fn release(
         &mut self,
         to: &HostId,
@@ -221,7 +224,7 @@ impl Slots {
         }
     }
 
-    /// Returns the slots with unacknowledged handoffs, grouped by owner.
+    /// Returns the slots whose handoff has not been acknowledged yet, grouped by their new owner.
     pub(super) fn unclaimed(&self) -> BTreeMap<HostId, Vec<Slot>> {
         let mut unclaimed = BTreeMap::<_, Vec<_>>::new();
         for (slot, state) in (0..).zip(&self.all).filter(|(_, state)| state.is_unclaimed()) {

@@ -71,7 +71,7 @@ impl StateTypes {
         std::iter::successors(next(id), move |step| next(step.to)).take(self.migrations.len())
     }
 
-    /// Checks that each older type can be converted to the current one.
+    /// Checks that each older state type can be converted to the current state type.
     pub(super) fn validate(&self) -> Result<(), RegisterError> {
         let leads_to_current = |from: &StateType| self.chain(from.id).any(|step| self.is_current(step.to));
         let broken = self.migrations.iter().map(|step| &step.from).find(|from| !leads_to_current(from));
@@ -83,7 +83,7 @@ impl StateTypes {
         if *state.kind == *KeyOnly::KIND { Ok(()) } else { self.decode(state).map(drop) }
     }
 
-    /// Decodes a state, and converts it to the current type.
+    /// Decodes a handed-off actor state, and converts it to the current state type.
     pub(super) fn read(&self, state: &HandedState) -> Option<AnyState> {
         let (id, value) = self.decode(state).ok()?;
         self.chain(id).try_fold(value, |value, step| (step.convert)(value))

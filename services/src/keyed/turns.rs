@@ -12,8 +12,9 @@ use crate::state::now;
 /// How long actors may block the thread before they must yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
 
-/// The minimum pause, which equals the resolution of tokio's timers. A poll that takes less time than this is
-/// not treated as blocking, so ordinary actors are never delayed.
+/// The minimum time for which actors are paused after they have blocked the thread. It equals the resolution
+/// of tokio's timers. A poll that takes less time than this is not treated as blocking, so ordinary actors
+/// are never delayed.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 thread_local! {

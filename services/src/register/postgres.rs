@@ -175,7 +175,7 @@ struct Connection {
 }
 
 /// A guard for a register call in progress. If the call fails or is cancelled, the guard closes all idle
-/// connections, because they lead to the same server and could each make a later call time out.
+/// connections. Those connections lead to the same server, so each of them could make a later call time out.
 struct CallGuard<'a> {
     register: &'a PostgresRegister,
     succeeded: bool,

@@ -25,8 +25,9 @@ const MAX_PAGE_BYTES: usize = 32 << 10;
 /// The size of a change in bytes, excluding its strings.
 const CHANGE_OVERHEAD: usize = 24;
 
-/// Limits the number of nodes whose entries are stored, including nodes that are not members. The limit is
-/// this value plus twice the number of members. Updates about further nodes are dropped.
+/// The base limit on the number of nodes whose registry entries are stored, whether or not they are members.
+/// The actual limit is this value plus twice the number of members. Updates about any further nodes are
+/// dropped.
 const MAX_UNKNOWN_NODES: usize = 1024;
 
 /// The version of the sender's copy of one node's entries.
@@ -85,7 +86,7 @@ impl Update {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "News")]
 pub(crate) enum UpdatePayload {
-    /// The changes starting at the given version.
+    /// Consecutive changes to the node's entries, preceded by the version number of the first change.
     Changes(u64, Vec<Change>),
     /// One page of a snapshot taken at `version`. It holds entries whose registration numbers are above
     /// `after`. `ends` is set on the last page.
@@ -93,8 +94,9 @@ pub(crate) enum UpdatePayload {
 }
 
 impl Registry {
-    /// Applies a node's changes, starting at version `first`. An empty list announces that the next change
-    /// will have the version `first`. Returns `false` if earlier changes are missing.
+    /// Applies consecutive changes to a node's entries, of which the first has version `first`. If there are
+    /// no changes, the call only records that the node's next change will have that version. Returns `false`
+    /// if earlier changes are missing.
     pub(crate) fn apply(
         &mut self,
         node: &NodeId,
@@ -122,8 +124,8 @@ impl Registry {
         true
     }
 
-    /// Returns the copy of a node's entries. A missing copy is created, unless there are too many copies for
-    /// unknown nodes.
+    /// Returns the local copy of a node's entries, and creates the copy if necessary. Returns `None` if the
+    /// registry already stores too many copies for unknown nodes.
     fn copy_of(&mut self, node: &NodeId) -> Option<&mut NodeEntries> {
         if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.members() + MAX_UNKNOWN_NODES {
             return None;
@@ -225,8 +227,8 @@ impl Registry {
         present.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Marks the local copy of a node's entries as up to date. The node's claims that were hidden until this
-    /// confirmation become visible, unless they lose to another claim.
+    /// Marks the local copy of a node's entries as up to date. Any of the node's claims that were hidden
+    /// because they might be stale become visible, unless they lose to another claim.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         if !std::mem::replace(&mut copy.is_confirmed, true) {
@@ -243,9 +245,9 @@ impl Registry {
         self.nodes.get(node).map_or(0, |copy| copy.announced)
     }
 
-    /// Records that `node` has sent all its entries. `announced` is the highest version that had been
-    /// announced for the node when the request was sent. If that version is higher than the one received, the
-    /// announcement was wrong and is discarded.
+    /// Records that `node` has sent all its entries in response to a pull request. `announced` is the highest
+    /// version of those entries that had been announced when the request was sent. If the node sent a lower
+    /// version, the announcement was wrong and is discarded.
     pub(crate) fn has_all_of(&mut self, node: &NodeId, announced: u64) {
         if let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.announced == announced) {
             copy.announced = copy.version;
@@ -261,8 +263,9 @@ impl Registry {
         self.present_nodes().count()
     }
 
-    /// Returns `from` and this node's own changes starting at that version. If there are no such changes, or
-    /// the log does not reach back that far, returns the next unused version and an empty list.
+    /// Returns this node's own registry changes from version `from` onwards, together with `from`. If there
+    /// are no such changes, or the change log does not reach back that far, returns the next unused version
+    /// and an empty list.
     pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {
         let next = self.version(own) + 1;
         let changes = self.nodes.get(own).and_then(|copy| copy.since(from));
@@ -271,9 +274,9 @@ impl Registry {
         (if changes.is_empty() { next } else { from }, changes)
     }
 
-    /// Returns the updates that a peer is missing, given the versions `theirs` that it reported, and whether
-    /// more updates remain. If `of_all` is set, the updates also cover the members that `theirs` does not
-    /// mention.
+    /// Returns the registry updates that a peer is missing, and a flag that is set if more updates remain.
+    /// `theirs` lists the versions that the peer already has. If `of_all` is set, the updates also cover the
+    /// members that `theirs` does not mention.
     pub(crate) fn missing(&self, theirs: &[NodeVersion], of_all: bool) -> (Vec<Update>, bool) {
         let asked: BTreeMap<NodeId, &NodeVersion> = theirs.iter().map(|known| (known.id(), known)).collect();
         let (mut updates, mut max_bytes, mut more) = (Vec::new(), MAX_PAGE_BYTES, false);

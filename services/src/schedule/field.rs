@@ -17,7 +17,8 @@ pub(super) struct Field {
     pub(super) min: u8,
     pub(super) max: u8,
     pub(super) allowed: &'static str,
-    /// The names of the values, starting at `min`.
+    /// The names that this cron field accepts in place of numbers, such as month names. The first name stands
+    /// for the value `min`.
     names: &'static [&'static str],
 }
 
@@ -144,7 +145,7 @@ impl Field {
         Ok(format!("{start}-{end}{suffix}"))
     }
 
-    /// Parses the items whose date depends on the month: `L`, `LW`, `15W`, `FRI#2` and `FRIL`.
+    /// Parses a cron item that selects a different date in each month: `L`, `LW`, `15W`, `FRI#2` or `FRIL`.
     fn relative_day(&self, item: &str) -> Option<String> {
         if *self == DAY {
             match item {

@@ -14,8 +14,8 @@ const INVISIBLE: [char; 2] = ['\u{feff}', '\u{200b}'];
 pub(super) struct Input {
     len: usize,
     zone: Option<String>,
-    /// The words that follow the time zone prefix. Trailing text such as a command is excluded, because it
-    /// may contain secrets.
+    /// The words of the schedule, without the time zone prefix. Trailing text such as a command is excluded,
+    /// because it may contain secrets.
     words: Vec<String>,
     has_extra_text: bool,
 }
@@ -59,7 +59,7 @@ impl Input {
         self.starts_with("@every").then(|| self.words[1..].join(" "))
     }
 
-    /// Returns the fields of a cron expression, or the fields that a shortcut stands for.
+    /// Returns the fields of the cron expression. A shortcut such as `@daily` is expanded into its fields.
     pub(super) fn fields(&self) -> Result<Vec<&str>, Problem> {
         let first = self.words.first().ok_or(Problem::Empty)?;
         let expanded = match first.to_ascii_lowercase().as_str() {

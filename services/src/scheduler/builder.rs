@@ -28,7 +28,7 @@ const MAX_CATCH_UP: u32 = 1000;
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum JobError {
-    /// The name is not valid.
+    /// The job's name is invalid.
     #[error("invalid job name {0:?}: use 1 to {MAX_JOB_NAME} bytes, without `*` or control characters")]
     Name(String),
     /// This node already schedules a job of that name.
@@ -39,7 +39,7 @@ pub enum JobError {
         "this node already schedules {MAX_JOBS} jobs, the maximum: combine jobs that have the same schedule"
     )]
     TooMany,
-    /// The interval is too short or too long.
+    /// The schedule's interval is too short or too long.
     #[error(transparent)]
     Schedule(#[from] ScheduleError),
     /// The shared map that stores the job's progress cannot be opened, for example because its file is

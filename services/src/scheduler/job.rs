@@ -15,22 +15,24 @@ use crate::job::RunCounter;
 use crate::schedule::Schedule;
 use crate::state::now;
 
-/// The maximum time between two reads of the job's record. It is well below the default for `overdue_after`,
-/// so that a stale record does not make the job look overdue.
+/// The maximum time between two reads of the job's progress record. It is well below the default for
+/// `overdue_after`, so that a stale record does not make the job look overdue.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_secs(15);
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Job {
     pub(super) node: WeakCluster,
     pub(super) settings: JobSettings,
-    /// This replica's schedule, in the string form that the job's record uses.
+    /// The schedule that is configured on this replica, in the string form in which the job's record stores
+    /// schedules.
     pub(super) schedule_text: String,
     pub(super) store: Store,
     pub(super) monitor: Monitor,
     pub(super) runs: RunCounter,
     pub(super) scheduled_at: Instant,
-    /// The result of this replica's last run, if it has not been saved yet. The result is kept even after the
-    /// lease is lost, so that a short register outage does not cause a completed run to be repeated.
+    /// The result of the job's last run on this replica, if it has not been saved yet. The result is kept
+    /// even after the lease is lost, so that a short register outage does not cause a completed run to be
+    /// repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
     /// Whether this replica currently owns the job, through a claim or a lease.
@@ -75,8 +77,8 @@ impl Job {
         self.monitor.show(record, &self.schedule_in_force(record));
     }
 
-    /// Saves the result of the last run if necessary, and returns the current record. If the store fails,
-    /// logs the error and returns `None`.
+    /// Saves the result of the job's last run if it is still unsaved, and returns the job's current progress
+    /// record. If the store fails, logs the error and returns `None`.
     pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
         let (version, record) =
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;

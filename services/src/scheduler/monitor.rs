@@ -15,11 +15,11 @@ use crate::schedule::Schedule;
 use crate::state::now;
 
 /// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
-/// bound. Time for running the job is added after these bounds are applied.
+/// bound. The bounds apply to the delay before an allowance for the job's running time is added.
 const MIN_ALLOWANCE: Millis = MINUTE;
 const MAX_ALLOWANCE: Millis = 15 * MINUTE;
 
-/// The minimum time between two warnings that the record is unavailable.
+/// The minimum time between two warnings that the job's progress record is unavailable.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
@@ -80,7 +80,7 @@ impl Monitor {
         self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the gauges from the record and its schedule.
+    /// Updates the job's metric gauges from its progress record and its schedule.
     pub(super) fn show(&self, record: &Record, schedule: &Schedule) {
         let success = record.last_success;
         let duration = success.map_or(0, |success| success.duration);

@@ -1,19 +1,19 @@
-//! Decides the next step of a scheduled job from its record and the time.
+//! Decides the next step of a scheduled job, based on the job's progress record and the current time.
 
 use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::time::{MINUTE, Millis, SECOND};
 use crate::schedule::Schedule;
 
-/// The longest delay that is still treated as a handoff between replicas. If a due occurrence waits longer
-/// and the job is not running, the delay is treated as downtime.
+/// The longest delay of a due occurrence that is attributed to a handoff between replicas. A longer delay is
+/// treated as downtime, unless the job is running.
 const MAX_HAND_OVER: Millis = MINUTE;
 
-/// How long after a handoff began the new replica may start without the gap being treated as downtime. This
-/// allows for a quick redeploy.
+/// The grace period for a new replica to start after a handoff of the job has begun. If the replica starts
+/// within this time, as in a quick redeploy, the gap is not treated as downtime.
 const START_SLACK: Millis = 5 * SECOND;
 
-/// The backlog, in occurrences, at which a job is considered unable to keep up, provided that it is also more
-/// than a minute behind.
+/// The number of pending occurrences at which a job is considered unable to keep up with its schedule. The
+/// job must also be more than a minute behind.
 const MAX_BACKLOG: u64 = 10;
 
 const FIRST_BACKOFF: Millis = SECOND;
@@ -62,7 +62,7 @@ impl SkipReason {
     }
 }
 
-/// A range of occurrences that are skipped, so the job never completes for them.
+/// A range of a job's occurrences that are skipped. The job is never completed for these occurrences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Skip {
     pub(super) reason: SkipReason,
@@ -85,12 +85,12 @@ pub(super) enum Step {
     WaitUntil(Millis),
     Run(Attempt),
     Skip(Skip),
-    /// Clear the record's gap (a period that no replica has handled), and report any occurrences in it as
-    /// skipped.
+    /// Clear the gap in the job's record, which is a period that no replica has handled. Report any
+    /// occurrences in that period as skipped.
     CloseGap(Option<Skip>),
     /// Record a failure, because the job is marked as running although its execution ended without a result.
     RecordLostRun,
-    /// Undo a reset of the record that was caused by a clock that was behind.
+    /// Restore the job's record after a replica with a slow clock has wrongly rewound it.
     Undo(Jump),
     /// Switch to this replica's schedule for occurrences after the given time. The previous schedule has no
     /// due occurrences left.
@@ -156,8 +156,8 @@ fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Ste
     if now < due { Step::WaitUntil(due) } else { Step::Run(Attempt { occurrence, deadline, spans_downtime }) }
 }
 
-/// Returns the delay before a retry. The first delay is at most a tenth of the period, so that frequent jobs
-/// are retried too.
+/// Returns the delay before a failed run is retried. The first delay is at most a tenth of the schedule's
+/// period, so that even a frequent job is retried before its next occurrence.
 fn backoff(failures: u32, period: Millis) -> Millis {
     FIRST_BACKOFF.min(period / 10).saturating_mul(2u64.saturating_pow(failures - 1)).min(MAX_BACKOFF)
 }

@@ -21,17 +21,18 @@ pub(super) struct Record {
     pub(super) schedule: String,
     /// The time from which the schedule applies. Only later occurrences are run.
     pub(super) since: Millis,
-    /// A counter of the updates to this record that do not change `latest`. It orders such updates when
-    /// records are merged.
+    /// A counter of the record updates that leave the `latest` field unchanged. When records are merged, the
+    /// counter shows which of these updates is newer.
     pub(super) revision: u32,
     /// The latest occurrence that was started or skipped.
     pub(super) latest: Option<Occurrence>,
     /// The latest occurrence that completed successfully.
     pub(super) last_success: Option<Success>,
     pub(super) jump: Option<Jump>,
-    /// A period whose occurrences no replica has run or reported as skipped yet.
+    /// A period with unhandled occurrences: no replica has run them or reported them as skipped yet.
     pub(super) gap: Option<Gap>,
-    /// The fencing token of the last writer, if the record is stored in a register.
+    /// The fencing token of the replica that last wrote this record. Set only if the record is stored in a
+    /// register.
     pub(super) term: Option<Term>,
 }
 
@@ -68,9 +69,9 @@ pub(super) struct Success {
     pub(super) duration: Millis,
 }
 
-/// The most recent jump of the record's time, forwards or backwards, by more than [`MAX_CLOCK_SKEW`]. It
-/// includes the record's state before the jump, so that a replica with a correct clock can undo a jump caused
-/// by a wrong clock.
+/// The most recent time jump in a job's record. A jump is a move forwards or backwards by more than
+/// [`MAX_CLOCK_SKEW`]. The record's state before the jump is included, so that a replica with a correct clock
+/// can undo a jump caused by a wrong clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Jump {
     pub(super) from: Millis,
@@ -126,8 +127,8 @@ impl Record {
 
     /// Merges the job records written by several replicas.
     ///
-    /// A replica that cannot reach any existing copy of the record creates a new one. If the new record has
-    /// progressed further than an older one, the period between the two is stored as a gap.
+    /// A replica that cannot reach any existing copy of the record creates a new record. If the new record
+    /// has progressed further than an older record, the period that neither record covers is stored as a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
         let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;
         let after = records.iter().filter(|record| record.created < until).map(Self::handled_until).max();
@@ -214,9 +215,9 @@ impl Record {
         self.handled_until().saturating_sub(now) > MAX_CLOCK_SKEW
     }
 
-    /// Returns a copy of a record whose timestamps are in the future, rewound to `now`. Returns `None` if the
-    /// local clock is more likely to be wrong than the record, because rewinding would then repeat
-    /// occurrences.
+    /// Returns a copy of this record with its timestamps rewound to `now`, for use when they are in the
+    /// future. Returns `None` if the local clock is more likely to be wrong than the record, because
+    /// rewinding would then repeat occurrences.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
         if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
             return Some(self.undo(jump));

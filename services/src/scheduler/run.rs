@@ -8,7 +8,8 @@ use tokio::sync::watch;
 /// A request to stop a job on this replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stop {
-    /// The time at which a run in progress is dropped. `None` waits for the run to finish.
+    /// The time at which the job is cancelled if it is still running. If `None`, the job is allowed to
+    /// finish.
     pub(super) deadline: Option<Instant>,
 }
 
@@ -38,8 +39,8 @@ impl Run {
         self.attempt
     }
 
-    /// Returns the [`scheduled_for`](Self::scheduled_for) time of the last successful run on any replica. A
-    /// job that processes everything since that time also covers skipped occurrences.
+    /// Returns the [`scheduled_for`](Self::scheduled_for) time of the job's last successful run on any
+    /// replica. A job can make up for skipped occurrences by processing all work since that time.
     pub fn previous_success(&self) -> Option<SystemTime> {
         self.previous_success
     }

@@ -19,11 +19,13 @@ const PREFIX: &str = "schedule/";
 /// map names.
 pub(super) const MAX_JOB_NAME: usize = 64 - PREFIX.len();
 
-/// The version number of the register row when it was read. It is always 0 for a shared map.
+/// The version number that the job's register row had when it was read. Always 0 if the job's record is
+/// stored in a shared map.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Version(u64);
 
-/// The storage for a job's record. Its errors are messages for the log.
+/// The storage for a job's progress record. Its methods return errors as strings, which are meant for the
+/// log.
 pub(super) enum Store {
     Map(MapStore),
     Row(RowStore),
@@ -55,8 +57,8 @@ impl Store {
         }
     }
 
-    /// Saves a record that has progressed beyond the stored one. Returns `false` if another replica has
-    /// written the record since `version` was read. The call can safely be retried after an error.
+    /// Saves a job record that shows more progress than the stored record. Returns `false` if another replica
+    /// has written the record since `version` was read. The call can safely be retried after an error.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.save(record).await.map(|()| true).map_err(|error| error.to_string()),
@@ -64,8 +66,8 @@ impl Store {
         }
     }
 
-    /// Overwrites the stored record with one that has been rewound. `save` cannot be used for this, because
-    /// merging would discard the rewound record.
+    /// Overwrites the job's stored record with a record that has been rewound to an earlier time. `save`
+    /// cannot be used for this, because its merge would discard the rewound record.
     pub(super) async fn replace(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.replace(record).await.map(|()| true).map_err(|error| error.to_string()),
@@ -73,7 +75,8 @@ impl Store {
         }
     }
 
-    /// Waits until the record may have changed, for at most `within`. Only a shared map reports its changes.
+    /// Waits until the job's record may have changed, or until the timeout `within` expires. Only a shared
+    /// map reports changes, so with a register this always waits for the full timeout.
     pub(super) async fn changed(&self, within: Duration) {
         match self {
             Self::Map(map) => _ = timeout(within, map.changed()).await,

@@ -33,12 +33,14 @@ pub(super) const MAX_JOBS: usize = 200;
 /// The initial and maximum backoff before the task restarts after a failure.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 
-/// The initial and maximum time for which this replica stays out of the election after finding that the job's
-/// record is ahead of its clock. This lets a replica with a different clock take over.
+/// The initial and maximum time for which this replica stops competing for a job after detecting clock skew,
+/// that is, a job record that is ahead of the local clock. The pause lets a replica with a different clock
+/// take over the job.
 const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
-/// If this replica gave up the job because of clock skew, and wins it back within this time of becoming a
-/// standby again, it assumes that no other replica can run the job.
+/// The time limit for concluding that no other replica can run the job. It applies after this replica has
+/// given up the job because of clock skew. If the replica wins the job back within this time of becoming a
+/// standby again, it assumes that it is the only candidate.
 const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum time reserved at the end of a graceful leave for saving the job's record and giving up
@@ -211,8 +213,9 @@ impl Task {
         Ok(())
     }
 
-    /// Waits as a standby and runs the job whenever this replica owns it. If ownership is lost, waits again.
-    /// Withdraws from the election and returns when a stop is requested or this replica gives up the job.
+    /// Waits as a standby, and runs the job whenever this replica owns it. After losing ownership, the
+    /// replica becomes a standby again. When a stop is requested or this replica gives up the job, the method
+    /// withdraws the replica as a candidate and returns.
     async fn stand_by(
         &self,
         stop: StopSignal,
@@ -264,8 +267,8 @@ impl Task {
         }
     }
 
-    /// Forwards a graceful leave, or a stop request from the job's handle, to the `stop` channel. Returns
-    /// when the deadline for stopping has passed.
+    /// Sends a stop request to the `stop` channel when the node begins a graceful leave or the job's handle
+    /// asks the job to stop. Returns when the deadline for stopping has passed.
     async fn forward_stops(
         &self,
         mut leave: watch::Receiver<Option<Leave>>,

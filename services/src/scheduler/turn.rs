@@ -23,7 +23,7 @@ use crate::state::now;
 /// timers do not follow adjustments of the wall clock.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The initial and maximum backoff after a failed store call.
+/// The initial and maximum backoff after a failure to load or save the job's record.
 const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
 /// The closure that the application provides for a scheduled job. Its error string is written to the log.
@@ -33,9 +33,10 @@ impl<F: AsyncFnMut(Run, Option<Term>) -> Result<(), String>> Work for F {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TurnEnd {
-    /// A stop was requested, and the record is saved.
+    /// A stop was requested, and the job's progress record has been saved.
     Stopped,
-    /// The record is far ahead of this node's clock, so a replica with another clock should take over.
+    /// The timestamps in the job's record are far ahead of this node's clock, so a replica with a different
+    /// clock should take over the job.
     ClockDisagrees,
 }
 
@@ -100,8 +101,8 @@ impl<'j> Turn<'j> {
         Ok(TurnEnd::Stopped)
     }
 
-    /// Loads the job's record, and retries while the store fails. Returns `None` if a stop was requested, but
-    /// only after the result of the last run has been saved.
+    /// Loads the job's record, and retries while the store fails. If a stop is requested, waits until the
+    /// result of the last run has been saved and then returns `None`.
     async fn load_unless_stopped(&self) -> Result<Option<(Version, Option<Record>)>, Stopped> {
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
         while self.stop.borrow().is_none() || self.job.unsaved.borrow().is_some() {
@@ -128,9 +129,9 @@ impl<'j> Turn<'j> {
         self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
     }
 
-    /// Logs a warning and pauses after finding that the record was written with a newer fencing token. This
-    /// can happen because the clocks of a paused virtual machine stop, so a replica may not notice that its
-    /// lease has expired.
+    /// Logs a warning and pauses. Called when the job's record was written with a newer fencing token, which
+    /// means that this replica's lease has expired unnoticed. That can happen in a paused virtual machine,
+    /// because its clocks stop.
     async fn wait_as_former_holder(&self, record: &Record) {
         let term = record.term.map(u64::from).unwrap_or_default();
         self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));
@@ -258,8 +259,8 @@ impl<'j> Turn<'j> {
     }
 
     /// Forwards stop requests to the running job, and returns when the job must be cancelled. Each run has
-    /// its own channel, which closes when the run ends, so that threads started by the job also notice the
-    /// end.
+    /// its own channel for stop requests. The channel closes when the run ends, which also signals any
+    /// threads that the job has started.
     async fn pass_on_stop(&self, run: &watch::Sender<Option<Stop>>) {
         let mut signal = self.stop.clone();
         loop {
@@ -274,7 +275,8 @@ impl<'j> Turn<'j> {
         }
     }
 
-    /// Saves a record, and retries while the store fails. Returns false if another replica has written first.
+    /// Saves the job's record, and retries while the store fails. Returns `false` if another replica has
+    /// written the record since `version` was read.
     async fn save(&self, version: Version, record: &mut Record) -> bool {
         record.term = self.term;
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::SessionError;
 
-/// The timeout for a single flush. After each flush, the store checks whether the replicas that have not
-/// confirmed the write are still alive.
+/// The timeout for one flush, which waits for the other replicas to confirm a write. After each flush, the
+/// session store checks whether the replicas that have not confirmed are still alive.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The delay between flushes. It prevents a busy loop, because a flush returns immediately if the last
@@ -20,15 +20,15 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The replicas that failed to confirm a write in time and have confirmed nothing since. Writes do not
-    /// wait for these replicas. Otherwise, a broken link between just two replicas, which the failure
-    /// detector does not notice, would make every write on both of them fail.
+    /// wait for these replicas. This matters when only the link between two replicas is broken: the failure
+    /// detector does not notice that, so every write on both replicas would otherwise fail.
     unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Confirmations {
-    /// Flushes repeatedly until each replica has confirmed the writes, has left or is unreachable. A single
-    /// flush is not enough, because a replica that has just crashed or is leaving is reported as missing
-    /// until the membership view is updated.
+    /// Flushes the session writes repeatedly until each replica has confirmed them, has left or is
+    /// unreachable. A single flush is not enough when a replica has just crashed or is leaving. The flush
+    /// reports such a replica as missing until the membership view is updated.
     pub(super) async fn wait(
         &self,
         node: &Cluster,

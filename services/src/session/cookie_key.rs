@@ -16,12 +16,12 @@ const SALT: &[u8] = b"actix-memberlist session cookie key v1";
 type Secret = [u8; 32];
 
 pub(super) struct CookieKey {
-    /// The proposed cookie secrets, each with the time at which it was proposed. A replica adds its own
-    /// secret if it finds the set empty. The oldest secret is used, so that a replica that starts in
-    /// isolation cannot replace the secret of its peers.
+    /// The cookie secrets that replicas have proposed, each with the time of its proposal. A replica proposes
+    /// its own secret if it finds this set empty. All replicas use the oldest secret, so that a replica that
+    /// starts in isolation cannot replace the secret of its peers.
     proposals: SharedSet<(u64, Secret)>,
     derived: Secret,
-    /// The secret that was passed to the middleware. It cannot be changed afterwards.
+    /// The cookie secret that was passed to the session middleware. It cannot be changed afterwards.
     in_use: OnceLock<Secret>,
     is_conflict_logged: AtomicBool,
 }
@@ -40,7 +40,8 @@ impl CookieKey {
         Key::derive_from(self.in_use.get_or_init(|| self.agreed()))
     }
 
-    /// Returns `Unsynced` if the middleware's key differs, or may differ, from the key of the other replicas.
+    /// Returns `Unsynced` if the cookie key that the local middleware uses may differ from the cookie key of
+    /// the other replicas.
     pub(super) fn sync_state(&self) -> SyncState {
         if self.in_use.get().is_none_or(|secret| *secret == self.agreed()) {
             return self.proposals.sync_state();

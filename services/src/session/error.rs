@@ -32,9 +32,9 @@ pub enum SessionError {
         "the session is too large: {len} bytes (max {max}); store less, or raise SessionOptions::max_session_bytes"
     )]
     TooLarge {
-        /// The size of the state as JSON, in bytes.
+        /// The size of the session's state as JSON, in bytes.
         len: usize,
-        /// The limit, in bytes.
+        /// The maximum size of a session's state, in bytes.
         max: usize,
     },
     /// This replica cannot store the session, for example because the store is full.
@@ -69,7 +69,8 @@ pub(super) struct ErrorLog {
 }
 
 impl ErrorLog {
-    /// Logs an error, at most once per interval, and converts it for `SessionStore`.
+    /// Converts an error into the type that `SessionStore` methods return. Also logs the error, subject to a
+    /// rate limit.
     pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
         let (logged_at, failures) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
         *failures += 1;

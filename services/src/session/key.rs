@@ -48,8 +48,8 @@ impl SessionId {
         Some(Self { lineage: lineage.to_owned(), created })
     }
 
-    /// Returns the ID that the session gets when it is renewed. The new ID has a later creation time than
-    /// this one, even if the local clock is behind.
+    /// Returns the ID that the session gets when it is renewed. The new ID always has a later creation time
+    /// than the current ID, even if the local clock is behind.
     pub(super) fn renewed(self, now: u64) -> Self {
         Self { created: now.max(self.created + 1), ..self }
     }

@@ -69,9 +69,9 @@ impl SessionOptions {
         Self { max_lifetime, ..self }
     }
 
-    /// Sets the memory budget for all sessions on each replica, in bytes. Default: 80 MiB, which holds about
-    /// 200,000 sessions with one short field. A session uses twice the memory if its TTL was extended without
-    /// changing its state.
+    /// Sets the memory budget for all sessions on each replica, in bytes. The default is 80 MiB, which holds
+    /// about 200,000 sessions that have one short field each. A session uses twice as much memory after its
+    /// TTL is extended without a change to its state.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
@@ -92,9 +92,9 @@ impl SessionOptions {
         Self { max_session_bytes, ..self }
     }
 
-    /// Sets the timeout for two waits: for the local copy of the sessions to sync, and for the other replicas
-    /// to confirm a write. Default: 10 s. If the timeout is shorter than the time needed to detect a crashed
-    /// replica, writes fail just after a crash.
+    /// Sets how long the store waits for its local copy of the sessions to sync, and how long it waits for
+    /// the other replicas to confirm a write. The default is 10 s. If the timeout is shorter than the time
+    /// needed to detect a crashed replica, writes fail just after a crash.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -117,16 +117,18 @@ impl SessionOptions {
         Err(SessionError::Options(problem))
     }
 
-    /// Returns the options for the shared map of sessions. Entries are kept for twice the session TTL, so
-    /// that an update outlives any TTL extension written by a replica that had not received the update.
-    /// Otherwise the extension's older state would reappear.
+    /// Returns the options for the shared map of sessions.
+    ///
+    /// Entries are kept for twice the session TTL. A replica that has missed an update of a session may
+    /// extend the session's TTL, and thereby store the old state again. The update must outlive that
+    /// extension, or the old state would reappear.
     pub(super) fn for_sessions(&self) -> MapOptions {
         MapOptions::new().ttl(2 * self.ttl).max_bytes(self.max_bytes)
     }
 
     /// Returns the options for the shared set of revocations. A revocation is kept for the maximum session
-    /// lifetime plus two margins: the session TTL, which covers a key renewed at the end of a long partition,
-    /// and one hour for clock skew.
+    /// lifetime, plus the session TTL, plus one hour. The TTL margin covers a key that was renewed at the end
+    /// of a long partition, and the hour covers clock skew.
     pub(super) fn for_revocations(&self) -> MapOptions {
         MapOptions::new().ttl(self.max_lifetime + self.ttl + HOUR).max_bytes(self.max_revocation_bytes)
     }

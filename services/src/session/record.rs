@@ -9,9 +9,9 @@ pub(super) type State = serde_json::Map<String, serde_json::Value>;
 
 pub(super) type Records = SharedMap<(Hash, Slot), Json<Record>>;
 
-/// Selects one of the two map entries of a session: one for state updates and one for TTL extensions. An
-/// extension must rewrite the state, because map entries expire. With a single entry, that write could
-/// overwrite a concurrent update.
+/// Selects one of the two map entries of a session. One entry holds state updates, and the other holds TTL
+/// extensions. A TTL extension must write the session's state again, because map entries expire. If a session
+/// had only one entry, that write could overwrite a concurrent state update.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Slot {
     Update,
@@ -25,9 +25,9 @@ pub(super) const SLOTS: [Slot; 2] = [Slot::Update, Slot::Extension];
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) state: State,
-    /// The time of the `save` or `update` call that set the state.
+    /// The time of the `save` or `update` call that set the session's state.
     pub(super) changed: u64,
-    /// The time of the call that set the expiry.
+    /// The time of the store call that last set the session's expiry time.
     pub(super) written: u64,
     pub(super) expires: u64,
 }

@@ -99,8 +99,9 @@ impl ClusterSessionStore {
             .unwrap_or(SyncState::Synced)
     }
 
-    /// Waits until the local copy is synced. An incomplete copy could accept a session that was logged out,
-    /// or make the middleware replace a valid cookie.
+    /// Waits until the local copy of the sessions is synced with the peers. With an incomplete copy, the
+    /// store could accept a session that was logged out, or could cause the middleware to replace a valid
+    /// cookie.
     async fn wait_until_synced(&self) -> Result<(), SessionError> {
         if !self.node.is_running() || self.node.view().local().state.is_gone() {
             return Err(SessionError::Stopped);
@@ -124,15 +125,15 @@ impl ClusterSessionStore {
         id.created.saturating_add(microseconds(self.options.max_lifetime))
     }
 
-    /// Returns the session of a key, unless the session has expired or ended.
+    /// Returns the session that `key` identifies, unless the session has expired or ended.
     fn find(&self, key: &SessionKey) -> Option<(SessionId, Record)> {
         let (id, record) = (SessionId::of(key)?, Record::read(&self.sessions, key::hash(key))?);
         (now(&self.node) < record.expires && !self.has_ended(&id)).then_some((id, record))
     }
 
     /// Returns whether `key` may belong to a session that was created on the other side of a partition. This
-    /// is assumed if the session has no local record although the key is too recent for the record to have
-    /// expired.
+    /// is assumed if this replica has no record of the session, and the key is so recent that the record
+    /// cannot have expired.
     fn may_arrive_later(&self, key: &SessionKey) -> bool {
         SessionId::of(key).is_some_and(|id| {
             now(&self.node) < id.created.saturating_add(microseconds(self.options.ttl))
@@ -173,9 +174,9 @@ impl ClusterSessionStore {
             .await
     }
 
-    /// Writes the state of a session, and returns the key that the client should use. That is `key` if it is
-    /// still valid, and a new key if it is missing or has expired. If the session has ended, nothing is
-    /// written and any given key is returned unchanged.
+    /// Writes the state of a session, and returns the session key that the client should use. The given `key`
+    /// is returned if it is still valid. A new key is issued if `key` is missing or has expired. If the
+    /// session has ended, nothing is written and any given key is returned unchanged.
     async fn store(
         &self,
         id: SessionId,

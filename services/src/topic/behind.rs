@@ -14,8 +14,8 @@ use super::publisher::{CatchUpState, Publisher};
 /// The timeout for an [`OpenFor`] request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of messages that are replayed before waiting for an acknowledgement. `MAX_BATCH_BYTES`
-/// limits their total size.
+/// The maximum number of messages that a publisher replays to a hub before it waits for an acknowledgement.
+/// `MAX_BATCH_BYTES` limits their total size.
 const MAX_BATCH_MESSAGES: usize = 256;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
@@ -28,8 +28,8 @@ pub(crate) struct OpenFor(pub(crate) u64);
 /// Identifies a topic hub by its node and registration number.
 type HubAddress = (NodeId, u64);
 
-/// Sends the last sequence number to the hubs that may have missed messages, and starts a catch-up task for
-/// each hub that is behind.
+/// Brings the topic's hubs up to date. Each hub that may have missed messages is sent the publisher's last
+/// sequence number. For each hub that needs earlier messages replayed, a catch-up task is started.
 pub(crate) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
     let mut state = publisher.lock();
     let number = state.number;
@@ -125,8 +125,8 @@ impl CatchUpTask {
         true
     }
 
-    /// Sends the next batch of messages, and returns the future for its delivery. Returns `None` if the hub
-    /// has caught up or is unreachable, or if a queue is full.
+    /// Replays the next batch of messages to the hub, and returns a future for the batch's delivery. Returns
+    /// `None` if the hub has caught up or is unreachable, or if a send queue is full.
     fn send_some(&self, node: &Cluster) -> Option<Sent> {
         let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
         let state = &mut *guard;

@@ -122,8 +122,8 @@ struct Hub<M: Send + Sync + 'static> {
 struct SequenceState {
     epoch: u64,
     next: u64,
-    /// The first sequence number received from the publisher. Cleared when the publisher reports the first
-    /// sequence number that it meant to send to this hub.
+    /// The first sequence number that this hub received from the publisher. The value is cleared once the
+    /// publisher has reported where its sequence for this hub was meant to start.
     began: Option<u64>,
     pieces: Option<Pieces>,
 }
@@ -137,8 +137,8 @@ struct Pieces {
 
 impl SequenceState {
     /// Records the sequence number of a received message, and returns how many messages were missed before
-    /// it. Returns `None` for a duplicate. If `first` is set, the input is not a message but a notice of the
-    /// publisher's first and last sequence numbers.
+    /// it. Returns `None` for a duplicate. If `first` is set, the hub has received a notice instead of a
+    /// message: `first` and `at` are then the publisher's first and last sequence numbers.
     fn note(&mut self, at: Position, first: Option<u64>) -> Option<u64> {
         let begins = first.unwrap_or(at.number);
         if at.epoch > self.epoch {

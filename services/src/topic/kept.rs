@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::publication::Position;
 use super::recent::Recent;
 
-/// The registry label with which a hub announces that it supports [`KeepsLast`].
+/// The label that a hub puts in its registry entry to announce that it supports the [`KeepsLast`] message.
 pub(super) const RETAINS_LABEL: &str = "keeps";
 
 /// Notifies a hub that the sender retains its last `count` messages, and that the hub must retain them too.
@@ -39,12 +39,12 @@ pub(super) struct Kept {
 
 struct KeptOfNode {
     notice: KeepsLast,
-    /// The next expected sequence number.
+    /// The sequence number of the next message expected from this publisher.
     next: u64,
     messages: Recent,
 }
 
-/// A retained message, with the number of messages that are missing before it.
+/// A retained message, together with the number of messages that were lost directly before it.
 pub(super) struct KeptMessage<'a> {
     pub(super) from: &'a NodeId,
     pub(super) missed: u64,

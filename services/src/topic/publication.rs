@@ -20,14 +20,15 @@ const MESSAGE_OVERHEAD: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Place")]
 pub(super) struct Position {
-    /// Identifies the sequence. It increases whenever the publishing node restarts its sequence numbers.
+    /// Identifies the sequence to which the message belongs. The epoch increases whenever the publishing node
+    /// restarts its sequence numbers.
     pub(super) epoch: u64,
     pub(super) number: u64,
 }
 
-/// A placeholder for a message of any type, used when the encoded message is appended separately.
-/// Deserializing it reads no fields, so it has no schema and passes the compatibility check against every
-/// type.
+/// A placeholder that stands for a message of any type. It is used when the encoded message is appended
+/// separately. The placeholder has no schema, because deserializing it reads no fields, so it is compatible
+/// with every message type.
 pub(super) struct AnyMessage;
 
 impl Serialize for AnyMessage {
@@ -54,8 +55,8 @@ pub(super) enum Publication<M> {
         left: u32,
         bytes: Bytes,
     },
-    /// A notice that lets a hub detect lost messages. It holds the first sequence number meant for that hub,
-    /// and the last sequence number published.
+    /// A notice that lets a hub detect lost messages. It holds the sequence numbers of the first message that
+    /// was meant for the hub and of the last message that was published.
     Last {
         first: u64,
         at: Position,

@@ -23,21 +23,23 @@ pub(crate) struct Publisher(Mutex<PublisherState>);
 
 pub(super) struct PublisherState {
     pub(super) epoch: u64,
-    /// The sequence number of the last message.
+    /// The sequence number of the most recently published message.
     pub(super) number: u64,
     pub(super) to: Vec<Destination>,
     pub(super) recent: Recent,
-    /// The lowest sequence number that may be replayed as a retained message.
+    /// The sequence number of the oldest message that may be replayed to new subscribers as a retained
+    /// message.
     kept_from: u64,
     /// When this node last rejoined as a new instance, and the first sequence number that it used afterwards.
     pub(super) renamed: Option<(Instant, u64)>,
     /// A reusable buffer into which outgoing messages are encoded.
     buffer: BytesMut,
     topic: TopicKey,
-    /// The nodes whose subscribers expect a different KIND, each with that KIND.
+    /// The nodes whose subscribers expect a different message KIND than this publisher sends. Each node is
+    /// paired with the KIND that it expects.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
-    /// When a KIND mismatch was last logged for any topic, for rate limiting. `None` once a mismatch has been
-    /// logged for this topic.
+    /// The time at which a KIND mismatch was last logged. All topics share this value for rate limiting. The
+    /// field becomes `None` once a mismatch has been logged for this topic, so that it is logged only once.
     warned: Option<Arc<Mutex<Option<Instant>>>>,
     send: SendEncoded,
 }
@@ -49,18 +51,18 @@ type SendEncoded = fn(&Peer, Bytes) -> Result<Sent, SendError>;
 /// caught up.
 #[derive(Default)]
 pub(super) struct CatchUpState {
-    /// The next sequence number to send. `None` until the hub's node has reported how long the hub has been
-    /// open.
+    /// The sequence number of the next message to replay to the hub. `None` until the hub's node has reported
+    /// how long the hub has been open.
     pub(super) next: Option<u64>,
     /// Whether a catch-up task is running.
     pub(super) has_task: bool,
-    /// The callers of `publish` that are waiting for the outcome, with the sequence numbers of their
-    /// messages.
+    /// The callers of `publish` whose messages are held back for this hub and who are waiting for the
+    /// delivery result. Each caller is paired with the sequence number of its message.
     pub(super) waiting: VecDeque<(u64, oneshot::Sender<SentLater>)>,
 }
 
 impl CatchUpState {
-    /// Creates the state for a hub that needs the messages from `next` onwards.
+    /// Creates the catch-up state for a hub that needs all messages from sequence number `next` onwards.
     pub(super) fn from(next: u64) -> Self {
         Self { next: Some(next), ..Self::default() }
     }
@@ -75,7 +77,8 @@ impl CatchUpState {
         }
     }
 
-    /// Passes the delivery futures of a message's pieces to the caller that published it.
+    /// Passes the delivery futures for message `number`, one per piece, to the caller that published the
+    /// message.
     pub(super) fn report(&mut self, number: u64, sent: Vec<Sent>) {
         self.give_up(number);
         if self.waiting.front().is_some_and(|(waiting, _)| *waiting == number)
@@ -92,15 +95,16 @@ pub(super) struct Destination {
     pub(super) node: NodeId,
     /// The hub's registration number.
     pub(super) hub: u64,
-    /// The sequence number of the first message for this hub.
+    /// The sequence number of the first message that is meant to be sent to this hub.
     pub(super) first: u64,
     /// The sequence number of the first message published after the hub opened.
     pub(super) live: u64,
     pub(super) is_present: bool,
-    /// Whether the hub still needs a notice with the last sequence number.
+    /// Whether the hub still needs to be sent the publisher's last sequence number, which lets the hub detect
+    /// lost messages.
     pub(super) needs_notice: bool,
-    /// The sequence number of the first message that could not be queued for the hub since the last notice
-    /// was sent.
+    /// The sequence number of the first message that could not be queued for the hub. Only failures since the
+    /// hub was last sent a sequence-number notice are considered.
     pub(super) lost: Option<u64>,
     peer: Option<Peer>,
     /// The progress of replaying the messages that were published before this node knew of the hub. `None`
@@ -125,7 +129,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Sends a message or a piece to the hub.
+    /// Sends a published message, or one piece of a large message, to the hub.
     fn send(
         &mut self,
         node: &Cluster,
@@ -149,7 +153,8 @@ impl Destination {
 }
 
 impl PublisherState {
-    /// Logs a KIND mismatch once per topic, and for at most one topic per second.
+    /// Logs a warning that subscribers expect a different message KIND. The warning is logged only once per
+    /// topic, and at most once per second across all topics.
     fn warn(&mut self, now: Instant) {
         let (Some((node, theirs)), Some(warned)) = (self.other_kinds.first(), &self.warned) else { return };
         let mut last = warned.lock().unwrap_or_else(PoisonError::into_inner);
@@ -163,7 +168,7 @@ impl PublisherState {
         tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers expect a different KIND and do not receive the published messages");
     }
 
-    /// Sends a message or a piece to a hub.
+    /// Sends a published message, or one piece of a large message, to a hub.
     pub(super) fn send(
         &mut self,
         node: &Cluster,
@@ -174,9 +179,9 @@ impl PublisherState {
         self.to[to].send(node, self.send, bytes, trace)
     }
 
-    /// Sets the first sequence number to send to a hub. `live` is the first message published after the hub
-    /// opened. If the topic retains messages, sending starts at the first retained message before `live`, but
-    /// not before `oldest`.
+    /// Chooses the first message to send to a hub. `live` is the sequence number of the first message
+    /// published after the hub opened. If the topic retains messages, sending starts earlier, at the first
+    /// retained message, but never before sequence number `oldest`.
     pub(super) fn begin(&mut self, to: usize, live: u64, oldest: u64) {
         let (to, kept) = (&mut self.to[to], self.recent.kept());
         let first =
@@ -189,7 +194,8 @@ impl PublisherState {
         self.to[to].send_keeps_last(node, self.epoch, self.recent.kept())
     }
 
-    /// Sends the last sequence number to a hub.
+    /// Sends a hub the sequence number of the last published message, so that the hub can detect lost
+    /// messages.
     pub(super) fn send_last(&mut self, node: &Cluster, to: usize, number: u64) -> Result<Sent, SendError> {
         self.send_keeps_last(node, to)?;
         let (first, at) = (self.to[to].first, Position { epoch: self.epoch, number });

@@ -52,7 +52,8 @@ impl Publishers {
         publisher
     }
 
-    /// Returns the nodes whose subscribers to a topic expect a different KIND, each with that KIND.
+    /// Returns the nodes whose subscribers to the topic `name` expect a message KIND other than `kind`. Each
+    /// node is paired with the KIND that it expects.
     fn other_kinds(&self, (name, kind): &TopicKey) -> Vec<(NodeId, Arc<str>)> {
         let of_name = self
             .hubs
@@ -103,8 +104,9 @@ impl Publishers {
         }
     }
 
-    /// Schedules a notice of the last sequence number for the hubs on the nodes that `to_whom` selects.
-    /// Called when links have dropped messages, so that those hubs can detect the loss.
+    /// Marks hubs as needing a notice of each publisher's last sequence number. Only hubs on the nodes that
+    /// `to_whom` selects are marked. Called when links have dropped messages, so that those hubs can detect
+    /// the loss.
     pub(crate) fn schedule_notices(&self, to_whom: impl Fn(&NodeId) -> bool) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
@@ -118,8 +120,8 @@ impl Publishers {
         self.all.values().for_each(|publisher| sync_hubs(publisher, node));
     }
 
-    /// Discards the state of nodes that the registry no longer knows, and of topics that have neither a local
-    /// handle nor subscribers.
+    /// Discards the state of nodes that are no longer in the registry. Also discards the topics that have no
+    /// local handle and no subscribers.
     pub(crate) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
             let mut state = publisher.lock();

@@ -20,8 +20,8 @@ pub struct Reach {
     /// notified of the missed message, unless it does arrive later. A node that is unreachable at the time of
     /// publishing is listed here immediately, without waiting for delivery.
     pub missed: Vec<(NodeId, Missed)>,
-    /// The nodes whose subscribers expect a different [`KIND`](actix_memberlist::PeerMessage::KIND), each
-    /// with that `KIND`. These subscribers do not receive the message.
+    /// The nodes whose subscribers expect a different message [`KIND`](actix_memberlist::PeerMessage::KIND).
+    /// Each node is paired with the `KIND` that it expects. These subscribers do not receive the message.
     pub other_kinds: Vec<(NodeId, Arc<str>)>,
 }
 
@@ -38,7 +38,8 @@ pub enum Missed {
 
 actix_memberlist::debug_as_display!(Missed);
 
-/// The result of sending a message that was held back: the delivery futures of its pieces, or the send error.
+/// The result of sending a message that was held back while its hub caught up. Holds one delivery future per
+/// piece of the message, or the send error.
 pub(super) type SentLater = Result<Vec<Sent>, SendError>;
 
 /// The delivery of a message or piece to one node.

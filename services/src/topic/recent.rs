@@ -26,7 +26,7 @@ pub(super) const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MESSAGE_OVERHEAD: usize = 64;
 const TOPIC_OVERHEAD: usize = 1024;
 
-/// The maximum number of publishing times to remember for evicted messages. `MIN_MARK_GAP` is the minimum
+/// The maximum number of evicted messages whose publishing time is remembered. `MIN_MARK_GAP` is the minimum
 /// interval between two remembered times.
 const MAX_MARKS: usize = 128;
 const MIN_MARK_GAP: Duration = Duration::from_millis(50);
@@ -170,8 +170,8 @@ impl Recent {
         self.pieces.front().map(|piece| piece.number)
     }
 
-    /// Returns the sequence number of the first message published at or after `at`. If that is no longer
-    /// known exactly, returns an earlier number. Returns 1 if `at` is `None`.
+    /// Returns the sequence number of the first message published at or after `at`. If the exact number is no
+    /// longer known, returns a lower sequence number. Returns 1 if `at` is `None`.
     pub(super) fn since(&self, at: Option<Instant>) -> u64 {
         let Some(at) = at else { return 1 };
         let before = self.pieces.partition_point(|piece| piece.at < at);

@@ -31,14 +31,15 @@ pub(super) struct ByRegister {
     /// The highest register version that any peer has reported.
     peers_number: u64,
     is_proposing: bool,
-    /// Whether this host's last write to the register failed and the register has not been read since.
+    /// Whether this host's copy of the placement may be stale, because its last write to the register failed
+    /// and it has not read the register since.
     is_behind: bool,
     /// The number of actors that this host has started since the register version last changed.
     starts: u64,
     /// An explanation of why the host has no lease, used in errors and logs.
     pub(super) problem: String,
-    /// When the host last checked its lease. The next field is the longest gap between two checks since the
-    /// lease was last renewed.
+    /// When the host last checked its lease. The next field holds the longest gap between two such checks
+    /// since the last lease renewal.
     last_turn: Instant,
     longest_block: Duration,
     join_gate: JoinGate,
@@ -74,14 +75,14 @@ impl ByRegister {
         }
     }
 
-    /// Returns whether peers may still be waiting for this host to record in the register that it has
-    /// released its slots. Returns `false` if the host has lost its lease, because it can then no longer
-    /// write that record.
+    /// Returns whether peers may still be waiting for this host to release its slots, which it confirms by
+    /// writing to the register. Returns `false` if the host has lost its lease, because it can then no longer
+    /// write the confirmation.
     pub(super) fn may_be_awaited(&self, me: &HostId) -> bool {
         self.lease.end.is_some() && self.lease.placement.waits_for(me)
     }
 
-    /// Returns the fencing token for the next actor.
+    /// Returns the fencing token for the next actor that this host starts.
     pub(super) fn next_term(&mut self) -> Option<Term> {
         self.starts += 1;
         Term::new(self.lease.number, self.starts)

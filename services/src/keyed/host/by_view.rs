@@ -19,8 +19,9 @@ const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
 /// hosts that start at the same time discover each other.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
-/// Replaces `SETTLING_TIME` for a host that started before its node joined the cluster. The wait is longer
-/// because the first peers that the node meets may also be joining, and may not know the other hosts yet.
+/// The delay that is used instead of `SETTLING_TIME` if the host started before its node joined the cluster.
+/// This delay is longer because the node's first peers may still be joining too, and may not know the other
+/// hosts yet.
 const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// How long a new host waits before it takes slots from other hosts. The delay is needed because a peer
@@ -34,7 +35,8 @@ pub(super) struct ByView {
     pub(super) placement: Placement,
     seen: NumberHistory,
     started: Instant,
-    /// Until this time, the host opens only the slots that were handed off to it.
+    /// The end of a new host's startup delay. Until then, the host serves only the slots that another host
+    /// has handed off to it.
     settles: Instant,
     /// Whether the node had not yet joined the cluster when the host last checked.
     pub(super) is_detached: bool,
@@ -52,8 +54,7 @@ impl ByView {
         }
     }
 
-    /// Returns whether this host joined so recently that its slots may have previous owners that it does not
-    /// know about.
+    /// Returns whether this host joined so recently that it may not know all previous owners of its slots.
     pub(super) fn is_new(&self, now: Instant) -> bool {
         self.is_detached || now < self.settles + PREVIOUS_OWNER_RETENTION
     }

@@ -1,5 +1,5 @@
-//! The handoff protocol between hosts. A new owner asks the previous owners to release slots, and they notify
-//! the new owner when to retry.
+//! The handoff protocol between hosts. The new owner of a slot asks the previous owners to release it. A
+//! previous owner that cannot release the slot yet notifies the new owner when to ask again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,8 +20,9 @@ use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
 /// the response may contain megabytes of actor state.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// In fenced placement, how long to keep waiting for a previous owner after it last released a slot, even if
-/// its lease has expired. This lets a transfer of actor states that is in progress finish.
+/// How long a host keeps waiting for a previous owner whose lease has expired, measured from the last time
+/// that owner released a slot. The wait lets a transfer of actor states finish. Used only in fenced
+/// placement.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of hosts that are remembered as waiting for this host to release slots. Any further
@@ -41,20 +42,21 @@ struct Requests {
     retry_at: Option<Instant>,
     unanswered_since: Option<Instant>,
     last_release: Option<Instant>,
-    /// Whether the previous owner runs version 0.1.2, which does not describe the types of its states.
+    /// Whether the previous owner runs version 0.1.2, which sends actor states without their schemas.
     is_untyped: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Handoffs {
     requests: BTreeMap<HostId, Requests>,
-    /// The hosts that requested more slots than this host could release.
+    /// The hosts that are waiting for slots that they requested and that this host could not release yet.
     waiting: BTreeSet<HostId>,
-    /// The hosts that will be sent a `HostUpdate` in the next `advance`. Each host maps to the handoffs to
-    /// acknowledge, as pairs of slot and generation.
+    /// The hosts to which the next call of `advance` will send a `HostUpdate`. Each value lists the handoffs
+    /// that the update acknowledges, as pairs of slot and generation.
     updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
-    /// The number of release responses that were too large to send. Each such response halves the size limit
-    /// in later requests, because the peer's `max_message_size` is not known.
+    /// The number of responses to release requests that the peer could not send because they were too large.
+    /// This host does not know the peer's `max_message_size`, so it halves the requested response size after
+    /// each such failure.
     too_large: u32,
     /// When this host last reminded other hosts to fetch the slots that have moved to them. Used only in
     /// best-effort placement.

@@ -33,7 +33,8 @@ const MAX_BYTES_PER_KEY: usize = 16 << 20;
 /// are queued.
 const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
-/// The maximum length of a start error that is sent to a caller, in characters.
+/// The maximum length, in characters, of the error message that a caller receives when an actor fails to
+/// start.
 const MAX_REASON: usize = 1000;
 
 #[derive(Default)]
@@ -73,7 +74,7 @@ impl Keys {
         self.len
     }
 
-    /// Returns whether a key can accept another request.
+    /// Returns whether the actor for `key` has capacity for another request.
     pub(super) fn has_capacity(&self, slot: Slot, key: &str) -> bool {
         self.by_slot[usize::from(slot)].get(key).map_or(self.len < MAX_KEYS, |entry| {
             let begun =
@@ -95,7 +96,7 @@ impl Keys {
         })
     }
 
-    /// Removes a key if it has neither an actor nor requests.
+    /// Removes a key from this host's table if the key has no actor and no queued requests.
     fn remove_if_unused(&mut self, slot: Slot, key: &str) {
         if self.get(slot, key).is_some_and(|entry| entry.activation.is_none() && entry.queue.is_empty()) {
             self.by_slot[usize::from(slot)].remove(key);

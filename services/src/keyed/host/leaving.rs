@@ -18,9 +18,9 @@ use crate::keyed::slot::{Loss, Phase};
 /// keeps its slots for this long unless a peer asks for them earlier.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
-/// How long a leaving host keeps running after it has released all its slots. The delay lets its last
-/// responses be sent. It also covers the case where several hosts leave together and a slot changes owner
-/// again.
+/// How long a leaving host keeps running after it has released all its slots. The delay gives the host time
+/// to send its last responses. It also helps when several hosts leave together, because a slot may then
+/// change owner again.
 const LINGER: Duration = Duration::from_millis(50);
 
 /// The maximum time reserved at the end of a graceful leave for sending actor states to their new hosts.
@@ -33,8 +33,8 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The deadlines for the stages of a graceful leave, in chronological order.
 #[derive(Clone, Copy)]
 struct LeaveDeadlines {
-    /// In fenced placement, the time at which the actors are stopped even if this host has not yet managed to
-    /// remove itself from the host list in the register.
+    /// The deadline for this host to remove itself from the host list in the register. If the host is still
+    /// listed at this time, it stops its actors anyway. Used only in fenced placement.
     suspend: Instant,
     stop_actors: Instant,
     find_successor: Instant,
@@ -66,13 +66,14 @@ pub(super) struct Leaving {
     /// The time by which peers are assumed to know that this host is leaving. Used only in best-effort
     /// placement.
     pub(super) announced: Instant,
-    /// The deadlines of the node's leave, or `None` if the node stays in the cluster and only stops hosting.
+    /// The deadlines for the stages of the node's graceful leave, or `None` if the node stays in the cluster
+    /// and only stops hosting.
     schedule: Option<LeaveDeadlines>,
     /// Whether the actors were stopped while the register still listed this host. Used only in fenced
     /// placement.
     is_suspended: bool,
     drained_since: Option<Instant>,
-    /// Whether the host stops after the handoff.
+    /// Whether the host shuts down permanently once it has handed off its slots.
     is_permanent: bool,
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -104,9 +105,9 @@ impl Host {
         self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
 
-    /// Returns whether this leaving host must stay listed in the register until another host appears that can
-    /// take over its actor states. Staying listed is necessary because a new host requests states only from
-    /// hosts that were listed within the last lease period.
+    /// Returns whether this leaving host must wait for a successor that can take over its actor states. The
+    /// host stays listed in the register while it waits, because a new host requests states only from hosts
+    /// that were listed within the last lease period.
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
         let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())

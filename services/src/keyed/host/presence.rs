@@ -12,9 +12,9 @@ use crate::inner::Inner;
 use crate::keyed::hosts::{Hosting, Hosts};
 use crate::registration::Registration;
 
-/// How long a host's thread may be blocked in best-effort placement before the watchdog moves its keys to
-/// other hosts. The timeout is much longer than a typical lease, because this mode has no lease that would
-/// force a failover, and a failover loses all actor states.
+/// How long a host's thread may be blocked before the watchdog moves the host's keys to other hosts. Applies
+/// only to best-effort placement. The timeout is much longer than a typical lease because a failover loses
+/// all actor states, and no lease forces an earlier failover in this mode.
 pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
 
 /// The number of consecutive watchdog checks without a heartbeat after which a host's thread is considered
@@ -53,8 +53,8 @@ impl Presence {
         self.has_heartbeat.store(true, Relaxed);
     }
 
-    /// Removes the host's registry entries and message handlers. Peers then assume that the host has released
-    /// all its slots, so none of its actors is polled after this call.
+    /// Removes the host's registry entries and message handlers. After this call the host's actors are never
+    /// polled again, because peers assume that the host has released all its slots.
     pub(super) fn revoke(&self) {
         self.is_revoked.store(true, Relaxed);
         let entries = self.entries().take();

@@ -22,9 +22,9 @@ use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::slot::Phase;
 use crate::state::now;
 
-/// The maximum number of requests for which the host delays its response until the outcome is ready. Outcomes
-/// of further requests are sent as separate messages. The value is half the number of requests that a message
-/// handler may have in flight.
+/// The maximum number of requests whose response the host delays until the actor's result is ready. For any
+/// further request, the host responds immediately and sends the result later as a separate message. The limit
+/// is half the number of requests that a message handler may have in flight.
 const MAX_HELD: usize = 32;
 
 /// The timeout for a request that arrives without a deadline.
@@ -100,8 +100,9 @@ impl Host {
         self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
     }
 
-    /// Returns whether this node has only just discovered peers, so that hosts it does not know yet may hold
-    /// actor states for slots that are open here. Always returns `false` in fenced placement.
+    /// Returns whether there may be other hosts that this node does not know yet, because it has only just
+    /// discovered its peers. Such hosts may hold actor states for slots that this host is serving. Always
+    /// returns `false` in fenced placement.
     fn may_miss_hosts(&self) -> bool {
         let Source::View(by_view) = &self.source else { return false };
         // Nodes that join together may mark their registries complete by syncing with each other, before they
@@ -143,7 +144,8 @@ impl Host {
     }
 }
 
-/// Sends an outcome as a separate message. If sending fails, the caller times out.
+/// Sends the outcome of a request to its caller as a separate message. If sending fails, the caller times
+/// out.
 fn answer(node: &WeakCluster, budget: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
     let is_own = *to == node.view().local().id;

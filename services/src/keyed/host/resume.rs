@@ -29,7 +29,8 @@ pub(super) struct Resuming {
 }
 
 impl Host {
-    /// Schedules an actor start for each key in the slot that has a handed-off state but no running actor.
+    /// Schedules the start of an actor for each key in the slot whose state was handed off to this host,
+    /// unless the key already has a running actor.
     pub(super) fn resume_slot(&mut self, slot: Slot, ctx: &mut Context<Self>) {
         if self.settings.resumes_after_move && self.slots.phase(slot) == Phase::Open {
             self.resuming.pending.extend(self.slots.at(slot).states().keys().map(|key| (slot, key.clone())));

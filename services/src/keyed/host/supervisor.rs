@@ -25,7 +25,7 @@ use crate::keyed::reporter::Reporter;
 use crate::keyed::stats::{KeyedStats, SharedStats};
 use crate::state::now;
 
-/// The initial and maximum backoff before a restart.
+/// The initial and maximum backoff before a failed host is restarted.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// The application's handle to a running host. Dropping the handle does not stop the host.

@@ -18,16 +18,16 @@ use crate::inner::Inner;
 use crate::scheduler::record::Record;
 use crate::state::now;
 
-/// How long a write waits to be replicated to the other nodes that hold the shared map, and to be saved to
-/// the map's file.
+/// How long to wait for a write of the job's record to be flushed. A flush replicates the write to the other
+/// nodes that hold the shared map, and saves it to the map's file.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a replica that takes over the job waits for unresponsive peers to send their copies of the
 /// record.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for one attempt to read the record from peers. Each new attempt stops waiting for peers that
-/// have become unreachable.
+/// The timeout for one attempt to read the job's record from peers. Short attempts are used because each new
+/// attempt skips the peers that have become unreachable.
 const READ_ROUND: Duration = Duration::from_millis(2500);
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 
