@@ -16,7 +16,7 @@ const DRIFT_DIVISOR: u32 = 50;
 
 /// The upper limit for the delay before a host writes a new placement to the register. The delay starts when
 /// the set of ready hosts changes. So that hosts take turns, each host waits one additional delay for every
-/// host that precedes it in the placement's host list.
+/// ready host that is ahead of it in the writing order.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// A record of when a register call was sent, and of what the host knew at that time.
