@@ -98,8 +98,9 @@ impl Wire {
         }
     }
 
-    /// Decodes the next member of a push/pull state, and returns the member and the number of bytes consumed.
-    /// The member is `None` if the entry is well-formed but cannot be represented.
+    /// Decodes the next member entry of a push/pull state. Returns the member and the number of bytes
+    /// consumed. The member is `None` if the entry is well-formed but holds values that this library cannot
+    /// represent.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the entry is malformed.
@@ -110,8 +111,9 @@ impl Wire {
         }
     }
 
-    /// Encodes as many application states as fit in `max` bytes, and also returns the keys of the omitted
-    /// states. If the format has no [keyed states](Self::has_keyed_states), only the first state is encoded.
+    /// Encodes as many application states as fit in `max` bytes. Returns the encoded bytes and the keys of
+    /// the states that were left out. If the wire format does not support [keyed
+    /// states](Self::has_keyed_states), only the first state is encoded.
     pub fn encode_shared(self, states: Vec<(&str, Bytes)>, max: usize) -> (Bytes, Vec<&str>) {
         match self {
             Self::Native => shared_state::encode(&states, max),
@@ -144,14 +146,14 @@ impl Wire {
         }
     }
 
-    /// Returns whether a member with these versions answers pings over streams. HashiCorp's memberlist
-    /// supports this in protocol version 3 and later.
+    /// Returns whether a member that advertises the protocol versions `versions` answers pings over streams.
+    /// HashiCorp's memberlist supports this in protocol version 3 and later.
     pub fn pings_streams(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 3
     }
 
-    /// Returns whether a member with these versions sends a nack when an indirect probe fails. HashiCorp's
-    /// memberlist supports this in protocol version 4 and later.
+    /// Returns whether a member that advertises the protocol versions `versions` sends a nack when an
+    /// indirect probe fails. HashiCorp's memberlist supports this in protocol version 4 and later.
     pub fn sends_nacks(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 4
     }
@@ -162,8 +164,9 @@ impl Wire {
         self == Self::Native && versions.protocol.max >= 2
     }
 
-    /// Returns whether a member supports version 3 of the native protocol, which adds request deadlines in
-    /// the receiver's clock and type schemas on links.
+    /// Returns whether a member supports version 3 of the native protocol. Version 3 adds two features:
+    /// request deadlines that are expressed on the receiver's clock, and the exchange of message schemas over
+    /// links.
     pub fn has_version_3(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 3
     }

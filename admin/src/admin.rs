@@ -120,7 +120,8 @@ impl Admin {
     }
 }
 
-/// Forwards a request to its route if it is authorized and within the limits.
+/// Middleware that passes a request to its route if the client is authorized and the concurrency limit has
+/// not been reached.
 async fn check(
     admin: Arc<AdminState>,
     access: Access,

@@ -52,8 +52,8 @@ use self::finding::{Finding, Kind, finding, list_names};
 /// `doctor` reports a member whose clock differs from this node's clock by more than this amount.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// Maximum number of peers whose membership view is fetched for a detailed comparison when it differs from
-/// this node's view.
+/// Maximum number of peers whose full membership view is fetched for a detailed comparison. A view is fetched
+/// only if it differs from this node's view.
 const MAX_COMPARED_VIEWS: usize = 5;
 
 /// Returns the findings for the whole cluster, most severe first, with one finding per cause.
@@ -106,7 +106,8 @@ fn silent(reports: &Reports) -> Option<Finding> {
         .then(|| finding(Kind::Silent, format!("no report received from {}", list_names(&names))))
 }
 
-/// Compares each member's keys, label and clock with those of this node.
+/// Compares each member's encryption keys, cluster label and clock with those of this node, and adds a
+/// finding for each difference.
 fn compare(known: &BTreeMap<&String, &Report>, mine: &Report, found: &mut Vec<(String, Finding)>) {
     for (name, report) in known {
         let mut add = |about, text: String| found.push(((*name).clone(), finding(about, text)));

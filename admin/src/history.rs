@@ -29,8 +29,8 @@ struct PastEvent {
 pub(crate) struct History {
     /// The start of the period for which no events are missing.
     from: Instant,
-    /// The view revision of the most recent membership event, including events that the history does not
-    /// store.
+    /// The revision of the membership view at the most recent membership event. It advances even for events
+    /// that the history does not store.
     rev: u64,
     events: VecDeque<PastEvent>,
 }
@@ -98,7 +98,8 @@ pub(crate) fn record(node: &Cluster) -> Result<watch::Receiver<History>, Stopped
     Ok(history)
 }
 
-/// Returns the events that precede the snapshot with revision `rev`.
+/// Returns the past joins, leaves and deaths within the last `span`, up to revision `rev` of the membership
+/// view. Waits until the history has caught up with that revision.
 pub(crate) async fn before(mut history: watch::Receiver<History>, rev: u64, span: Duration) -> Value {
     // This fails only if the node has stopped, in which case no more events will arrive.
     let _ = history.wait_for(|history| history.rev >= rev).await;

@@ -43,7 +43,7 @@ pub struct LogLines(Arc<Lines>);
 struct Lines {
     kept: Mutex<VecDeque<LogLine>>,
     live: broadcast::Sender<LogLine>,
-    /// The levels requested by the current readers.
+    /// The log levels requested by the clients that are currently following the log.
     wanted: Mutex<Vec<LevelFilter>>,
     set_level: OnceLock<Box<dyn Fn(LevelFilter) + Send + Sync>>,
 }
@@ -72,8 +72,8 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the filter for a requested level. Below `info`, only this library's lines are recorded, because
-/// the web server would log each line that it sends to a reader.
+/// Returns the log filter for the level that a reader requested. At `debug` and `trace`, only this library's
+/// lines are recorded, because the web server would otherwise log every line that it sends to a reader.
 fn targets(level: LevelFilter) -> Targets {
     let own = level.max(LevelFilter::INFO);
     Targets::new()

@@ -26,8 +26,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// peers act as relays.
 const MAX_DIRECT: usize = 50;
 
-/// Maximum number of members of a group that are asked, one after another, to collect the group's reports. If
-/// all of them fail, each member is queried directly.
+/// Maximum number of members that are tried, one after another, as the relay that collects the reports of a
+/// group of nodes. If every relay fails, each node in the group is queried directly.
 const MAX_RELAY_ATTEMPTS: usize = 2;
 
 /// Maximum number of differences listed when two views are compared.
@@ -39,8 +39,8 @@ const MAX_DIFFERENCES: usize = 10;
 #[peer_message(kind = "memberlist.report/1", lane = Urgent)]
 struct AskReport;
 
-/// Asks a relay to collect the reports of the named nodes, so that the requester needs no connection to each
-/// of them.
+/// Asks a peer to collect the reports of the named nodes on the requester's behalf. This saves the requester
+/// from connecting to each node.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.reports/1", lane = Urgent)]
@@ -48,7 +48,8 @@ struct AskReports {
     of: Vec<String>,
 }
 
-/// Requests the state of one member, or of all members, in a node's view.
+/// Asks a node which state (such as alive or dead) its membership view shows for one member, or for all
+/// members.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
@@ -258,8 +259,8 @@ async fn ask_directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
         .await
 }
 
-/// Collects the reports of a group through one of its members. Falls back to direct requests if no relay
-/// responds, for example because the relays run an older version.
+/// Collects the reports of a group of nodes by using one of those nodes as a relay. If no relay responds, for
+/// example because the nodes run an older version, each node is queried directly.
 async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
     let names = || group.iter().map(|id| id.name().to_owned());
     let (asked, view) = (AskReports { of: names().collect() }, admin.node.view());

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 /// Number of pings per measurement.
 const PINGS: usize = 5;
 
-/// Pings a member several times and reports the median. Returns `None` if the member is unknown.
+/// Pings a member several times and reports the median round-trip time. Returns `None` if the member is
+/// unknown.
 pub(crate) async fn measure(node: &Cluster, name: &str) -> Option<Value> {
     let view = node.view();
     let member = view.get(name)?;

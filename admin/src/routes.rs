@@ -90,7 +90,7 @@ fn other_method(method: &Method, methods: &str) -> HttpResponse {
 
 type Answer = Result<HttpResponse, Refused>;
 
-/// Adds the time and the node's name to an object.
+/// Adds the current time and the node's name to a JSON response object.
 fn with_time_and_node(admin: &AdminState, mut object: Value) -> Value {
     object["time"] = humantime::format_rfc3339_millis(SystemTime::now()).to_string().into();
     object["node"] = admin.node.view().local().name().into();

@@ -8,7 +8,7 @@ pub enum RaftError {
     /// it is safe to retry.
     #[error("not executed: {0}")]
     Unavailable(String),
-    /// The request was refused and had no effect. The reason describes what to fix before retrying.
+    /// The request was refused and had no effect. The string describes what to fix before retrying.
     #[error("refused: {0}")]
     Refused(String),
     /// The write or membership change may have taken effect, or may take effect later. Retry only if the

@@ -66,7 +66,7 @@ impl PeerMessage for Inquiry {
 pub(crate) struct State {
     /// The voter id, which is stored in the voter's file.
     pub(crate) id: u64,
-    /// The id of the group that the log belongs to, or `None` if the log is empty.
+    /// The id of the Raft group that the voter's log belongs to, or `None` if the log is empty.
     pub(crate) group: Option<u64>,
     /// The sorted list of voter names that this voter was configured with at startup.
     #[serde(rename = "founders")]

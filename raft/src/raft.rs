@@ -43,11 +43,11 @@ impl<S> fmt::Debug for Raft<S> {
 }
 
 impl<S: StateMachine> Raft<S> {
-    /// Creates a handle to the group whose voters are the named nodes.
+    /// Creates a handle to the Raft group whose voters run on the nodes named in `voters`.
     ///
-    /// The order of the names does not matter. Names are trimmed, and empty names are ignored. When these
-    /// nodes first start, they bootstrap the group. After that, the name of one running voter is enough to
-    /// discover the rest.
+    /// The order of the names does not matter. Names are trimmed, and empty names are ignored. When the named
+    /// nodes first start, they bootstrap the group. Once the group exists, the name of one running voter is
+    /// enough to discover the other voters.
     pub fn new(node: &Cluster, voters: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let names = voters.into_iter().map(|name| name.as_ref().trim().to_owned());
         let names = names.filter(|name| !name.is_empty()).collect();
@@ -82,9 +82,10 @@ impl<S: StateMachine> Raft<S> {
         &self.voters
     }
 
-    /// Returns a builder for a voter on this node that stores its log in `file`.
+    /// Returns a builder for a voter that runs on this node and stores its log in `file`.
     ///
-    /// If this node is not listed as a voter, the voter runs as a spare until it is [added](Voters::add).
+    /// If this node is not one of the group's voters, the new voter runs as a spare. A spare does not vote
+    /// until it is [added](Voters::add) to the group.
     #[cfg(feature = "voter")]
     pub fn voter(&self, file: impl Into<std::path::PathBuf>) -> crate::VoterBuilder {
         crate::VoterBuilder::new(

@@ -38,7 +38,8 @@ impl fmt::Display for Part {
     }
 }
 
-/// The schemas of the command, outcome, query, answer and state types of this application's state machine.
+/// The schemas of the five types that the application's state machine uses: command, outcome, query, answer
+/// and state.
 #[derive(Debug)]
 pub(crate) struct Schemas([MessageType; Part::ALL.len()]);
 
@@ -58,9 +59,9 @@ impl Schemas {
         Bytes::copy_from_slice(self.0[part as usize].description())
     }
 
-    /// Checks that this node would correctly decode values that were encoded with the schema `written_as`.
-    /// The error names the incompatible field. The check is symmetric, and always succeeds if `written_as` is
-    /// `None`.
+    /// Checks that this node can correctly decode values that were encoded with the schema `written_as`. If
+    /// it cannot, the error names the incompatible field. Swapping the two schemas gives the same result. The
+    /// check always succeeds if `written_as` is `None`.
     pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
         written_as.map_or(Ok(()), |description| self.0[part as usize].check_written_as(description))
     }

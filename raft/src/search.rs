@@ -57,8 +57,8 @@ pub(crate) struct Search {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The names of the nodes that may be voters, each with the latest explanation of why that node is not
-    /// the leader.
+    /// The names of the nodes that may be voters. Each name maps to the latest reason why that node was not
+    /// found to be the leader.
     names: BTreeMap<String, String>,
     leader: Option<Leader>,
     /// When the current search for a leader began.
@@ -116,15 +116,16 @@ impl Search {
         self.known().leader.take_if(|known| known.is(leader));
     }
 
-    /// Returns an error message that explains why each voter is not the leader.
+    /// Builds the error message for a failed leader search. The message gives, for each voter, the reason why
+    /// it was not found to be the leader.
     pub(crate) fn why_no_leader(&self) -> String {
         let known = self.known();
         let reasons = known.names.iter().map(|(name, why)| format!("{} ({why})", text::name(name)));
         format!("no leader of group {:?} found among {}", self.group.name, text::list(reasons))
     }
 
-    /// Polls the voters until a leader or a new voter name is found. If another call is already polling,
-    /// waits for that round instead.
+    /// Polls the voters until it finds the leader or learns of a new voter. If another caller is already
+    /// polling, waits for that caller to finish instead.
     async fn round(&self, since: Instant) {
         let round = self.known().rounds;
         let _turn = self.turn.lock().await;
@@ -136,8 +137,8 @@ impl Search {
         }
     }
 
-    /// Polls one voter until one of these happens: the voter reports that it is the leader, the voter lists
-    /// another voter that this node did not know, or this node stops.
+    /// Polls one voter repeatedly. Returns when the voter reports that it is the leader, when the voter names
+    /// another voter that this node did not know, or when this node stops.
     async fn watch(&self, name: &str, since: Instant) {
         while self.group.node().is_ok() {
             let asked = async {
@@ -163,7 +164,7 @@ impl Search {
 }
 
 impl Known {
-    /// Adds names, and returns `true` if any was new.
+    /// Adds `names` to the set of possible voters. Returns `true` if the set grew.
     fn learn<'a>(&mut self, names: impl IntoIterator<Item = &'a String>) -> bool {
         let before = self.names.len();
         for name in names {
@@ -180,7 +181,8 @@ impl Known {
         }
     }
 
-    /// Records a leader, and replaces the previously discovered names with the leader's membership.
+    /// Records `peer` as the leader. The voter names that were discovered earlier are replaced with the
+    /// voters that the leader reports.
     fn follow(&mut self, peer: Peer, state: &State, given: &BTreeSet<String>) {
         self.names.clear();
         self.learn(state.voters.iter().map(|voter| &voter.name).chain(given));

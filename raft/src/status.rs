@@ -20,7 +20,8 @@ pub struct Status {
     pub leader: Option<String>,
     /// The leader's term, or the highest reported term if there is no leader.
     pub term: u64,
-    /// The voters and any other queried nodes that run a voter, sorted by name.
+    /// The status of each voter in the group, sorted by name. Also includes any other queried node that runs
+    /// a voter.
     pub voters: Vec<VoterStatus>,
 }
 
@@ -38,7 +39,8 @@ pub struct VoterStatus {
     pub term: Option<u64>,
     /// The voter's log indexes, if the voter responded and has a log.
     pub log: Option<Log>,
-    /// The number of the leader's entries that the voter has not acknowledged, if there is a leader.
+    /// The number of entries in the leader's log that this voter has not acknowledged yet. It is `None` if
+    /// there is no leader.
     pub lag: Option<u64>,
     /// A description of the problem that affects the voter, if any.
     pub problem: Option<String>,
@@ -97,7 +99,8 @@ impl fmt::Display for Role {
 type Answers = BTreeMap<String, Result<State, String>>;
 
 impl Status {
-    /// Queries the named nodes, and then any further voters that they list.
+    /// Builds the group's status by querying the named nodes. If their responses mention other voters, those
+    /// voters are queried too.
     pub(crate) async fn gather(group: &Group, names: Vec<String>, within: Duration) -> Self {
         let ask = async |name: String| {
             let answer = group.inquire(&name, within).await;
@@ -127,7 +130,8 @@ impl Status {
     }
 }
 
-/// Returns the leader's response, or failing that the response with the latest membership.
+/// Returns the leader's response. If no leader responded, returns the response that has the most recent group
+/// membership.
 fn best_informed(answers: &Answers) -> Option<(&String, &State)> {
     let states = answers.iter().filter_map(|(name, answer)| Some((name, answer.as_ref().ok()?)));
     states.max_by_key(|(_, state)| {

@@ -35,7 +35,8 @@ struct Compatible {
 /// concurrent senders share one request. The mutex is fair, so their messages stay in order.
 type Entry = Arc<tokio::sync::Mutex<Option<Compatible>>>;
 
-/// This node's types, and the cached result of the check for each voter name.
+/// The types of this node's state machine, together with the cached result of comparing them with each
+/// voter's types.
 pub(crate) struct TypeCheck {
     pub(crate) own: Schemas,
     voters: Mutex<HashMap<String, Entry>>,

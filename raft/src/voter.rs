@@ -92,9 +92,11 @@ pub struct Voter {
     readiness: ReadinessCheck,
 }
 
-/// Creates a readiness check that passes once the group has a leader and this voter has caught up with it as
-/// a voting member. This keeps a rolling deploy from restarting the next voter too early. On a spare node
-/// that is not in the group's membership, the check passes as soon as there is a leader.
+/// Creates a readiness check for a voter. The check passes once the group has a leader and this voter is a
+/// voting member that has caught up with the leader. This keeps a rolling deploy from restarting the next
+/// voter too early.
+///
+/// On a spare node, which is not in the group's membership, the check passes as soon as there is a leader.
 impl From<&Voter> for ReadinessCheck {
     fn from(voter: &Voter) -> Self {
         voter.readiness.clone()

@@ -19,8 +19,8 @@ use crate::type_check::{TypeCheck, TypeError};
 /// Delay before a call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// How long to poll the leader to find out whether a voter was removed, after the removal request ended with
-/// an unknown outcome.
+/// How long to poll the leader to find out whether a voter was removed. Polling is needed when a removal
+/// request ends with an unknown outcome.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -116,9 +116,9 @@ impl Voters {
         result
     }
 
-    /// Waits until the leader's membership includes `added` and excludes `removed`. The change is then final,
-    /// because a voter is dropped from the membership only after the joint configuration has been committed.
-    /// Returns false if no leader can be found.
+    /// Waits until the leader reports a membership that includes the voter `added` and excludes the voter
+    /// `removed`. At that point the change is final, because a voter is dropped from the membership only
+    /// after the joint configuration has been committed. Returns `false` if no leader can be found.
     async fn wait_for_removal(&self, removed: &str, added: Option<&str>) -> bool {
         while let Ok(leader) = self.search.leader().await {
             match inquire(&leader.peer, REMOVAL_CHECK_TIMEOUT / 2).await {

@@ -128,7 +128,8 @@ impl<const N: usize> LogRateLimit<N> {
         None
     }
 
-    /// Returns whether `kind` has no active interval at `now`, so that the next line starts a new interval.
+    /// Returns whether no rate-limiting interval is active for `kind` at `now`. If so, the next log line of
+    /// that kind starts a new interval.
     pub fn is_over(&self, kind: usize, now: Instant) -> bool {
         let until = self.windows.get(&kind).and_then(|window| window.until);
         until.is_none_or(|until| until <= now)
@@ -146,11 +147,11 @@ impl<const N: usize> LogRateLimit<N> {
         self.windows.values().filter(|window| window.left_out > 0).filter_map(|window| window.until).min()
     }
 
-    /// Finds a kind of log line whose interval has ended and had suppressed lines. Returns that kind and the
-    /// number of suppressed lines, for the caller to report.
+    /// Finds a kind of log line for which lines were suppressed during an interval that has now ended.
+    /// Returns that kind and the number of suppressed lines, so that the caller can log a summary.
     ///
-    /// The report starts a new interval and is counted as its first line, so a continuing flood is reported
-    /// once per interval.
+    /// The summary counts as the first line of a new interval, so a continuing flood is reported once per
+    /// interval.
     pub fn left_out(&mut self, now: Instant) -> Option<(usize, u64)> {
         let over = |window: &LogWindow| window.left_out > 0 && window.until.is_none_or(|until| until <= now);
         let (&kind, _) = self.windows.iter().find(|(_, window)| over(window))?;

@@ -2,7 +2,8 @@
 
 use crate::keyring::Key;
 
-/// Redacts every word that could be a key, because users may paste a key into the wrong place.
+/// Redacts every word in `text` that could be an encryption key, because users may paste a key into the wrong
+/// place.
 pub fn without_secrets(text: &str) -> String {
     let is_separator = |c: char| c.is_whitespace() || "\"'`,:".contains(c);
     let shown = text.split_inclusive(is_separator).map(|piece| {

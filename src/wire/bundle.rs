@@ -23,8 +23,9 @@ pub const SAME: u8 = 255;
 /// Size of a part's header, in bytes.
 const HEADER_LEN: usize = 3;
 
-/// Maximum size, in bytes, of a bundle whose payloads are always returned as slices of its buffer. Small
-/// payloads of a larger bundle are copied, so that they do not keep the whole buffer alive.
+/// Size threshold for copying payloads out of a bundle, in bytes. Up to this bundle size, payloads are
+/// returned as slices of the bundle's buffer. In a larger bundle, small payloads are copied, so that they do
+/// not keep the whole buffer alive.
 const MAX_SHARED_LEN: usize = 4096;
 
 /// Returns the encoded size of one message in a bundle, given the lengths of its kind and payload.
@@ -37,7 +38,7 @@ pub const fn part_len(kind: usize, bytes: usize) -> usize {
 pub struct Bundler {
     bytes: Vec<u8>,
     parts: usize,
-    /// The offset and length of the most recent kind.
+    /// The offset and length, within the buffer, of the message kind that was written most recently.
     kind: (usize, usize),
 }
 

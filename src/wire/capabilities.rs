@@ -78,16 +78,16 @@ capabilities! {
     has_random_nonces: false true
     /// Returns whether an undecodable message is skipped. Otherwise the rest of its packet is dropped too.
     skips_bad_messages: false true
-    /// Returns whether a node that is still starting may respond with a state that does not include the node
-    /// itself.
+    /// Returns whether a node that is still starting may answer a push/pull with a member list that does not
+    /// include the node itself.
     answers_while_starting: false true
     /// Returns whether addresses must keep their original encoding (4 or 16 bytes), because nodes compare
     /// them byte by byte.
     keeps_address_form: false true
     /// Returns whether an address may omit its port, in which case the receiver uses its own port.
     has_default_port: false true
-    /// Returns whether nodes forget a dead member after `gossip_to_the_dead_time`, and treat later messages
-    /// about the member as new.
+    /// Returns whether nodes forget a dead member after `gossip_to_the_dead_time`. If so, a later message
+    /// about that member is treated as if the member had never been seen.
     forgets_the_dead_early: false true
     /// Returns whether a whole push/pull state is rejected if any member in it has incompatible versions,
     /// even if that member is dead.
@@ -95,8 +95,9 @@ capabilities! {
 }
 
 impl Wire {
-    /// Returns the range of protocol versions that this format supports, and the version in use. `chosen`
-    /// selects the version in use for the HashiCorp format, and is ignored for the native format.
+    /// Returns the range of protocol versions that this wire format supports, together with the version that
+    /// the node uses. With the HashiCorp format, the node uses version `chosen`. The native format ignores
+    /// `chosen`.
     pub fn protocol_versions(self, chosen: u8) -> VersionRange {
         match self {
             Self::Native => Versions::CURRENT.protocol,

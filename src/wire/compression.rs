@@ -42,8 +42,8 @@ pub fn pack(body: &[u8], out: &mut Vec<u8>) -> bool {
     packed
 }
 
-/// Appends the compressed block and returns its length, unless the saving is too small or the ratio exceeds
-/// `MAX_RATIO`.
+/// Compresses `body`, appends the result to `out`, and returns the compressed length. Returns `None` if
+/// compression saves too little or the compression ratio exceeds `MAX_RATIO`.
 fn compress_block(body: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let start = out.len();
     let max_len = body.len() - body.len() / 16;

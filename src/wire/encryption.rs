@@ -149,7 +149,7 @@ pub struct Encryption {
     own: Option<(u64, Cipher)>,
     counter: u64,
     senders: BTreeMap<u64, Sender>,
-    /// The number of entries in `senders` that belonged to cluster members when entries were last evicted.
+    /// The number of entries in `senders` that belonged to cluster members at the time of the last eviction.
     member_senders: usize,
     opened: u64,
 }
@@ -295,7 +295,8 @@ impl Encryption {
         opens().unwrap_or_default()
     }
 
-    /// Evicts the least recently used replay windows of non-members when there are too many.
+    /// Evicts the least recently used replay windows of senders that are not cluster members, once there are
+    /// too many such windows.
     fn evict_unknown_senders(&mut self, runs: impl FnOnce(&mut dyn FnMut(u64))) {
         if self.senders.len() < self.member_senders + MAX_UNKNOWN_SENDERS {
             return;
@@ -322,8 +323,9 @@ impl Encryption {
         self.senders.len()
     }
 
-    /// Derives the encryption state of a stream from the label, the initiator's `opening` and the acceptor's
-    /// share `accepted`. Returns `None` if the key named in `opening` is not installed.
+    /// Derives the encryption state of a stream. The inputs are the cluster label, the header that the
+    /// initiator sent (`opening`), and the key share of the accepting node (`accepted`). Returns `None` if
+    /// the cluster key named in `opening` is not installed.
     pub fn stream(
         &self,
         label: &[u8],
@@ -342,7 +344,7 @@ impl Encryption {
 /// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyShare {
-    /// The instance ID of this end.
+    /// The instance ID of the node that contributes this share.
     pub run: u64,
     /// A counter value that the instance uses only once.
     pub number: u64,
@@ -389,7 +391,7 @@ impl Opening {
     }
 }
 
-/// Calls `act` with the receiver's instance ID appended to the associated data.
+/// Appends the receiver's instance ID `to` to the associated data `aad`, and calls `act` with the result.
 fn with_receiver<T>(aad: &[u8], to: Option<u64>, act: impl FnOnce(&[u8]) -> T) -> T {
     let mut all = smallvec::SmallVec::<[u8; 320]>::from_slice(aad);
     all.extend_from_slice(&to.unwrap_or_default().to_le_bytes());

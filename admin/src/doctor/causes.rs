@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use super::finding::{Finding, Kind, MAX_NAMES};
 
-/// Removes counts and durations from a text, because they vary between findings with the same cause. Names
-/// and addresses are kept.
+/// Removes counts and durations from the text of a finding, because these numbers vary between findings that
+/// have the same cause. Names and addresses are kept.
 pub(super) fn without_amounts(text: &str) -> String {
     let is_amount = |word: &&str| {
         let number = word.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -40,8 +40,8 @@ pub(super) fn merge<'a>(found: impl Iterator<Item = (&'a str, &'a Finding)>) -> 
     merged.collect()
 }
 
-/// Drops findings that are only side effects of a faulty member (a culprit) that is already reported. Sorts
-/// the remaining findings with the most severe first.
+/// Drops findings that are only side effects of a faulty member, if that member already has its own finding.
+/// Sorts the remaining findings so that the most severe come first.
 pub(super) fn prioritize<'a>(
     mut found: Vec<(String, Finding)>,
     members: impl Iterator<Item = &'a str>,
@@ -106,7 +106,8 @@ mod tests {
         assert_eq!((found.len(), found[0].1.text.ends_with("(also at 59 others)")), (1, true));
     }
 
-    /// Decodes `(node, about, text)` as findings from a report, and returns the kind and node of each result.
+    /// Builds findings from `(node, about, text)` tuples and prioritizes them. Returns the kind and the node
+    /// of each finding that remains.
     fn prioritized(findings: &[(&str, &str, &str)]) -> Vec<String> {
         let decode = |about, text| serde_json::from_value(json!({ "about": about, "text": text })).unwrap();
         let found = findings.iter().map(|&(node, about, text)| (node.to_owned(), decode(about, text)));

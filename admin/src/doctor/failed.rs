@@ -6,9 +6,9 @@ use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
 
 use super::finding::{Finding, Kind, finding, list_names};
 
-/// Two members that are declared dead within this interval are assumed to be lost in the same network
-/// partition. The interval allows for the extra time that a node with a poor health score takes to declare a
-/// member dead.
+/// If two members are declared dead within this interval, they are assumed to have been lost in the same
+/// network partition. The interval includes a margin, because a node with a poor health score takes longer to
+/// declare a member dead.
 const PARTITION_WINDOW: Duration = Duration::from_secs(30);
 
 /// Minimum number of members that must be declared dead at about the same time for `doctor` to report a

@@ -50,13 +50,13 @@ pub(crate) enum Kind {
     Probation,
     /// The process of the reporting node was paused.
     Paused,
-    /// Members did not respond to the report request.
+    /// Some members did not respond when they were asked for their status reports.
     Silent,
-    /// A member's view differs from the queried node's view.
+    /// A member's membership view differs from the view of the node that runs the diagnosis.
     Views,
-    /// A member's keys differ from the queried node's keys.
+    /// A member's encryption keys differ from the keys of the node that runs the diagnosis.
     Keys,
-    /// A member's label differs from the queried node's label.
+    /// A member's cluster label differs from the label of the node that runs the diagnosis.
     Label,
     /// Peers answer probes only over TCP.
     Udp,
@@ -80,12 +80,12 @@ pub(crate) enum Kind {
     MapTtl,
     /// The reporting node has a poor health score.
     Health,
-    /// A member's clock differs from the queried node's clock.
+    /// A member's clock differs from the clock of the node that runs the diagnosis.
     Clock,
-    /// A logged warning that no other kind covers.
+    /// A warning in the node's log that does not belong to any other kind of finding.
     Log,
-    /// A kind that this version does not recognize, reported by a node that runs another version. It is
-    /// passed on unchanged.
+    /// A kind of finding that this version does not recognize, reported by a node that runs another version.
+    /// The kind's name is passed on unchanged.
     #[serde(untagged)]
     Unknown(String),
 }
@@ -109,8 +109,8 @@ impl Kind {
         }
     }
 
-    /// Returns whether this kind of finding identifies a faulty member (a culprit) whose fault can trigger
-    /// further findings on other nodes.
+    /// Returns whether this kind of finding identifies a faulty member (a culprit). Such a member can cause
+    /// other nodes to report further findings.
     pub(super) fn identifies_culprit(&self) -> bool {
         self.blames_peers() || matches!(self, Self::Alone | Self::Reach | Self::Loss | Self::Paused)
     }
@@ -132,9 +132,9 @@ pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
     Finding { about, text: text.into(), job: None }
 }
 
-/// Runs `check` on each map or job in `all`. Returns a finding for each of the first few problems, plus one
-/// finding that counts the remaining problems. The list is truncated because one cause often affects many
-/// maps or jobs.
+/// Runs `check` on each map or job in `all`, and returns a finding for each of the first few problems. One
+/// more finding states how many problems were omitted. The list is truncated because a single cause often
+/// affects many maps or jobs.
 pub(super) fn for_each_name<T>(
     about: Kind,
     all: &BTreeMap<Name, T>,

@@ -14,9 +14,8 @@ pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) 
     found
 }
 
-/// Removes the overdue-job findings of replicas on which the job has not failed, provided that it has failed
-/// on some other replica. Every replica reports an overdue job, so this points the operator to the replica
-/// whose log shows the failure.
+/// Filters the findings about overdue jobs. Every replica reports an overdue job. If the job has failed on
+/// some replicas, only the findings of those replicas are kept, so that the operator knows whose log to read.
 pub(super) fn prefer_failures(mut found: Vec<(String, Finding)>) -> Vec<(String, Finding)> {
     let jobs = found.iter().filter_map(|(_, finding)| finding.job.as_ref());
     let failing: BTreeSet<_> = jobs.filter(|job| job.has_failures).map(|job| job.name.clone()).collect();
@@ -70,8 +69,8 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// Applies `change` to the metrics of a healthy job, and returns the findings at 10,000 s after the Unix
-    /// epoch.
+    /// Applies `change` to the metrics of a healthy job and returns the resulting findings. The current time
+    /// is fixed at 10,000 seconds after the Unix epoch.
     fn found(name: &str, change: impl FnOnce(&mut ScheduleMetrics)) -> Vec<Finding> {
         let mut job = ScheduleMetrics::default();
         change(&mut job);

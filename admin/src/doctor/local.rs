@@ -20,8 +20,9 @@ use crate::state::AdminState;
 /// Health score above which the node's failure detection is unreliable.
 const MAX_HEALTHY_SCORE: u8 = 3;
 
-/// UDP loss is reported if at least this many probes in the last minute were answered only over TCP. Lower
-/// counts are ignored because every network loses occasional datagrams, especially when a host comes back.
+/// Minimum number of probes in the last minute that must have been answered only over TCP before UDP loss is
+/// reported. Lower counts are ignored, because every network loses a few datagrams, especially when a host
+/// comes back online.
 const MIN_UDP_LOST: u64 = 3;
 
 /// Maximum number of distinct log warnings reported, newest first.
@@ -40,7 +41,8 @@ const ISOLATION_THRESHOLD: Duration = Duration::from_secs(3);
 /// after one second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Records that the process is running. Returns `true` if [`check`] is due.
+/// Records a periodic tick, which shows that the process is not paused. Returns `true` if it is time to call
+/// [`check`] again.
 pub(crate) fn tick(admin: &AdminState) -> bool {
     admin.recent().tick(Instant::now())
 }
@@ -144,7 +146,8 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     found
 }
 
-/// Returns one finding for each kind of recent warning that no other finding covers.
+/// Returns one finding for each kind of recent log warning, unless another finding already reports the same
+/// problem.
 fn log_findings(warnings: &[LogLine], has_joined: bool) -> Vec<Finding> {
     let is_reported = |line: &LogLine| match line.cause {
         None => true,

@@ -7,10 +7,11 @@ use actix_memberlist::metrics::MapMetrics;
 
 use super::finding::{Finding, Kind, for_each_name, list_names};
 
-/// Percentage of its budget at which a map is reported as nearly full.
+/// A map is reported as nearly full once it has used this percentage of its size budget.
 const NEARLY_FULL: u64 = 80;
 
-/// Returns the problem of a map and the remedy, or `None` if the map does not have this problem.
+/// A function that checks a shared map for one kind of problem. It returns a description of the problem and
+/// its remedy, or `None` if the map is not affected.
 type Check = fn(&MapMetrics) -> Option<String>;
 
 const CHECKS: [(Kind, Check); 5] = [

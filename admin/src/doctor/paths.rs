@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use actix_memberlist::{MemberState, NodeId, ProbeStats, View};
 use serde::{Deserialize, Serialize};
 
-/// Interval between checks of the counters and the paths.
+/// Interval at which the node samples its problem counters and tests the network paths to its peers.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of peers dialled per check. The number is fixed so that the cost does not grow with the cluster.
+/// Number of peers to which each periodic check opens a test connection. The number is fixed so that the cost
+/// does not grow with the cluster.
 const DIALS_PER_CHECK: usize = 6;
 
 /// Maximum number of blocked network paths that are tested again in each check. A node's report also lists at
@@ -38,8 +39,8 @@ pub(crate) struct Blocked {
     pub(crate) seconds: u64,
 }
 
-/// Tracks which network paths from this node are blocked and since when. Also remembers the last peer tested,
-/// so that checks rotate through all peers.
+/// Tracks which network paths from this node are blocked, and when each became blocked. It also remembers the
+/// last peer that was tested, so that successive checks rotate through all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     blocked: BTreeMap<(String, Over), Instant>,
@@ -47,7 +48,8 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// Returns the paths to live members that were blocked in at least two checks, oldest first.
+    /// Returns the blocked network paths from this node to live members, oldest first. A path is included
+    /// only if at least two checks have found it blocked.
     pub(crate) fn blocked(&self, view: &View, now: Instant) -> Vec<Blocked> {
         let is_reported = |((to, _), since): &(&(String, Over), &Instant)| {
             let is_alive = view.get(to).is_some_and(|member| member.state == MemberState::Alive);
@@ -62,7 +64,8 @@ impl Paths {
         reported.collect()
     }
 
-    /// Chooses the peers to dial: the next few in name order, plus the peers whose last dial failed.
+    /// Chooses the peers to which the next check opens test connections. It takes the next few peers in name
+    /// order, plus every peer whose last test connection failed.
     pub(super) fn next(&mut self, view: &View) -> Vec<(String, SocketAddr)> {
         let others = view.all().filter(|m| m.state == MemberState::Alive && m.id != view.local().id);
         let mut others: Vec<_> = others.collect();

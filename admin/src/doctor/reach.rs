@@ -20,7 +20,8 @@ pub(crate) struct Loss {
     pub(crate) missed: u32,
 }
 
-/// One node's report on the paths to its peers. Healthy paths are omitted.
+/// One node's report of packet loss and blocked network paths between itself and its peers. Healthy paths are
+/// omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reach {
@@ -28,15 +29,16 @@ pub(crate) struct Reach {
     pub(crate) blocked: Vec<Blocked>,
 }
 
-/// A finding about packet loss or blocked paths: the member's name, the kind, and the text that follows the
-/// name.
+/// A finding about packet loss or blocked network paths. The fields are the name of the affected member, the
+/// kind of finding, and the message to print after the member's name.
 pub(super) type Unreached = (String, Kind, String);
 
 /// Two nodes with a blocked path between them.
 #[derive(Default)]
 struct Pair {
     over: BTreeSet<Over>,
-    /// Whether the path is blocked from the first node to the second, and from the second to the first.
+    /// Whether each direction is blocked. Index 0 is from the first node to the second, and index 1 is the
+    /// reverse.
     directions: [bool; 2],
     seconds: u64,
 }
@@ -112,7 +114,8 @@ fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) ->
     (culprit.to_owned(), Kind::Reach, format!("{what} over {over} for {seconds} s{rest}"))
 }
 
-/// Finds the members for which most peers report lost pings.
+/// Finds the members that are losing packets, judged by whether most of their peers report lost pings to
+/// them.
 fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     let loss = |by: &str, of: &str| {
         nodes.get(by).and_then(|reach| reach.losses.get(of)).copied().unwrap_or_default()
@@ -154,7 +157,8 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
 mod tests {
     use super::*;
 
-    /// Returns the findings for `nodes` nodes with the given ping loss per path and the given blocked paths.
+    /// Returns the findings for a test cluster of `nodes` nodes. The other arguments specify the ping loss on
+    /// each network path and which paths are blocked.
     fn found(
         nodes: usize,
         loss: impl Fn(usize, usize) -> f32,

@@ -45,8 +45,8 @@ impl Counters {
 /// The recent history of a node's counters, network paths and pauses.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
-    /// The counters at previous checks, oldest first. The first entry is the latest check that is older than
-    /// [`RECENT_WINDOW`].
+    /// The counter values recorded by previous checks, oldest first. Of the samples older than
+    /// [`RECENT_WINDOW`], only the newest is kept.
     samples: VecDeque<(Instant, Counters)>,
     /// The value of the `file_saves` counter when reading or writing the rejoin file last failed.
     failed_at: Option<u64>,
@@ -75,7 +75,8 @@ impl Recent {
         is_time
     }
 
-    /// Returns the duration of the last pause and the time since it ended, if the pause is recent.
+    /// Returns how long the process was last paused and how long ago that pause ended. Returns `None` if
+    /// there was no recent pause.
     pub(crate) fn last_pause(&self, now: Instant) -> Option<(Duration, Duration)> {
         let (span, end) = self.last_pause?;
         let ago = now.saturating_duration_since(end);

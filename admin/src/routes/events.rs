@@ -35,7 +35,7 @@ pub(super) struct Past {
     since: Option<String>,
 }
 
-/// Streams a snapshot followed by each membership change.
+/// Streams a snapshot of the membership, followed by an event for each membership change.
 pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: HttpRequest) -> Answer {
     let since = past.since.as_deref().map(humantime::parse_duration).transpose();
     let since = since.map_err(|error| Refused(StatusCode::BAD_REQUEST, format!("since: {error}")))?;
@@ -60,8 +60,9 @@ pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: 
     Ok(event_stream(all))
 }
 
-/// Returns an event for the next member that flap damping has put on probation and that this stream has not
-/// reported yet. The library emits no membership event in this case, because the member's state remains dead.
+/// Returns an event for a member that flap damping has put on probation, unless the member is already in
+/// `reported`. The event is created here because the library emits none: a member on probation simply stays
+/// dead.
 fn probation_event(admin: &AdminState, reported: &mut Option<BTreeSet<Name>>) -> Option<Bytes> {
     let (reported, view) = (reported.as_mut()?, admin.node.view());
     reported.retain(|name| view.is_on_probation(name));

@@ -129,8 +129,8 @@ fn rollout() -> u64 {
 }
 
 /// Returns a failure response if any member is dead or has recently left, because a cluster-wide key or label
-/// change would lock that member out. The caller then does not start the change, since it would only wait for
-/// that member until the timeout.
+/// change would lock that member out. In that case the caller does not start the change, which would only
+/// time out waiting for the member.
 fn locked_out(admin: &AdminState) -> Option<Value> {
     let absent = admin.node.expected_back();
     let failed: BTreeMap<_, _> =
@@ -182,8 +182,8 @@ pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Ans
     answer(&admin, object)
 }
 
-/// Adds to the response the names of the nodes that do not persist a key or label change, and so will lose it
-/// when they restart.
+/// Adds a list of nodes to the response to a key or label change. The listed nodes do not persist the change,
+/// so they will lose it when they restart.
 async fn add_unpersisted(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
     if object["done"] == true {
         let reports = reports::all(admin).await;

@@ -73,8 +73,8 @@ pub(super) async fn one(admin: Data<AdminState>, name: Path<String>) -> Answer {
     answer(&admin, member_json(&admin, &view, member, &probes(&admin).await))
 }
 
-/// Returns the suspicions against a member with their evidence and outcome, and optionally the member's state
-/// according to each node.
+/// Returns the suspicions raised against a member, each with its evidence and outcome. On request, the
+/// response also shows which state each node sees the member in.
 pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Query<Compared>) -> Answer {
     let view = admin.node.view();
     let why = admin.node.why(&name);
@@ -145,8 +145,8 @@ fn member_json(
     object
 }
 
-/// Groups the nodes by whether their view matches this node's view, differs from it, or is unknown or still
-/// changing.
+/// Compares every node's membership view with this node's view. Groups the nodes by the result: same,
+/// different, unknown or still changing.
 async fn compared(admin: &AdminState, view: &View) -> Value {
     let reports = reports::all(admin).await;
     let own = reports.get(view.local().name()).and_then(|report| report.as_ref().ok()?.view);

@@ -20,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which all cluster members are polled for an existing log during bootstrap.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// If this node is an initial voter, takes part in the bootstrap and returns when the log is no longer empty.
+/// Takes part in bootstrapping the group if this node is one of the initial voters. In that case, returns
+/// once this voter's log is no longer empty.
 pub(super) async fn run(session: &Session) {
     let group = &*session.group.name;
     while session.initial_voters.contains(&session.name)
@@ -51,7 +52,8 @@ pub(super) async fn run(session: &Session) {
     }
 }
 
-/// Returns the initial voters by id if all are ready. The error describes what the bootstrap is waiting for.
+/// Returns the initial voters, keyed by voter id, if all of them are ready to bootstrap the group. Otherwise,
+/// the error describes what the bootstrap is waiting for.
 async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String> {
     // A sole initial voter has no other voters to ask, so only the join state can reveal that it is
     // partitioned from its group.

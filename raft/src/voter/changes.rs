@@ -18,7 +18,8 @@ use super::types::{Membership, Node, Types};
 use crate::messages::Failure;
 use crate::status::Role;
 
-/// How long a rejoining voter may take to catch up before the attempt is restarted.
+/// How long a voter that rejoins with a new file may take to catch up on the log. After this time, the leader
+/// starts adding the voter again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Removes a voter, adds a voter, or both. If the added node has the same name as an existing voter, it
@@ -141,7 +142,8 @@ async fn finish_interrupted_change(session: &Session) -> Result<(), Failure> {
     if learners.is_empty() { Ok(()) } else { change(ChangeMembers::RemoveNodes(learners)).await }
 }
 
-/// While this voter is the leader, cleans up interrupted changes and re-adds voters that have rejoined with a
+/// Runs the leader's background maintenance of the group's membership. While this voter is the leader, it
+/// cleans up after interrupted membership changes. It also re-adds any voter that has restarted with a
 /// different file.
 pub(super) async fn maintain_membership(session: &Session) -> ! {
     let (group, absence) = (&*session.group.name, session.timing.absence());

@@ -30,8 +30,8 @@ impl<S: StateMachine> State for S {
     }
 }
 
-/// Converts a panic into an error. The panic message is left to the panic hook, because it may quote a
-/// command and errors are sent to other nodes.
+/// Runs `work` and converts a panic into an error. The error omits the panic message, because that message
+/// may quote a command and errors are sent to other nodes. The panic hook still receives the message.
 fn guard<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the state machine panicked")?
 }

@@ -17,7 +17,7 @@ pub(super) const LOG_SIZE: usize = 4 << 20;
 /// Interval between checks of the log size.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Keeps the log close to `size` bytes.
+/// Compacts the Raft log whenever necessary to keep its size close to `size` bytes.
 pub(super) async fn compact(
     raft: &openraft::Raft<Types, Machine>,
     log: &Log,

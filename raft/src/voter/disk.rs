@@ -38,12 +38,13 @@ const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snap
 /// fit into one redb page.
 const CHUNK_SIZE: usize = (1 << 20) - 256;
 
-/// A function that opens the database. Its error message must complete the sentence "the voter's file ...".
+/// A function that opens the voter's database. On failure, the error string must be worded to follow the
+/// prefix "the voter's file".
 pub(super) type Opener = Arc<dyn Fn() -> Result<Database, String> + Send + Sync>;
 
 type Failure = Box<dyn Error>;
 
-/// The names of the group and the node that a file belongs to.
+/// The owner of a voter's file, identified by the name of the Raft group and the name of the node.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) group: String,
@@ -72,7 +73,7 @@ pub(super) enum Write {
     /// Removes the entries up to and including this entry.
     Purge(LogId),
     Chunk((u64, u64), Bytes),
-    /// Switches to a snapshot whose chunks have all been written.
+    /// Makes a new snapshot the current one. All of the snapshot's chunks must already have been written.
     Snapshot(types::Snapshot),
 }
 

@@ -17,8 +17,8 @@ pub(super) fn builder() -> redb::Builder {
     builder
 }
 
-/// Opens and locks the file, creating it if it is missing. An error message completes the sentence "the
-/// voter's file ...".
+/// Opens and locks the voter's file, creating it if it is missing. On failure, the error string is worded to
+/// follow the prefix "the voter's file".
 pub(super) fn open(path: &Path) -> Result<Database, String> {
     if !path.try_exists().map_err(|error| format!("cannot be opened: {error}"))? {
         create(path).map_err(|error| format!("cannot be created: {error}"))?;

@@ -73,7 +73,7 @@ impl Log {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks the entries up to and including index `last` as overdue for purging. They are then not
+    /// Marks the log entries up to and including index `last` as overdue for purging. Overdue entries are not
     /// replicated, so a follower that still needs them receives a snapshot instead.
     pub(super) fn set_overdue(&self, last: u64) {
         self.memory().overdue = last + 1;

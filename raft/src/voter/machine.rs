@@ -31,7 +31,7 @@ pub struct Machine {
     snapshot: Arc<std::sync::Mutex<Option<Snapshot>>>,
     /// Held while a new snapshot is written.
     writing: Arc<Mutex<()>>,
-    /// The time and reason of the failure, if the last snapshot attempt failed.
+    /// If the last attempt to save a snapshot failed, the time and the reason of that failure.
     unsaved: Arc<std::sync::Mutex<Option<(Instant, String)>>>,
     disk: Disk,
 }

@@ -77,9 +77,9 @@ impl Client {
         Unreachable::from_string(format!("{}: {}", self.name, why.to_string()))
     }
 
-    /// Returns a handle to the target voter's node, after checking that its command type is compatible. The
-    /// check also applies to vote requests, because a leader with an incompatible type could never commit
-    /// anything.
+    /// Returns a handle to the node of the target voter, after checking that the voter's command type is
+    /// compatible with this node's. Vote requests are checked too, because a leader with an incompatible
+    /// command type could never commit anything.
     async fn peer(&self, within: Duration) -> Result<Peer, Unreachable<Types>> {
         let peer = self.group.peer(&self.name).map_err(|why| self.unreachable(why))?;
         // openraft's spans last as long as the voter, and would collect every heartbeat into one endless trace.
@@ -136,7 +136,8 @@ impl InFlight {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks the oldest request as answered, and returns whether the next request ends with the same entry.
+    /// Marks the oldest in-flight append request as answered. Returns whether the next in-flight request ends
+    /// with the same log entry as the answered one.
     fn is_repeated(&self) -> bool {
         let mut requests = self.requests();
         let answered = requests.pop_front();

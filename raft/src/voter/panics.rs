@@ -18,8 +18,8 @@ tokio::task_local! {
 pub(super) struct TaskPanics(watch::Sender<Option<String>>);
 
 impl TaskPanics {
-    /// Runs `future` so that panics in all tasks that it spawns, directly or indirectly, are recorded in
-    /// `self`.
+    /// Runs `future`, and records in `self` any panic in the tasks that `future` spawns, directly or
+    /// indirectly.
     pub(super) async fn scope<T>(&self, future: impl Future<Output = T>) -> T {
         SESSION.scope(self.clone(), future).await
     }

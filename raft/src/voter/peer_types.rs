@@ -15,8 +15,8 @@ use crate::type_check::{TypeCheck, TypeError};
 pub(super) struct PeerTypes {
     group: Arc<str>,
     check: Arc<TypeCheck>,
-    /// The description of each type mismatch, with the time at which it last blocked a message. Blocked
-    /// messages are retried, so a mismatch that stops recurring has been resolved.
+    /// The description of each type mismatch, with the time at which the mismatch last blocked a message.
+    /// Blocked messages are retried, so an old timestamp means that the mismatch has been resolved.
     refusals: Mutex<BTreeMap<String, Instant>>,
     retention: Duration,
 }
@@ -26,7 +26,8 @@ impl PeerTypes {
         Self { group, check, refusals: Mutex::default(), retention }
     }
 
-    /// Checks that the voter on `peer` has a compatible type.
+    /// Checks that the voter on `peer` and this node have compatible definitions of the state machine type
+    /// `part`.
     pub(super) async fn require(&self, peer: &Peer, part: Part, within: Duration) -> Result<(), TypeError> {
         let checked = self.check.require(peer, &[part], within).await;
         if let Err(TypeError::Incompatible(why)) = &checked {

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{self, Command, LeaderId, Node};
 
-/// The id of an entry: the term and the id of the leader that wrote it, and its index.
+/// The id of a log entry. The fields are the term in which the entry was written, the id of the leader that
+/// wrote it, and the entry's index.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct LogId(u64, u64, u64);
 

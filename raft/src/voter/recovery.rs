@@ -8,9 +8,11 @@ use redb::Database;
 use super::disk::{self, Owner, Write};
 use super::types::{Entry, LogId, Membership, Node, Vote};
 
-/// Turns the file into the log of a new single-voter group, by appending a membership entry as if this voter
-/// had been elected leader. The voter and the group get new ids, so that the former voters cannot interfere.
-/// An error message completes the sentence "the voter's file ...".
+/// Turns a voter's file into the log of a new group that has only this voter. To do so, it appends a
+/// membership entry as if this voter had been elected leader. The voter and the group get new ids, so that
+/// the former voters cannot interfere.
+///
+/// On failure, the error string is worded to follow the prefix "the voter's file".
 pub(super) fn recover(database: &Database, owner: Owner) -> Result<(), String> {
     let contents = disk::load(database, owner.clone())?;
     let in_log = contents.entries.last().map(|entry| entry.log_id);

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::records::{Entry, LogId, SnapshotMeta, Vote};
 use super::types::Types;
 
-/// Raft's AppendEntries request. All requests use the same lane regardless of size, so that pipelined
-/// requests stay in order.
+/// Raft's AppendEntries request. Every such request is sent in the bulk lane of the link, whatever its size,
+/// so that pipelined requests arrive in order.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Result<Appended, String>")]
 pub struct Append {
@@ -69,7 +69,7 @@ pub enum Appended {
     All,
     /// The entries up to and including this entry are on disk.
     UpTo(Option<LogId>),
-    /// The follower does not have the preceding entry.
+    /// The follower does not have the log entry that precedes the entries in the request.
     Conflict,
     /// The follower rejected the request, because it has seen a newer term or leader. Contains the follower's
     /// vote.

@@ -30,7 +30,8 @@ const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default capacity of an actor's mailbox.
 const MAILBOX: usize = 16;
 
-/// The voter's running `Session`. If none is running, the error holds the voter's last id and the reason.
+/// The voter's running `Session`. If no session is running, the `Err` holds the id that the voter last had
+/// and the reason why it is not running.
 pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
 
 #[derive(Clone)]
@@ -46,7 +47,8 @@ pub(super) struct Serving {
 }
 
 impl Server {
-    /// Starts the actor as the handler of a group's messages. It stops when the result is dropped.
+    /// Starts the voter's actor and registers it as the handler for the group's messages. The actor stops
+    /// when the returned guard is dropped.
     pub(super) fn serve(
         node: &Cluster,
         settings: &VoterBuilder,
@@ -188,7 +190,7 @@ impl Handler<Upload<Install>> for Server {
     }
 }
 
-/// Reads a body that must be exactly `len` bytes long.
+/// Reads the body of a snapshot upload, which must be exactly `len` bytes long.
 async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
     let len =
         usize::try_from(len).ok().filter(|len| *len <= MAX_SNAPSHOT).ok_or("the snapshot is too large")?;

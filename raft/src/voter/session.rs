@@ -26,8 +26,8 @@ use crate::raft::check_length;
 use crate::schemas::Part;
 use crate::status::{self, Role};
 
-/// The minimum time for which a type mismatch with another voter stays in the status. It is longer than any
-/// retry backoff, so an unresolved mismatch is shown continuously.
+/// The minimum time for which the group's status keeps showing a type mismatch with another voter. It is
+/// longer than any retry backoff, so that an unresolved mismatch never disappears between retries.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(10);
 
 /// A voter's open storage.
@@ -39,7 +39,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Opens the storage. An error message completes the sentence "the voter's file ...".
+    /// Opens the voter's storage. On failure, the error string is worded to follow the prefix "the voter's
+    /// file".
     pub(super) async fn open(open: Opener, owner: Owner, codec: Codec) -> Result<Self, String> {
         let (disk, contents) = Disk::open(open, owner).await?;
         let store = Self::load(disk.clone(), contents, codec).await;
@@ -85,7 +86,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Opens the file and starts openraft. An error message completes the sentence "the voter's file ...".
+    /// Opens the voter's file and starts openraft. On failure, the error string is worded to follow the
+    /// prefix "the voter's file".
     pub(super) async fn start(settings: &VoterBuilder, owner: &Owner) -> Result<Self, String> {
         let VoterBuilder { group, timing, codec, .. } = settings;
         let store = Store::open(settings.open.clone(), owner.clone(), *codec).await?;
@@ -207,7 +209,8 @@ impl Session {
         self.metrics(|metrics| metrics.membership_config.nodes().next().map(|(_, node)| node.group))
     }
 
-    /// Returns the names of this node, the initial voters, and the voters in the log.
+    /// Returns the names of all voters that this node knows of: the node itself, the configured initial
+    /// voters, and the voters recorded in the log.
     pub(super) fn known_voters(&self) -> Vec<String> {
         let listed = self.state().voters.into_iter().map(|voter| voter.name);
         let names: BTreeSet<_> =

@@ -16,9 +16,11 @@ pub(super) struct StoredTypes {
     state: Bytes,
 }
 
-/// Checks that this application's types are compatible with the values in the voter's file. Returns the
-/// schemas to store, or `None` if they are unchanged. A type may change freely if the file contains no value
-/// of that type. An error message completes the sentence "the voter's file ...".
+/// Checks that the application's types are compatible with the values in the voter's file. A type may change
+/// freely if the file contains no value of that type.
+///
+/// Returns the schemas to write to the file, or `None` if the stored schemas are unchanged. On failure, the
+/// error string is worded to follow the prefix "the voter's file".
 pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredTypes>, String> {
     let schemas = (codec.schemas)();
     let mut own =

@@ -18,7 +18,7 @@ use super::server::{Current, Server};
 use super::session::Session;
 use super::{Voter, VoterBuilder, VoterError, bootstrap, changes, compaction, panics, readiness};
 
-/// Initial and maximum backoff before a failed voter is restarted.
+/// The initial delay before a failed voter is restarted. The delay grows up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -28,7 +28,8 @@ const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A function that runs on the voter's thread and returns the voter's task.
 type Run = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
-/// Validates the settings, and returns the voter's task and a future for the startup result.
+/// Validates the voter's settings. Returns the task that runs the voter, and a future that resolves to the
+/// result of the voter's startup.
 pub(super) fn prepare(
     settings: VoterBuilder,
 ) -> Result<(Run, BoxFuture<'static, Result<Voter, VoterError>>), VoterError> {

@@ -2,8 +2,8 @@
 
 use crate::util::number_window::NumberWindow;
 
-/// Size of the replay window, in packets. A packet is rejected if its counter is this far, or further, behind
-/// the highest counter received from the same sender.
+/// Size of the replay window, in packets. A packet is rejected if its counter is at least this far behind the
+/// highest counter received from the same sender.
 pub const WINDOW: u64 = 1024;
 
 type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
@@ -13,8 +13,9 @@ type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
 #[derive(Clone, Debug, Default)]
 pub struct ReplayWindow(Received);
 
-/// The packet counter values received from one sender. A sender shares one counter among all receivers, so in
-/// a large cluster its packets to this node are usually so far apart that only one falls within the window.
+/// The packet counter values that this node has received from one sender. A sender uses a single counter for
+/// all receivers. In a large cluster, the values that reach this node are therefore usually so far apart that
+/// the replay window holds only one of them.
 #[derive(Clone, Debug, Default)]
 enum Received {
     #[default]

@@ -164,7 +164,8 @@ async fn serve_commands(
     ended
 }
 
-/// Converts a startup error, replacing the builder methods in its message with the equivalent flags.
+/// Converts a node's startup error into a CLI failure. Where the error message names a builder method, the
+/// equivalent command-line flag is substituted.
 fn start_failure(error: StartError) -> Failure {
     let mut why = error.to_string();
     for (call, flag) in [

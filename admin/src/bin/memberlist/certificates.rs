@@ -27,15 +27,15 @@ impl Certificates {
         Ok(Self { tls: files.read()?, files, read: seen, seen })
     }
 
-    /// Switches to the certificates and file paths of `new`.
+    /// Replaces the current certificates and their file paths with those in `new`.
     pub(crate) fn replace(&mut self, new: Self) {
         self.tls.replace(&new.tls);
         self.tls.set_use(new.tls.uses());
         *self = Self { tls: self.tls.clone(), ..new };
     }
 
-    /// Reloads the certificate files if they have changed. Because the files are not replaced atomically, the
-    /// reload waits until two consecutive calls find the same file versions.
+    /// Reloads the certificate files if they have changed. The files are not replaced atomically, so they are
+    /// reloaded only after two consecutive calls have seen the same version of every file.
     pub(crate) fn renew(&mut self) {
         let now = stamps(&self.files);
         let before = std::mem::replace(&mut self.seen, now);

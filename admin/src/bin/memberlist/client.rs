@@ -139,7 +139,7 @@ impl Client {
         timeout(time_limit, answer).await.map_err(timed_out)?
     }
 
-    /// Calls `each` for every event until the stream ends.
+    /// Reads a stream of events from the node, and calls `each` for every event until the stream ends.
     pub(crate) async fn events(
         &self,
         path: &str,

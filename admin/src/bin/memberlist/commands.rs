@@ -339,7 +339,7 @@ async fn keys(node: &Client, command: Keys, json: bool) -> Result<(), Failure> {
     }
 }
 
-/// Prints the outcome of a cluster-wide change.
+/// Prints the outcome of a cluster-wide key or label change.
 fn print_rollout(answer: &Value, json: bool, what: &str) -> Result<(), Failure> {
     let (nodes, acknowledged) = (&answer["nodes"], &answer["acknowledged"]);
     if answer["done"] == true {
@@ -395,8 +395,8 @@ async fn read_stream(
     }
 }
 
-/// Prints the node's membership events, omitting events about members that `wanted` rejects. If
-/// `skips_snapshot` is set, the initial member list is omitted too.
+/// Prints the node's membership events. An event is omitted if the filter `wanted` rejects the member that it
+/// concerns. If `skips_snapshot` is set, the initial member list is omitted too.
 async fn events(
     node: &Client,
     json: bool,
@@ -417,8 +417,8 @@ async fn events(
     .await
 }
 
-/// Returns the state to display for a member. The node reports an unreachable member as a suspect with an
-/// extra flag.
+/// Returns the state to display for a member. An unreachable member needs special handling, because the
+/// node's JSON lists it as a suspect with an extra flag.
 fn state_of(member: &Value) -> String {
     if member["unreachable"] == true { "unreachable".to_owned() } else { text(&member["state"]) }
 }

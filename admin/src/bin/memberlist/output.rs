@@ -36,7 +36,7 @@ impl Failure {
         }
     }
 
-    /// Prints the reason to standard error, and returns the exit status.
+    /// Prints the reason for the failure to standard error, and returns the exit status for the process.
     pub(crate) fn report(self, json: bool) -> ExitCode {
         let (code, why) = match self {
             Self::Refused(why) => (1, why),
@@ -82,7 +82,8 @@ pub(crate) fn sanitize(text: &str) -> String {
     out
 }
 
-/// Returns a string field, escaped and on one line. Returns an empty string if the field is not a string.
+/// Returns the text of a JSON string value, escaped so that it prints on one line. Returns an empty string if
+/// the value is not a string.
 pub(crate) fn text(field: &Value) -> String {
     field.as_str().map(|text| sanitize(text).replace('\n', "\\n")).unwrap_or_default()
 }

@@ -18,8 +18,8 @@ use crate::output::Failure;
 /// Maximum number of problems reported.
 const MAX_PROBLEMS: usize = 50;
 
-/// Reads a settings file. Returns the valid settings, the raw TOML table, and the problems found in the
-/// invalid settings.
+/// Reads a settings file. Returns the settings that are valid, the raw TOML table, and a list of the problems
+/// in the remaining settings.
 pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Problems), Failure> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
@@ -69,7 +69,8 @@ pub(crate) struct Problems {
     file: PathBuf,
     /// The byte offset of each line of the file.
     lines: Vec<usize>,
-    /// The byte offset of each setting, by full name, such as `cluster.probe_interval`.
+    /// The byte offset of each setting in the file, keyed by the setting's full name, such as
+    /// `cluster.probe_interval`.
     offsets: BTreeMap<String, usize>,
     /// The line number and message of each problem. The line is 0 if the problem is not in the file.
     found: Vec<(usize, String)>,
@@ -96,7 +97,8 @@ impl Problems {
         }
     }
 
-    /// Returns the value, or records the error as a problem.
+    /// Returns the value if `read` is `Ok`. Otherwise, records the error as a problem with `setting` and
+    /// returns `None`.
     pub(crate) fn check<T, E: Display>(&mut self, setting: &str, read: Result<T, E>) -> Option<T> {
         read.map_err(|why| self.add(setting, why)).ok()
     }
@@ -175,7 +177,8 @@ fn display_name(setting: &str) -> String {
     }
 }
 
-/// Removes the innermost value at byte offset `at` from the table, and returns its full name.
+/// Removes from the TOML table the most deeply nested setting that covers byte offset `at` of the file.
+/// Returns the full name of that setting.
 fn remove_at(table: &mut DeTable<'_>, at: usize) -> Option<String> {
     let mut found = None;
     for (name, value) in table.iter_mut() {
@@ -203,7 +206,7 @@ fn remove_at(table: &mut DeTable<'_>, at: usize) -> Option<String> {
     Some(name)
 }
 
-/// Rewrites a serde error in terms of the settings file.
+/// Rewrites a serde error message so that it makes sense to someone who is editing the settings file.
 fn explain(setting: &str, message: &str) -> String {
     let (table, name) = setting.rsplit_once('.').unwrap_or(("", setting));
     if message.starts_with("unknown field") {
@@ -266,7 +269,8 @@ fn suggest(within: &str, name: &str) -> String {
     }
 }
 
-/// Returns the setting names of each table. The first entry lists the top-level settings.
+/// Returns the names of the settings that each table of the settings file accepts. The first entry lists the
+/// top-level settings.
 fn tables() -> [(&'static str, Vec<String>); 6] {
     // An optional list is serialized only if it has a value.
     let cluster = toml::Table::try_from(Config { cidrs_allowed: Some(Vec::new()), ..Config::lan() });

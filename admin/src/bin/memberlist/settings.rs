@@ -114,8 +114,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Reads the settings. Returns the valid settings together with the problems found in the invalid
-    /// settings.
+    /// Reads the agent's settings. Returns the settings that are valid, together with a list of the problems
+    /// in the remaining settings.
     fn read(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
         let (file, table, mut problems) = match &options.config {
             Some(path) => problems::read(path, options.preset)?,
@@ -215,9 +215,9 @@ impl Settings {
     }
 }
 
-/// Reads a secret from the first available source: the file given by a flag, an environment variable, or the
-/// file named in the settings. Returns `None` if there is no source, and `Some(None)` if the secret is
-/// unreadable or invalid.
+/// Reads a secret, such as a key or token. The sources are tried in this order: a file named by a
+/// command-line flag, an environment variable, and a file named in the settings. Returns `None` if no source
+/// is configured, and `Some(None)` if the secret is unreadable or invalid.
 fn secret<T>(
     flag: Option<&Path>,
     variable: &str,
@@ -260,8 +260,8 @@ fn http(
     (addr, token.flatten().map_or(Access::Nobody, Access::Token))
 }
 
-/// Parses a log filter. Each part must be a level or `module=level`, because a misspelt level would be read
-/// as a module name and disable all logging.
+/// Parses a log filter. Each directive in the filter must be a level or `module=level`. A bare module name is
+/// rejected, because a misspelt level would otherwise be read as a module name and disable all logging.
 fn levels(text: &str) -> Result<Targets, String> {
     let part = |part: &str| {
         let (module, level) = part.rsplit_once('=').map_or(("", part), |(module, level)| (module, level));

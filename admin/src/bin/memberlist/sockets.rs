@@ -30,7 +30,8 @@ pub(crate) fn directory() -> PathBuf {
     directories().remove(0)
 }
 
-/// Returns the directories to search for agents: the current user's and, under sudo, the invoking user's.
+/// Returns the directories to search for agent sockets. These are the current user's directories and, under
+/// sudo, also the directories of the user who ran sudo.
 fn directories() -> Vec<PathBuf> {
     let caller = std::env::var("SUDO_UID").ok().and_then(|id| id.parse().ok());
     directories_of(nix::unistd::geteuid(), caller.map(Uid::from_raw), std::env::var_os("XDG_RUNTIME_DIR"))
@@ -168,11 +169,11 @@ fn create_directory() -> io::Result<()> {
     Err(io::Error::other("the directory is accessible to or owned by another user"))
 }
 
-/// Returns whether the directory is private, so that no other user can have placed a socket in it.
+/// Returns whether a socket directory is private, meaning that no other user can have placed a socket in it.
 ///
-/// In a world-writable parent such as `/tmp`, the directory must be owned by the current user or by the user
-/// whose UID appears in its name. Elsewhere any owner is accepted, because the directory may belong to a
-/// service account.
+/// If the parent directory is world-writable, as `/tmp` is, the directory must be owned by the current user
+/// or by the user whose UID appears in the directory's name. Under any other parent, every owner is accepted,
+/// because the directory may belong to a service account.
 fn is_private(directory: &Path) -> bool {
     let Ok(found) = std::fs::symlink_metadata(directory) else { return false };
     let owner = found.uid();

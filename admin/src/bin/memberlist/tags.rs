@@ -80,7 +80,7 @@ impl PersistedTags {
         &self.record.tags
     }
 
-    /// Returns the tags that the node would have with these new settings.
+    /// Returns the tags that the node would have if the tags in its settings were changed to `settings`.
     pub(crate) fn with(&self, settings: &Tags) -> Tags {
         changed(&self.record.settings, settings, self.record.tags.clone())
     }
@@ -92,7 +92,8 @@ impl PersistedTags {
         }
     }
 
-    /// Saves the effective tags and the configured tags that they are based on.
+    /// Saves the node's effective tags (`tags`) to the tags file, together with the tags that are currently
+    /// configured in the settings (`settings`).
     pub(crate) fn keep(&mut self, settings: Tags, tags: Tags) {
         let record = Record { node: self.record.node.clone(), tags, settings };
         if record == self.record {
@@ -110,7 +111,8 @@ impl PersistedTags {
     }
 }
 
-/// Applies the differences between the old and new settings to `tags`. Other tags are unchanged.
+/// Compares the previously configured tags (`before`) with the newly configured tags (`settings`), and
+/// applies each difference to `tags`. Tags whose configuration did not change keep their current value.
 fn changed(before: &Tags, settings: &Tags, mut tags: Tags) -> Tags {
     for name in before.keys().chain(settings.keys()).filter(|name| before.get(*name) != settings.get(*name)) {
         match settings.get(name) {

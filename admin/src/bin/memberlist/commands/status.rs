@@ -11,8 +11,8 @@ use crate::output::{Failure, print, print_object, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints a one-line health summary. If `doctor` finds any problems, returns the most severe problem as the
-/// error.
+/// Prints a one-line health summary. If the `doctor` diagnosis finds any problems, the most severe problem is
+/// returned as the error.
 pub(super) async fn status(node: &Client, json: bool) -> Result<(), Failure> {
     let (info, doctor) = (node.get("/v1/info").await?, node.get("/v1/doctor").await?);
     let worst = worst_finding(&doctor);
