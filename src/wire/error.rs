@@ -31,8 +31,8 @@ reasons! {
         Replayed "replayed": "replayed, or older than the replay window",
         /// The packet was sent by this node.
         Reflected "reflected": "sent by this node",
-        /// A message that must be addressed to a specific node arrived in a packet that any node with the key
-        /// can decrypt.
+        /// The message is valid only in a packet that is encrypted for one specific receiver, but it arrived
+        /// in a packet that any node with the key can decrypt.
         Unaddressed "unaddressed": "member-only message in a packet not addressed to this node",
         /// The checksum does not match, so the packet is corrupt.
         Checksum "checksum": "checksum mismatch",
@@ -48,7 +48,7 @@ reasons! {
         Kind "kind": "unknown kind",
         /// The bytes are not a valid message of the declared kind.
         Malformed "malformed": "malformed",
-        /// A declared length or nesting depth exceeds what any valid message needs.
+        /// The input declares a length or nesting depth that is larger than any valid message needs.
         Claim "claim": "declared size exceeds the decoding limit",
         /// A name is empty, too long or unprintable.
         Name "name": "invalid name",

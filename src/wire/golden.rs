@@ -20,8 +20,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name, 0x0102_0304_0506_0708)
 }
 
-/// Returns the expected hex string: `text` with `RUN` replaced by the instance ID and the underscores
-/// removed.
+/// Builds the expected hex string from the template `text`. Replaces `RUN` with the instance ID and removes
+/// the underscores.
 fn golden(text: &str) -> String {
     text.replace("RUN", RUN).replace('_', "")
 }

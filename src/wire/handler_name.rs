@@ -49,8 +49,8 @@ impl<'a> HandlerName<'a> {
         text.strip_prefix(DELIMITER).and_then(numbered).unwrap_or(Self::of(text))
     }
 
-    /// Encodes the name, using `room` as the buffer. A name that includes a handler number is truncated to
-    /// [`MAX_KIND`] bytes (see [`MAX_NUMBERED_KIND`]).
+    /// Encodes the handler name, using `room` as the buffer. If the name includes a handler number, the
+    /// encoded name is truncated to [`MAX_KIND`] bytes (see [`MAX_NUMBERED_KIND`]).
     pub fn write<'r>(self, room: &'r mut NameRoom) -> &'r str
     where
         'a: 'r,

@@ -103,8 +103,8 @@ fn record<T>(alive: &Alive, then: impl FnOnce(MemberRecord<'_>) -> T) -> T {
     })
 }
 
-/// Converts a memberlist record to an alive message. The metadata is kept verbatim even if it encodes tags,
-/// because the originating node compares the bytes.
+/// Converts a HashiCorp member record to an alive message. The metadata is kept byte for byte, even if it
+/// encodes tags, because the member itself compares those bytes with its own metadata.
 fn alive(record: &MemberRecord<'_>) -> Result<Alive, WireError> {
     let meta = record.meta.unwrap_or_default();
     if meta.len() > MAX_META {
@@ -125,8 +125,8 @@ fn alive(record: &MemberRecord<'_>) -> Result<Alive, WireError> {
     })
 }
 
-/// Returns the source fields of a ping. The address is omitted, so the receiver replies to the packet's
-/// source address.
+/// Returns the fields that identify the sender of a ping. The sender's address is left out, so the receiver
+/// replies to the source address of the packet.
 fn source(id: &NodeId) -> PingSource<'_> {
     PingSource { node: id.name(), ..PingSource::default() }
 }

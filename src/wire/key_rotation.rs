@@ -25,7 +25,7 @@ pub enum RotationCommand {
     Install(Key),
     /// Make the key with this ID the primary key.
     Use(KeyId),
-    /// Remove all keys except this key, which must be the primary key.
+    /// Remove all encryption keys except the key with this ID, which must be the primary key.
     Keep(KeyId),
     /// Accept incoming traffic with this cluster label, in addition to the labels already accepted.
     Hear(String),
@@ -66,7 +66,8 @@ pub struct AddressedCommand {
     pub order: RotationCommand,
 }
 
-/// The keys, labels and encryption mode of a node after a command.
+/// A node's encryption keys, cluster labels and encryption mode, as reported after the node has handled a
+/// rotation command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationStatus {
     /// The reporting node.
@@ -77,7 +78,7 @@ pub struct RotationStatus {
     pub sealing: EncryptionMode,
     /// The label of the node's outgoing traffic.
     pub label: String,
-    /// The other labels that the node accepts.
+    /// The cluster labels that the node accepts in addition to its own `label`.
     pub hears: Vec<String>,
     /// The reason why the command was rejected, if it was.
     pub refused: Option<String>,

@@ -41,7 +41,7 @@ old_names!(wire::link);
 /// Size of a frame's length prefix, in bytes.
 pub const LENGTH: usize = 4;
 
-/// Maximum size of a frame, in bytes, including the length prefix but excluding the payload.
+/// Maximum size of a frame without its payload, in bytes. The size includes the length prefix.
 pub const MAX_AROUND: usize = LENGTH + 1 + 1 + 8 + 1 + MAX_KIND + 8;
 
 /// A frame on a link connection.
@@ -60,7 +60,7 @@ pub enum Frame<'a> {
     },
     /// Acknowledges all responses whose sequence numbers are lower than this value.
     Answered(u64),
-    /// A keepalive ping with a token.
+    /// A keepalive ping. The value is a token that the peer echoes in its pong.
     Ping(u64),
     /// The response to a ping, which echoes the token.
     Pong(u64),
@@ -92,7 +92,7 @@ pub enum Frame<'a> {
     Bye(u8),
 }
 
-/// The kind of a message.
+/// How a message on a link is delivered: as a one-way message, a request or a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind<'a> {
     /// A one-way message, with the name of its message type. The name is empty for untyped bytes.
@@ -173,9 +173,9 @@ fn end(at: usize, payload: usize, out: &mut [u8]) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FlowControl<'a> {
-    /// The sender must pause messages of this type, because the handler's queue is full.
+    /// Asks the peer to stop sending messages of the named type, because the handler's queue is full.
     Pause(&'a str),
-    /// The sender may resume messages of this type.
+    /// Allows the peer to resume sending messages of the named type.
     Resume(&'a str),
 }
 
@@ -212,8 +212,8 @@ impl<'a> FlowControl<'a> {
 pub enum TypeFrame<'a> {
     /// Announces the schema of the messages that the sender will send to the named handler from now on.
     Sent(&'a str, &'a [u8]),
-    /// Reports the schema that the named handler accepts. The receiver sends this frame if that schema
-    /// differs from the sender's.
+    /// Reports the schema of the message type that the named handler accepts. The receiver sends this frame
+    /// if the handler's schema differs from the schema that the sender announced.
     Served(&'a str, &'a [u8]),
 }
 

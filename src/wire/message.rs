@@ -72,8 +72,8 @@ impl Message {
 pub struct Ping {
     /// An unpredictable sequence number, which the ack echoes.
     pub seq: u32,
-    /// The intended target. A node answers only if its name and instance match. [`NodeId::ANY_RUN`] matches
-    /// any instance, and [`NodeId::anybody`] matches any node.
+    /// The node that the ping is meant for. The receiver answers only if its own name and instance ID match
+    /// this ID. [`NodeId::ANY_RUN`] matches any instance, and [`NodeId::anybody`] matches any node.
     pub target: NodeId,
     /// The sender.
     pub from: NodeId,
@@ -102,8 +102,9 @@ pub struct Ack {
     /// An application-defined payload of at most [`Ack::MAX_PAYLOAD`] bytes. Sent only in response to direct
     /// pings from members.
     pub payload: Bytes,
-    /// A digest of the sender's live members (see [`View::digest`](crate::membership::view::View::digest)).
-    /// Sent only to members, and only if the membership has been stable for a while.
+    /// A digest of the live members in the sender's view (see
+    /// [`View::digest`](crate::membership::view::View::digest)). It is included only if the receiver is a
+    /// member and the membership has been stable for a while.
     pub digest: Option<u32>,
 }
 
@@ -191,8 +192,8 @@ impl Alive {
 
 /// A report that a member is dead or has left.
 ///
-/// If the member itself is the sender, this is a leave message. With [`Evidence::ForceLeave`], an operator
-/// has marked a dead member as left.
+/// If the member itself is the sender, this is a leave message. If the evidence is [`Evidence::ForceLeave`],
+/// an operator has marked a dead member as having left.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dead {
     /// The member that is dead or has left.
@@ -226,7 +227,8 @@ impl Dead {
         Self::by(local.id.shared_name(), &local.id, local.incarnation, Evidence::Announced)
     }
 
-    /// Creates a dead message from a single node, without confirmations.
+    /// Creates a message in which `node` alone declares the member `id` dead. The message lists no confirming
+    /// members.
     pub(crate) fn by(node: &Name, id: &NodeId, incarnation: u32, evidence: Evidence) -> Self {
         let (from, by) = (node.clone(), node.clone());
         Self { id: id.clone(), incarnation, from, by, confirmed_by: Vec::new(), evidence }

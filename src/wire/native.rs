@@ -72,7 +72,8 @@ impl<'a> From<&'a NodeId> for WireId<'a> {
 }
 
 impl<'a> WireId<'a> {
-    /// The encoding of an absent ID. Valid names are never empty.
+    /// The value that is encoded in place of a missing node ID. It is unambiguous because a valid node name
+    /// is never empty.
     const NONE: Self = Self { name: "", run: [0; 8] };
 
     fn from_option(id: Option<&'a NodeId>) -> Self {
@@ -144,7 +145,8 @@ impl From<Evidence> for WireEvidence {
 }
 
 impl From<WireEvidence> for Evidence {
-    /// Decodes evidence. Unknown kinds from later versions become `Hearsay`.
+    /// Decodes the evidence for a suspicion. If a later version sends a kind of evidence that this version
+    /// does not know, the result is `Hearsay`.
     fn from(WireEvidence { kind, details: [flags, helpers, nacks] }: WireEvidence) -> Self {
         match kind {
             0 if flags & SILENT != 0 => Self::Silent { helpers: nacks },
@@ -169,7 +171,8 @@ struct WireAlive<'a> {
     versions: [u8; 6],
 }
 
-/// Packed tags. The start time and the tags are encoded together as one byte string.
+/// The encoded form of a member's tags. The member's start time and its tags are packed together into one
+/// byte string.
 enum WireTags<'a> {
     Written(&'a PackedTags),
     Read(&'a [u8]),
@@ -226,8 +229,8 @@ impl WireAlive<'_> {
     }
 }
 
-/// The encoding of messages. The variant order is part of the wire format. The kind numbers after the last
-/// variant are used by [relayed broadcasts](super::relay).
+/// The wire representation of a message in the native format. The variant order is part of the wire format.
+/// The message kind codes that follow the last variant are used by [relayed broadcasts](super::relay).
 #[derive(Encode, BorrowDecode)]
 enum WireMessage<'a> {
     Ping {
@@ -281,7 +284,7 @@ enum WireMessage<'a> {
         to: WireId<'a>,
         millis: u8,
     },
-    /// An ack with a digest.
+    /// An ack that includes a digest of the live members in the sender's view.
     AckWithDigest {
         seq: u32,
         digest: u32,

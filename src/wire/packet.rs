@@ -14,8 +14,9 @@ old_names!(wire::packet);
 pub mod header;
 pub mod packing;
 
-/// Minimum space reserved for the cluster label in each packet, in bytes. A label that is set at runtime must
-/// not be longer than this value or the longest label configured at startup, whichever is greater.
+/// Minimum space reserved for the cluster label in each packet, in bytes. If a longer label is configured at
+/// startup, that label's length is reserved instead. A label that is set at runtime must fit in the reserved
+/// space.
 pub const SPARE_LABEL: usize = 32;
 
 /// Maximum number of labels that a node accepts in addition to its own.
@@ -26,7 +27,7 @@ pub const MAX_LABELS: usize = 16;
 pub struct Labels {
     /// The label of outgoing traffic. Empty for no label.
     pub own: String,
-    /// Other labels accepted on incoming traffic.
+    /// The cluster labels that are accepted on incoming traffic in addition to `own`.
     pub accepted: Vec<String>,
 }
 
@@ -228,8 +229,8 @@ impl PacketCodec {
         Ok(())
     }
 
-    /// Validates an incoming packet and decrypts it in place. `runs` enumerates the instance IDs of the
-    /// members.
+    /// Validates an incoming packet and decrypts it in place. The callback `runs` enumerates the instance IDs
+    /// of the cluster's members.
     ///
     /// # Errors
     /// Returns the reason if the packet must be dropped.
@@ -269,14 +270,16 @@ impl PacketCodec {
         Ok(Unwrapped { body: &self.packing, sealed })
     }
 
-    /// Returns whether a packet that [failed to decrypt](WireError::Seal) was encrypted for instance `run`,
-    /// usually an earlier instance of this node. The packet's content must not be used afterwards.
+    /// Returns whether a packet that [failed to decrypt](WireError::Seal) was encrypted for the instance ID
+    /// `run`. Callers usually pass the ID of an earlier instance of this node. The packet's content must not
+    /// be used after this call.
     pub fn is_for(&self, run: u64, packet: &mut [u8]) -> bool {
         let head = PacketHeader::of(packet).ok().filter(|head| head.flags & SEALED != 0).map(|head| head.len);
         self.hashicorp.is_none() && head.is_some_and(|head| self.encryption.is_for(run, head, packet))
     }
 
-    /// Returns the preamble of an outbound stream, which is encrypted if outgoing packets are encrypted.
+    /// Returns the first bytes to send on an outbound stream. The stream is encrypted if this node encrypts
+    /// its outgoing packets.
     pub fn open_stream(&mut self, own: u64) -> StreamPreamble {
         if self.hashicorp.is_some() {
             return StreamPreamble::HashiCorp;

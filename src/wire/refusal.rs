@@ -28,7 +28,8 @@ pub enum Refusal {
     /// The connection reached a different node or instance than intended.
     #[error("the address belongs to another node, or the peer has restarted")]
     NotMe,
-    /// The link already has a newer connection, or the initiator's link state is inconsistent.
+    /// The link already has a newer connection, or the link state reported by the connecting node is
+    /// inconsistent.
     #[error("a newer connection has replaced this connection")]
     Overtaken,
     /// The node that opened the connection is not a known member.
@@ -72,7 +73,8 @@ impl Refusal {
         }
     }
 
-    /// Decodes a refusal. An unknown code becomes `Vetoed`, with the code in the message.
+    /// Decodes a refusal from its wire code and text. An unknown code is decoded as `Vetoed`, with a reason
+    /// string that includes the code.
     pub(super) fn from_wire(code: u8, text: &str) -> Self {
         match code {
             0 => Self::Label,

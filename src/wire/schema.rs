@@ -30,16 +30,16 @@ mod tests;
 /// encoded as unknown.
 pub const MAX_SCHEMA: usize = 8 << 10;
 
-/// Maximum nesting depth of a shape.
+/// Maximum nesting depth of a `Shape`, which describes the structure of a type.
 const MAX_DEPTH: usize = 32;
 
-/// Maximum length of a name, in bytes. Longer names are truncated.
+/// Maximum length of a name in a schema, in bytes. Longer names are truncated.
 const MAX_NAME: usize = u8::MAX as usize;
 
 /// The name of a field or variant. Empty if it is unnamed.
 pub type Label = Box<str>;
 
-/// The schema of a message type and its result.
+/// The schema of a message type and of the result type that its handler returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
     /// The full path of the type. Ignored in comparisons.

@@ -17,7 +17,8 @@ pub const MAX_KEY: usize = 255;
 /// Overhead per state in bytes, excluding the key.
 pub const OVERHEAD: usize = 5;
 
-/// Encodes as many states as fit in `max` bytes, and also returns the keys of the omitted states.
+/// Encodes as many application states as fit in `max` bytes. Returns the encoded bytes and the keys of the
+/// states that were left out.
 pub fn encode<'a>(states: &[(&'a str, Bytes)], max: usize) -> (Bytes, Vec<&'a str>) {
     let (mut out, mut left) = (BytesMut::new(), Vec::new());
     for (count, (key, state)) in states.iter().enumerate() {
@@ -35,8 +36,8 @@ pub fn encode<'a>(states: &[(&'a str, Bytes)], max: usize) -> (Bytes, Vec<&'a st
     (out.freeze(), left)
 }
 
-/// Encodes only the first state, without its key, if it fits in `max` bytes. Also returns the keys of the
-/// omitted states.
+/// Encodes only the first application state, without its key, provided that it fits in `max` bytes. Returns
+/// the encoded bytes and the keys of the states that were left out.
 pub fn bare(mut states: Vec<(&str, Bytes)>, max: usize) -> (Bytes, Vec<&str>) {
     let fits = states.first().is_some_and(|(_, state)| state.len() <= max);
     let (_, first) = if fits { states.remove(0) } else { Default::default() };

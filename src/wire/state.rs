@@ -25,7 +25,7 @@ pub struct OwnBytes {
     pub members: Bytes,
 }
 
-/// A received state whose members have all been validated.
+/// A push/pull state that was received from a peer and whose member records have all been validated.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     /// The header.
@@ -35,16 +35,16 @@ pub struct State {
     question: Option<Question>,
     wire: Wire,
     members: Bytes,
-    /// The parts of `members` that have not been read yet. Records that the receiver already knows are left
-    /// out.
+    /// The encoded member records that have not been read yet. Records that the receiver already knows are
+    /// left out.
     unread: VecDeque<Bytes>,
     /// The sender's own member record, for wire formats that do not list the sender first.
     sender: Option<Box<Remembered>>,
-    /// The first few listed members whose name equals the receiver's name.
+    /// The first few member records in this state that have the same name as the receiving node.
     namesakes: Vec<Remembered>,
 }
 
-/// A request that the peer respond to a push/pull with less than its full state.
+/// A request, sent with a push/pull, for the peer to respond with only part of its membership state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Question {
     /// Lists the members that the sender already [knows](crate::sync::push_pull::known), and requests all
@@ -57,19 +57,21 @@ pub enum Question {
     Wanted(Bytes),
 }
 
-/// Maximum number of records with the receiver's own name that are collected from one received state. A valid
-/// state has at most one such record.
+/// Maximum number of member records that are collected from a received state because they have the same name
+/// as the receiving node. A valid state has at most one such record.
 const MAX_NAMESAKES: usize = 4;
 
-/// A received state that is being validated. Validation is incremental, because a state can be large.
+/// A push/pull state that was received from a peer and is still being validated. Validation is incremental,
+/// because the state can be large.
 #[derive(Debug)]
 pub struct Unchecked {
     state: State,
-    /// The sender's address, in formats that do not otherwise identify the sender. Port 0 matches any port.
+    /// The sender's address, which is used to find the sender's member record in wire formats that do not
+    /// identify the sender. Port 0 matches any port.
     at: Option<SocketAddr>,
     read: usize,
-    /// The byte offset at which the current sequence of consecutive members that are new to the receiver
-    /// starts.
+    /// The byte offset of the first record in the current run of consecutive member records that the receiver
+    /// does not know yet.
     unknown: usize,
     left: u32,
 }
@@ -87,10 +89,10 @@ impl Unchecked {
         &self.state.header
     }
 
-    /// Validates up to `n` more members. `own` is the receiver's name.
+    /// Validates up to `n` more member records. `own` is the name of the receiving node.
     ///
-    /// Returns the state once all members are validated. If members remain, returns `self` as the inner
-    /// `Err`, so that the caller can continue later.
+    /// Returns the validated state once all records have been checked. If records remain, returns `self` as
+    /// the inner `Err`, so that the caller can continue later.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the state is malformed.
@@ -136,8 +138,8 @@ impl Unchecked {
         }
     }
 
-    /// Queues the current sequence of members that are new to the receiver, up to byte offset `end`. The next
-    /// sequence starts at the read position.
+    /// Queues the current run of member records that the receiver does not know yet, so that they can be read
+    /// later. The run ends at byte offset `end`. The next run starts at the current read position.
     fn keep_unknown(&mut self, end: usize) {
         if self.unknown < end {
             self.state.unread.push_back(self.state.members.slice(self.unknown..end));
@@ -145,8 +147,8 @@ impl Unchecked {
         self.unknown = self.read;
     }
 
-    /// Records `member` as the sender if it has the sender's address. If several members match, the sender
-    /// stays unknown.
+    /// Records `member` as the sender of this state if the member's address matches the sender's address. If
+    /// several members match, the sender stays unknown.
     fn identify_sender(&mut self, member: &Remembered) {
         let Some(at) = self.at else { return };
         let addr = canonical(member.alive.addr);
@@ -165,8 +167,8 @@ impl Unchecked {
 }
 
 impl State {
-    /// Encodes a state and fills in the lengths in the header. `members` must start with the sender, and
-    /// `user` is the application state.
+    /// Encodes a push/pull state and fills in the length fields of its header. `members` must start with the
+    /// sender's own record, and `user` is the application state.
     pub fn encode(
         mut header: StateHeader,
         members: impl ExactSizeIterator<Item = Remembered>,
@@ -231,7 +233,7 @@ impl State {
         }
     }
 
-    /// Encodes a refusal in the given wire format.
+    /// Encodes a response that rejects a push/pull, in the given wire format.
     pub fn refuse_on(wire: Wire, refusal: Refusal) -> Bytes {
         match wire {
             Wire::Native => Self::refuse(refusal),
@@ -239,14 +241,15 @@ impl State {
         }
     }
 
-    /// Encodes a refusal in the native format.
+    /// Encodes a response that rejects a push/pull, in the native format.
     pub fn refuse(refusal: Refusal) -> Bytes {
         let mut out = Vec::new();
         native::encode_reply(&Err(refusal), &mut out);
         out.into()
     }
 
-    /// Decodes and validates a state or a refusal. `own` is the receiver's name.
+    /// Decodes and validates a push/pull message, which holds either the peer's state or its refusal. `own`
+    /// is the name of the receiving node.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
@@ -257,7 +260,8 @@ impl State {
         }
     }
 
-    /// Decodes either a refusal or the header of a state. The state's members are not validated yet.
+    /// Decodes the start of a push/pull message, which holds either the peer's refusal or the header of its
+    /// state. The member records are not validated yet.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
@@ -319,8 +323,8 @@ impl State {
         Ok(Ok(Unchecked { at: Some(canonical(at)), ..unchecked }))
     }
 
-    /// Returns the list of members that the sender [knows](crate::sync::push_pull::known), if it requested
-    /// only the remaining members.
+    /// Returns the list of members that the sender already [knows](crate::sync::push_pull::known). The list
+    /// is present only if the sender asked for just the members that it does not know.
     pub fn known(&self) -> Option<&[u8]> {
         if let Some(Question::Known(known)) = &self.question { Some(known) } else { None }
     }
@@ -330,7 +334,7 @@ impl State {
         self.question.as_ref()
     }
 
-    /// Returns the listed members whose name equals the receiver's name.
+    /// Returns the member records in this state that have the same name as the receiving node.
     pub fn namesakes(&self) -> &[Remembered] {
         &self.namesakes
     }

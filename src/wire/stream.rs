@@ -12,9 +12,9 @@ use super::packet::header::{Envelope, WIRE};
 
 old_names!(wire::stream);
 
-/// The response to a stream that uses an unsupported version of the wire format. Its layout is the same in
-/// all versions: an invalid length prefix, followed by the lowest and highest format byte that the responder
-/// supports.
+/// The response to a stream that uses an unsupported version of the wire format. It consists of an invalid
+/// length prefix, followed by two bytes that identify the lowest and highest format version that the
+/// responder supports. This layout is the same in all versions.
 pub const OTHER_WIRE: [u8; 6] = [0xFF, 0xFF, 0xFF, 0xFF, WIRE, WIRE];
 
 /// The prefix of the response to a rejected stream. A [`StreamRejection`] byte follows.
@@ -22,8 +22,8 @@ pub const REFUSED: [u8; 4] = [0xFE, 0xFF, 0xFF, 0xFF];
 
 /// Returns whether the first four bytes of a response could be a TLS alert from a node that accepts only TLS.
 ///
-/// The same bytes could also be a valid length prefix. The two cases differ in that an alert ends after three
-/// more bytes.
+/// The same four bytes could also be a valid length prefix. The caller can tell the two apart, because an
+/// alert is followed by only three more bytes.
 pub fn may_be_alert(answer: [u8; 4]) -> bool {
     matches!(answer, [0x15, 3, _, 0])
 }
@@ -89,7 +89,8 @@ pub enum StreamRejection {
 }
 
 impl StreamRejection {
-    /// Returns the rejection to send for `error`, or `None` if the error gets no response.
+    /// Returns the rejection to send to a peer whose stream failed with `error`. Returns `None` if no
+    /// response is sent for that error.
     pub fn of(error: WireError) -> Option<Self> {
         match error {
             WireError::Label => Some(Self::Label),

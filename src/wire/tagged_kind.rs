@@ -15,7 +15,8 @@ use super::schema::{Schema, Shape};
 
 const MARK: u8 = 0x1e;
 
-/// Length of the mark and the fingerprint, in bytes.
+/// Length of the suffix that is appended to a `KIND`, in bytes. The suffix consists of a marker and the
+/// fingerprint.
 const TAG: usize = 6;
 
 /// Returns `kind` with a fingerprint of the message's shape appended, or `None` if the result would exceed

@@ -29,7 +29,7 @@ const NONCE: usize = 12;
 /// Size of the header before the ciphertext, in bytes.
 const HEAD: usize = 1 + NONCE;
 
-/// The block size to which version 0 pads, in bytes.
+/// The block size, in bytes, to which encryption version 0 pads the plaintext.
 const BLOCK: usize = 16;
 
 /// Returns the maximum number of bytes that encryption adds.

@@ -68,8 +68,8 @@ pub struct MemberRecord<'a> {
     /// The member's metadata.
     #[serde(serialize_with = "shown")]
     pub meta: Option<&'a [u8]>,
-    /// The minimum, maximum and current protocol version, followed by the same three values for the
-    /// application's protocol.
+    /// Six version numbers. The first three are the minimum, maximum and current version of the memberlist
+    /// protocol. The last three are the same values for the application's protocol.
     #[serde(serialize_with = "shown")]
     pub vsn: Option<&'a [u8]>,
 }
@@ -222,8 +222,9 @@ impl<'a> PingSource<'a> {
 }
 
 impl<'a> MemberRecord<'a> {
-    /// Writes the header of a map with `fields` entries, and the entries that precede the name. The caller
-    /// writes the name, because its key differs between alive messages and push/pull states.
+    /// Starts encoding this member as a MessagePack map with `fields` entries. Writes the map header and all
+    /// entries that come before the member's name. The caller writes the name, because alive messages and
+    /// push/pull states use different map keys for it.
     pub(super) fn begin(&self, fields: u32, out: &mut Vec<u8>) {
         put_map(fields, out);
         put_bytes("Addr", self.addr, out);

@@ -123,8 +123,8 @@ pub(super) fn boolean(rest: &mut &[u8]) -> Result<bool, WireError> {
     }
 }
 
-/// Reads a marker and its length. Returns the number of nested values and the number of payload bytes that
-/// follow.
+/// Reads the header of a MessagePack value, which is a type marker and possibly a length. Returns the number
+/// of nested values and the number of payload bytes that follow the header.
 fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
     Ok(match marker(rest)? {
         Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::True | Marker::False => (0, 0),
@@ -155,7 +155,8 @@ fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
     })
 }
 
-/// An incremental scanner that finds the end of partially received values. Each byte is scanned once.
+/// An incremental scanner that finds where MessagePack values end while their bytes are still arriving. Each
+/// byte is scanned only once.
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
     /// The current byte offset.
@@ -165,11 +166,11 @@ pub(super) struct Scanner {
 }
 
 impl Scanner {
-    /// Advances through `bytes`, which must extend the input of the previous call. Returns the minimum number
-    /// of bytes still needed, or 0 when done.
+    /// Continues scanning `bytes`, which must start with the bytes passed to the previous call. Returns the
+    /// minimum number of bytes still needed, or 0 if all values are complete.
     ///
     /// # Errors
-    /// Returns [`WireError::Malformed`] for an invalid marker.
+    /// Returns [`WireError::Malformed`] for an invalid MessagePack type marker.
     pub(super) fn advance(&mut self, bytes: &[u8]) -> Result<usize, WireError> {
         // Each value consumes at least one byte, so the loop is bounded by the input regardless of the
         // declared lengths.
@@ -200,16 +201,17 @@ pub(super) fn skip(rest: &mut &[u8]) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Stores a decoded value in `field`. Returns `true`, which tells [`fields`] that the key is known.
+/// Stores a decoded value in `field`. On success, returns `true`, which tells [`fields`] that the caller
+/// recognized the current map key.
 pub(super) fn set<T>(field: &mut T, value: Result<T, WireError>) -> Result<bool, WireError> {
     *field = value?;
     Ok(true)
 }
 
-/// Reads a map, calling `field` for each key.
+/// Reads a MessagePack map, calling the callback `field` for each key.
 ///
-/// If `field` knows the key, it reads the value and returns `true`. Otherwise the value is skipped. For
-/// duplicate keys, the last value wins.
+/// If the callback recognizes the key, it must read the value and return `true`. Otherwise this function
+/// skips the value. If a key occurs more than once, the last value wins.
 pub(super) fn fields<'a>(
     rest: &mut &'a [u8],
     mut field: impl FnMut(&[u8], &mut &'a [u8]) -> Result<bool, WireError>,

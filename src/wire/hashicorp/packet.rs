@@ -13,14 +13,16 @@ use crate::wire::packet::packing::{MAX_PARTS, PacketMessages};
 
 old_names!(wire::hashicorp::packet);
 
-/// Size of the kind and length that precede an encrypted stream message, in bytes.
+/// Size of the header of an encrypted stream message, in bytes. The header holds the message kind and the
+/// length.
 const ENCRYPTED_HEADER_LEN: usize = 5;
 
 /// Maximum size that memberlist accepts on a stream, in bytes. The limit applies to application messages, to
 /// application states, and to encrypted messages including their encryption overhead.
 pub const MAX_TAKEN: usize = 20 << 20;
 
-/// Size of the header of a large application message, in bytes: the kind and a map with the length.
+/// Size of the header of a large application message, in bytes. The header consists of the kind byte and a
+/// MessagePack map that holds the payload length.
 const USER_HEADER_LEN: usize = 18;
 
 /// Returns the maximum size of an application message that memberlist accepts on a stream, in bytes.
@@ -111,11 +113,11 @@ impl HashiCorpCodec {
         if seal { self.encryption.seal(self.version, label, at, out).ok_or(WireError::Seal) } else { Ok(()) }
     }
 
-    /// Decodes a packet into `body` as a message count followed by the messages. Returns whether the packet
-    /// was encrypted.
+    /// Decodes a packet and writes its content to `body`: first a message count, then the messages. Returns
+    /// whether the packet was encrypted.
     ///
-    /// If complete messages are followed by malformed data, one trailing byte is appended to `body` to signal
-    /// the error.
+    /// If the packet has malformed data after some complete messages, those messages are kept. An extra byte
+    /// is then appended to `body`, so that the reader of `body` detects the error.
     ///
     /// # Errors
     /// Returns the reason if the whole packet must be dropped.

@@ -21,7 +21,7 @@ pub struct PushPullHeader {
     pub old: bool,
 }
 
-/// Returns whether the next value has an unsigned integer marker.
+/// Returns whether the next MessagePack value in `rest` is marked as an unsigned integer.
 fn is_unsigned(rest: &[u8]) -> bool {
     matches!(rest, [0xcc..=0xcf, ..])
 }
@@ -138,7 +138,7 @@ pub(super) fn user_len(rest: &mut &[u8]) -> Result<(u32, bool), WireError> {
     Ok((len, old))
 }
 
-/// Appends a message that wraps already compressed bytes.
+/// Appends a memberlist "compress" message whose content is the already compressed data `lzw`.
 pub(super) fn put_compressed(lzw: &[u8], out: &mut Vec<u8>) {
     out.push(kind::COMPRESS);
     put_map(2, out);

@@ -4,12 +4,12 @@
 use super::{LENGTH, Lane, end, lane, name, named, number};
 use crate::wire::WireError;
 
-/// A frame that refers to the receiver's clock, which counts milliseconds from an arbitrary origin. Sent only
-/// to peers that support [version 3](crate::wire::Wire::has_version_3).
+/// A frame that contains a time on the receiver's clock. That clock counts milliseconds from an arbitrary
+/// origin. These frames are sent only to peers that support [version 3](crate::wire::Wire::has_version_3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClockFrame<'a> {
-    /// A request that must not start after its deadline.
+    /// A request with a deadline. The receiver must not start handling the request after the deadline.
     Request {
         /// The request's lane.
         lane: Lane,

@@ -12,7 +12,7 @@ use crate::wire::refusal::Refusal;
 pub enum Lane {
     /// For occasional small messages that must not wait behind other traffic.
     Urgent,
-    /// For most messages. Messages that are too large for this lane use `Bulk`.
+    /// The lane for most messages. Messages that are too large for this lane use `Bulk`.
     Ordered,
     /// For large messages. This lane has its own connection, so that it does not delay small messages.
     Bulk,
@@ -87,12 +87,13 @@ pub struct Hello {
     /// The sequence number of this connection within the link, starting at 1. A connection with a higher
     /// number replaces an earlier one.
     pub connection: u64,
-    /// The sequence number of the last connection of this kind that the receiver accepted, or 0 if there was
-    /// none. If the receiver does not recognize this number, it has lost the link's state.
+    /// The sequence number of the last connection that the receiver accepted for this link and carrier, or 0
+    /// if there was none. If the receiver does not recognize this number, the receiver has lost its state for
+    /// the link.
     pub welcomed: u64,
     /// The range of unacknowledged messages in each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<SentRange>,
-    /// The sequence number of the next expected response.
+    /// The sequence number of the next response that the sender expects to receive over this link.
     pub answers: u64,
     /// Maximum size of a response that the sender accepts, in bytes.
     pub longest_answer: u32,
@@ -116,7 +117,7 @@ pub struct ConnectionId {
     pub connection: u64,
 }
 
-/// The receiver's progress in one lane.
+/// The receiver's record of which messages have arrived in one lane of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedRange {
     /// The next expected sequence number, or `None` if the receiver does not know which messages have
@@ -138,9 +139,9 @@ pub struct Welcome {
 /// The maximum payload sizes that a node accepts over a link, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The limit on the main connection.
+    /// The maximum payload size on the main connection, in bytes.
     pub ordered: u32,
-    /// The limit on the bulk connection.
+    /// The maximum payload size on the bulk connection, in bytes.
     pub message: u32,
 }
 
@@ -149,14 +150,14 @@ pub struct Limits {
 const ENCODING_OVERHEAD: usize = 1024;
 
 impl Limits {
-    /// Returns the limits of a node with these settings.
+    /// Returns the payload size limits of a node that is configured with `config`.
     pub fn of(config: &Config) -> Self {
         let bytes = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
         let ordered = config.max_ordered_size.saturating_add(ENCODING_OVERHEAD).min(config.max_message_size);
         Self { ordered: bytes(ordered), message: bytes(config.max_message_size) }
     }
 
-    /// Returns the limit for a kind of connection.
+    /// Returns the maximum payload size for the given kind of connection, in bytes.
     pub fn over(&self, carrier: Carrier) -> usize {
         match carrier {
             Carrier::Main => self.ordered as usize,

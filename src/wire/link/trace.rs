@@ -23,8 +23,8 @@ impl TraceFrame {
         end(at, 0, out);
     }
 
-    /// Decodes a frame from `bytes`, which exclude the length prefix. Returns `None` for any other type of
-    /// frame. Bytes after the flags are reserved for later versions, and are ignored.
+    /// Decodes a trace frame from `bytes`, which must not include the length prefix. Returns `None` for any
+    /// other type of frame. Any bytes after the trace flags are reserved for later versions, and are ignored.
     pub fn read(bytes: &[u8]) -> Option<Result<Self, WireError>> {
         bytes.strip_prefix(&[Self::TYPE]).map(Self::read_fields)
     }

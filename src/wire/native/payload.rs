@@ -36,9 +36,9 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
 
 /// Decodes a value that occupies all of `bytes`.
 ///
-/// Both the memory and the number of elements that the input may declare are limited. The limit is 16 times
-/// the input size, rounded up to 64 KiB, 1 MiB, 16 MiB or 1 GiB. Lists do not preallocate for elements that
-/// have not been read. Nesting is limited to 128 levels.
+/// Decoding limits both the memory that the input may require and the number of elements that it may declare.
+/// Each limit is 16 times the input size, rounded up to 64 KiB, 1 MiB, 16 MiB or 1 GiB. Lists do not
+/// preallocate for elements that have not been read. Nesting is limited to 128 levels.
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if the input is invalid or exceeds these limits.
@@ -79,9 +79,9 @@ pub enum Unreadable {
 
 crate::debug_as_display!(Unreadable);
 
-/// Tries to decode `bytes`, which were produced by encoding a `T`, and returns the reason if this format
-/// cannot decode `T`. Returns `None` if decoding succeeds, or if it fails for a reason unrelated to the
-/// format.
+/// Checks whether the payload format can decode `T` at all, by trying to decode `bytes`, which must be an
+/// encoded `T`. Returns the reason if the format cannot. Returns `None` if decoding succeeds, or if it fails
+/// for a reason unrelated to the format.
 pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
     diagnose::<T>(bytes).ok().flatten()
 }

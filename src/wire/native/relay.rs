@@ -8,7 +8,7 @@ use crate::wire::WireError;
 use crate::wire::message::{Message, UserBroadcast};
 use crate::wire::relay::{BroadcastId, BroadcastIds, Relay, RelayMessage};
 
-/// The wire codes of the three relay message kinds.
+/// The wire code of a relayed broadcast. It is the first of the three codes that the relay protocol uses.
 const RELAY: u8 = 11;
 const I_HAVE: u8 = 12;
 const GRAFT: u8 = 13;
@@ -31,14 +31,14 @@ pub fn encode_relay(seq: u32, segment: Segment, broadcast: &UserBroadcast) -> Re
     Ok(out)
 }
 
-/// Encodes an IHAVE message with as many `ids` as fit in `room` bytes. Returns the message and the number of
-/// IDs included.
+/// Encodes an IHAVE message, which announces the broadcasts that this node has. Includes as many `ids` as fit
+/// in `room` bytes. Returns the message and the number of IDs included.
 pub fn encode_i_have(from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>, usize) {
     encode_ids(I_HAVE, from, ids, room)
 }
 
-/// Encodes a GRAFT message with as many `ids` as fit in `room` bytes. Returns the message and the number of
-/// IDs included.
+/// Encodes a GRAFT message, which requests broadcasts that this node is missing. Includes as many `ids` as
+/// fit in `room` bytes. Returns the message and the number of IDs included.
 pub fn encode_graft(from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>, usize) {
     encode_ids(GRAFT, from, ids, room)
 }

@@ -271,7 +271,7 @@ struct WireStateHeader<'a> {
     user_len: u32,
 }
 
-/// Identifies which step of a [differential sync](crate::sync::differences) a push/pull state is sent for.
+/// The step of a [differential sync](crate::sync::differences) that a push/pull message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::wire) enum Step {
     Summary = 4,
@@ -316,8 +316,8 @@ pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize
     }
 }
 
-/// A decoded push/pull header or refusal, its differential sync step if any, and the number of bytes
-/// consumed.
+/// The result of decoding the start of a push/pull message. The fields are the header (or the peer's
+/// refusal), the step of the differential sync if there is one, and the number of bytes consumed.
 type ReplyAndStep = (Result<StateHeader, Refusal>, Option<Step>, usize);
 
 /// Like [`decode_reply`], but also accepts and returns a differential sync step.

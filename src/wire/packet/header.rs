@@ -26,7 +26,7 @@ old_names!(wire::packet::header);
 /// The first byte of every packet and stream in version 1 of the native format.
 pub const WIRE: u8 = 0xB1;
 
-/// The first bytes reserved for later versions.
+/// The values of a packet's first byte that are reserved for later versions of the native format.
 const LATER: RangeInclusive<u8> = 0xB2..=0xBF;
 
 /// The first byte of a TLS connection.
@@ -53,8 +53,8 @@ pub const LABEL: u8 = 244;
 /// Maximum length of a label, in bytes.
 pub const MAX_LABEL: usize = 255;
 
-/// The highest message kind byte that HashiCorp's memberlist uses, not counting its label marker (244, as in
-/// the native format).
+/// The highest message kind byte that HashiCorp's memberlist uses. This excludes the label marker, 244, which
+/// the native format uses too.
 const LAST_OF_MEMBERLIST: u8 = 13;
 
 /// Size of a checksum, in bytes.
@@ -117,7 +117,8 @@ impl Envelope {
         &self.head
     }
 
-    /// Returns the body of an unencrypted, uncompressed packet with this label.
+    /// Removes the header from a packet and returns the body. The packet must have this envelope's cluster
+    /// label, and must be neither encrypted nor compressed.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the header or checksum is invalid, or if the packet is encrypted or

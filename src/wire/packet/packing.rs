@@ -149,7 +149,8 @@ impl<'a> Packer<'a> {
         self.write_part(|room| native::encode_direct(from, to, parts, room))
     }
 
-    /// Adds the message that `write` encodes into the remaining space.
+    /// Calls `write` to encode one message into the packet's remaining space. Returns whether the message was
+    /// added.
     fn write_part(&mut self, write: impl FnOnce(&mut [u8]) -> Result<usize, DoesNotFit>) -> bool {
         let (at, room) = (self.len + PART_OVERHEAD, self.room());
         room >= PART_OVERHEAD

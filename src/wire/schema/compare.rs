@@ -11,7 +11,7 @@ use super::{Label, Scalar, Schema, Shape};
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Difference {
-    /// A field or variant is at a different position.
+    /// A field or variant is at a different position in the writer's type than in the reader's type.
     #[error("`{name}` is written as number {written} and read as number {read}")]
     Moved {
         /// The path of the field or variant.
@@ -21,7 +21,7 @@ pub enum Difference {
         /// The position in the reader's type, starting at 1.
         read: usize,
     },
-    /// A field has different encodings.
+    /// A field is encoded differently in the writer's type than in the reader's type.
     #[error("`{name}` is written as {written} and read as {read}")]
     Encoding {
         /// The path of the field in the reader's type.
@@ -31,13 +31,14 @@ pub enum Difference {
         /// The reader's encoding.
         read: String,
     },
-    /// Only the writer has this field.
+    /// The field exists only in the writer's type.
     #[error("`{0}` is written, and not read")]
     Unread(String),
-    /// Only the reader has this field.
+    /// The field exists only in the reader's type.
     #[error("`{0}` is read, and not written")]
     Unwritten(String),
-    /// A field or variant has a different name, but may have the same meaning.
+    /// A field or variant has different names in the writer's and the reader's type, but may have the same
+    /// meaning.
     #[error("`{written}` is read as `{read}`")]
     Renamed {
         /// The writer's name for the field.
@@ -49,13 +50,14 @@ pub enum Difference {
 
 crate::debug_as_display!(Difference);
 
-/// The result of a comparison.
+/// The result of comparing the writer's type with the reader's type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The first incompatible difference, if any. A difference is incompatible if the reader would misread
-    /// values or could not decode any value.
+    /// The first incompatible difference between the two types, if any. A difference is incompatible if it
+    /// would make the reader misread values or fail to decode every value.
     pub refused: Option<Difference>,
-    /// Differences that are harmless, or that only cause the affected values to be rejected during decoding.
+    /// The differences that do not make the types incompatible. Each is either harmless, or makes only some
+    /// values fail to decode.
     pub harmless: Vec<Difference>,
 }
 
@@ -75,7 +77,8 @@ pub struct Mismatch {
     /// The incompatible difference between the two result types, if any. If there is one, requests must be
     /// rejected.
     pub result: Option<Difference>,
-    /// Differences that are harmless or affect only individual messages.
+    /// The differences that do not make the types incompatible. Each is either harmless, or affects only
+    /// individual messages.
     pub harmless: Vec<Difference>,
 }
 
@@ -97,13 +100,13 @@ pub fn compare(written: &Shape, read: &Shape) -> Comparison {
     Comparison { refused, harmless }
 }
 
-/// What may follow a value in the encoding.
+/// Describes whether more data can follow a value in the encoded message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rest {
     /// The value is always the last one in the input, so missing or extra bytes are always detected.
     Ends,
-    /// The value is the last one in the input when present, but only some messages contain it, for example
-    /// because it belongs to an enum variant or an optional field.
+    /// Only some messages contain the value, for example because it belongs to an enum variant or an optional
+    /// field. When the value is present, it is the last one in the input.
     MayEnd,
     /// Another value follows, and could be misread as part of this value.
     Follows,
@@ -118,7 +121,8 @@ enum Step<'a> {
 
 type Path<'a> = Vec<Step<'a>>;
 
-/// The values of a shape in order, with structs and tuples flattened.
+/// The values that make up a type, in the order in which they are encoded. Nested structs and tuples are
+/// flattened.
 #[derive(Default)]
 struct Values<'a> {
     all: Vec<(Path<'a>, &'a Shape)>,
@@ -145,8 +149,8 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// Returns the number of consecutive values, starting at index `at`, whose paths have the same first
-    /// `depth` segments.
+    /// Counts the consecutive values, starting at index `at`, that are nested in the same field. Two values
+    /// are in the same field if the first `depth` segments of their paths are equal.
     fn within(&self, at: usize, depth: usize) -> usize {
         let (path, _) = &self.all[at];
         self.all[at..].iter().take_while(|(other, _)| other.get(..depth) == path.get(..depth)).count()
@@ -276,8 +280,9 @@ fn variants(
 }
 
 impl Scalar {
-    /// Maps this scalar to a canonical scalar with the same encoding. Multi-byte integers are encoded as
-    /// varints, so different widths are compatible, and a value that is out of range fails to decode.
+    /// Returns the canonical scalar type that has the same encoding as this one. Multi-byte integers of
+    /// different widths are compatible, because they are all encoded as varints. A value that is out of range
+    /// for the reader fails to decode.
     fn encoding(self) -> Self {
         match self {
             Self::U16 | Self::U32 | Self::U64 | Self::U128 => Self::U128,

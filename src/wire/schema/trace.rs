@@ -26,8 +26,8 @@ pub const OPAQUE: &str = "$memberlist::Opaque";
 /// Maximum number of deserializer calls while tracing one type.
 const MAX_CALLS: u32 = 100_000;
 
-/// Maximum number of consecutive tracing passes whose sample values the type may reject before the tracer
-/// gives up.
+/// The tracer gives up on a type after the type has rejected the sample values in this many consecutive
+/// tracing passes.
 const MAX_REJECTED_PASSES: u32 = 200;
 
 /// Sample strings that the tracer offers to types that parse a string, such as an address, a date or a name.
@@ -49,8 +49,8 @@ const LENGTHS: [usize; 9] = [0, 16, 32, 4, 8, 12, 20, 24, 64];
 
 const NUMBERS: [u8; 5] = [0, 1, 2, 10, 100];
 
-/// One position in the type being traced. Holds the deserializer call that was recorded there and the next
-/// sample value to return.
+/// The tracer's record of one position (such as a field) in the type being traced. It holds the deserializer
+/// call that the type made there, and the sample value to return next.
 #[derive(Default)]
 struct Position {
     /// The number of the last tracing pass that reached this position.
@@ -59,8 +59,9 @@ struct Position {
     varies: bool,
     /// Whether the last tracing pass that read this field ended early at an opaque value inside the field.
     stopped: bool,
-    /// For a struct, the index of the field at which later tracing passes start. Earlier fields are skipped,
-    /// because they are already traced and include an opaque value that would end the pass.
+    /// For a struct, the index of the field at which later tracing passes start. The earlier fields have
+    /// already been traced. They are skipped because one of them is an opaque value, which would end the
+    /// pass.
     resume_at: usize,
     what: Recorded,
 }
@@ -70,13 +71,13 @@ enum Recorded {
     /// No call has been recorded yet.
     #[default]
     Unvisited,
-    /// A scalar, with the index of its next sample.
+    /// A scalar type, with the index of the sample value to try next.
     Scalar(Scalar, usize),
     /// The fields of a value, with the names that serde reported.
     Fields(&'static [&'static str], Vec<Position>),
     /// An option, list or enum, with its branches and the index of the next branch to take.
     Choice(Choice, Vec<Branch>, usize),
-    /// A value nested in a value of the same type.
+    /// A recursive occurrence of a type, meaning a value that is nested in another value of the same type.
     Recursion(Box<Position>),
 }
 
@@ -185,8 +186,9 @@ impl Position {
         }
     }
 
-    /// Selects an untried branch for the next tracing pass, and returns whether there was one. If there was
-    /// none, selects branches that the type has already accepted.
+    /// Selects a branch of an option, list or enum that has not been tried yet, for use in the next tracing
+    /// pass. Returns whether such a branch exists. If none exists, selects branches that the traced type has
+    /// already accepted.
     fn explore(&mut self) -> bool {
         match &mut self.what {
             Recorded::Unvisited | Recorded::Scalar(..) | Recorded::Recursion(_) => false,
@@ -215,8 +217,9 @@ impl Position {
         }
     }
 
-    /// Prepares a retry after the type rejected a tracing pass, by replacing the last sample value that still
-    /// has an untried alternative. Returns `false` if there is no such sample.
+    /// Prepares another tracing pass after the traced type has rejected a sample value. Finds the last
+    /// position that still has an untried sample, and switches to that sample. Returns `false` if there is no
+    /// such position.
     fn revise(&mut self, pass: u32) -> bool {
         if self.visited != pass {
             return false;
@@ -279,7 +282,7 @@ impl Position {
 }
 
 impl Scalar {
-    /// Returns the number of samples for this scalar.
+    /// Returns the number of sample values that the tracer can try for this scalar type.
     fn sample_count(self) -> usize {
         match self {
             Self::Bool | Self::Char | Self::F32 | Self::F64 => 2,

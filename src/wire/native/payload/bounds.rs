@@ -22,7 +22,8 @@ pub(super) const MAX_DEPTH: u8 = 128;
 /// declared length and allocate up to 1 MiB at each nesting level.
 const MAX_PREALLOCATED: usize = 64;
 
-/// A `T` decoded within the limits. Its lists and maps may have at most `ELEMENTS` elements in total.
+/// A `T` that is decoded with limits on nesting depth and element count. Its lists and maps may have at most
+/// `ELEMENTS` elements in total.
 pub(super) struct Bounded<T, const ELEMENTS: usize>(pub(super) T);
 
 impl<'de, T: DeserializeOwned, const ELEMENTS: usize> Deserialize<'de> for Bounded<T, ELEMENTS> {
@@ -52,14 +53,14 @@ impl Budget<'_> {
     }
 }
 
-/// Wraps a deserializer or seed to enforce the limits.
+/// Wraps a serde deserializer or seed to enforce the limits on nesting depth and element count.
 struct Limited<'a, T> {
     inner: T,
     budget: Budget<'a>,
 }
 
-/// Wraps a visitor, `SeqAccess` or `MapAccess` to enforce the limits. Elements of lists and maps count
-/// towards the element limit, but fields of structs and tuples do not.
+/// Wraps a visitor, `SeqAccess` or `MapAccess` to enforce the limits on nesting depth and element count.
+/// Elements of lists and maps count towards the element limit, but fields of structs and tuples do not.
 struct Elements<'a, T> {
     inner: T,
     budget: Budget<'a>,
@@ -307,7 +308,7 @@ mod tests {
         assert_eq!(decode_payload::<BTreeMap<(), ()>>(&claim), Err(WireError::Malformed));
     }
 
-    /// The size hint that a list received, and the actual number of elements.
+    /// A test list that records the size hint given by the deserializer and the actual number of elements.
     #[derive(Debug, PartialEq)]
     struct Expected(Option<usize>, usize);
 

@@ -32,7 +32,8 @@ pub(super) struct TracingDeserializer<'a> {
     place: &'a mut Position,
     pass: &'a Pass<'a>,
     depth: usize,
-    /// Whether the value is nested in a value of the same type, in which case minimal samples suffice.
+    /// Whether the value is nested in another value of the same type. If so, the tracer only needs to supply
+    /// minimal sample values.
     is_recursion: bool,
 }
 
@@ -55,10 +56,12 @@ impl Error for Refused {
 }
 
 impl<'a> TracingDeserializer<'a> {
-    /// Records a deserializer call at this position, unless the call or depth limit is exceeded.
+    /// Records the deserializer call that the traced type made at this position. Fails if the limit on the
+    /// number of calls or on the nesting depth is exceeded.
     ///
-    /// `is` checks whether the previously recorded call matches this one. If it does not, `new` creates the
-    /// replacement. Returns the recorded call and the context for nested positions.
+    /// The closure `is` checks whether the previously recorded call matches the current call. If it does not,
+    /// the closure `new` creates a record to replace it. Returns the recorded call and the context for
+    /// tracing nested positions.
     fn note(
         self,
         is: impl FnOnce(&Recorded) -> bool,
@@ -79,7 +82,8 @@ impl<'a> TracingDeserializer<'a> {
         Ok((&mut place.what, Nesting { pass, depth: depth + 1, is_recursion }))
     }
 
-    /// Records a scalar and returns the index of its sample.
+    /// Records that the traced type requested a scalar at this position. Returns the index of the sample
+    /// value to supply.
     fn scalar(self, scalar: Scalar) -> Result<usize, Refused> {
         let is = |what: &Recorded| matches!(what, Recorded::Scalar(known, _) if *known == scalar);
         match self.note(is, || Recorded::Scalar(scalar, 0))?.0 {
@@ -88,7 +92,8 @@ impl<'a> TracingDeserializer<'a> {
         }
     }
 
-    /// Records a value with at most `most` fields, and returns access to the fields.
+    /// Records that the traced type requested a value with at most `most` fields. Returns an accessor that
+    /// deserializes those fields in order.
     fn parts(self, names: &'static [&'static str], most: usize) -> Result<Parts<'a>, Refused> {
         let (what, within) =
             self.note(|what| matches!(what, Recorded::Fields(..)), || Recorded::Fields(names, Vec::new()))?;
@@ -98,8 +103,8 @@ impl<'a> TracingDeserializer<'a> {
         }
     }
 
-    /// Traces the fields of a struct. If a previous pass ended at an opaque value in one field, only the
-    /// fields after that one are traced.
+    /// Traces the fields of a struct. If an earlier tracing pass stopped at a field that holds an opaque
+    /// value, tracing resumes at the next field.
     fn fields<'de, V: Visitor<'de>>(
         self,
         names: &'static [&'static str],
@@ -149,7 +154,8 @@ impl<'a> TracingDeserializer<'a> {
         }
     }
 
-    /// Deserializes a value of type `T`, without tracing recursive occurrences again.
+    /// Deserializes a value of type `T` by calling `read`. If the value is nested in another `T`, its
+    /// structure is not traced a second time.
     fn of_type<T>(self, read: impl FnOnce(Self) -> Result<T, Refused>) -> Result<T, Refused> {
         let (types, name) = (self.pass.types, type_name::<T>());
         let before = types.borrow().len();
@@ -351,8 +357,8 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     }
 }
 
-/// Presents the fields of a struct that are still to be traced as a map. The keys are field indexes rather
-/// than names, because serde's list of names includes aliases.
+/// Presents the untraced fields of a struct to serde as a map. The map's keys are field indexes rather than
+/// field names, because serde's list of names includes aliases.
 struct RemainingFields<'a> {
     parts: Parts<'a>,
     /// Whether reading the value of a field has failed.
