@@ -31,11 +31,12 @@ impl Config {
         Versions { protocol, delegate: self.delegate_version }
     }
 
-    /// Returns these settings with the features that the selected wire format does not support disabled.
+    /// Returns a copy of these settings in which every feature is disabled that the selected wire format does
+    /// not support.
     ///
-    /// The HashiCorp wire format carries neither evidence for suspicions nor view digests. On that format the
-    /// node accepts suspect and dead messages as memberlist does, applies no flap damping, and does not
-    /// compare views.
+    /// The HashiCorp wire format carries neither evidence for suspicions nor digests of the membership view.
+    /// With that format, the node accepts suspect and dead messages as memberlist does, applies no flap
+    /// damping, and does not compare its view with those of its peers.
     pub fn on_its_wire(self) -> Self {
         if self.wire.has_evidence() {
             return self;
@@ -66,8 +67,8 @@ impl Config {
         }
     }
 
-    /// Returns the base interval of suspicion timeouts: the probe interval, or one second if probing is
-    /// disabled.
+    /// Returns the interval from which suspicion timeouts are computed. This is the probe interval, or one
+    /// second if probing is disabled.
     pub fn suspicion_base(&self) -> Duration {
         if self.probe_interval.is_zero() { secs(1) } else { self.probe_interval }
     }
@@ -81,12 +82,13 @@ impl Config {
         self.early_verdicts.then(|| self.frozen_host_limit.unwrap_or(3 * self.suspicion_base()))
     }
 
-    /// Returns how long a node that pings a target on another member's behalf (an indirect probe) waits for
-    /// the target's ack before it sends a nack to that member.
+    /// Returns how long this node waits for an ack when it pings a target on another member's behalf (an
+    /// indirect probe). After this delay, the node sends a nack to the requesting member.
     ///
     /// The delay is `0.8 * min(probe_timeout, probe_interval - probe_timeout)`, so that the nack arrives
-    /// before the probe's deadline (Lifeguard, section IV.A, uses 80 % of the timeout). That is 400 ms for
-    /// LAN, 1.6 s for WAN and 160 ms for local. If `early_nacks` is off, the delay is `probe_timeout`.
+    /// before the probe's deadline (Lifeguard, section IV.A, uses 80 % of the timeout). That is 400 ms with
+    /// the LAN preset, 1.6 s with the WAN preset and 160 ms with the local preset. If `early_nacks` is off,
+    /// the delay is `probe_timeout`.
     pub fn nack_delay(&self) -> Duration {
         if !self.early_nacks {
             return self.probe_timeout;
@@ -98,7 +100,8 @@ impl Config {
     /// Returns the effective timeout for calls into the application: `question_timeout`, capped at a quarter
     /// of `tcp_timeout`.
     ///
-    /// The cap ensures that three consecutive calls finish before the peer's stream times out.
+    /// A peer may be waiting on a stream during these calls. The cap ensures that three consecutive calls
+    /// finish before that stream times out.
     pub fn question_limit(&self) -> Duration {
         self.question_timeout.min(self.tcp_timeout / 4)
     }
@@ -125,8 +128,9 @@ impl Config {
         (self.retransmit_mult * digits).max(members.min(6) as u32)
     }
 
-    /// Returns the expected time for an update to spread through a cluster of `members`: one gossip round per
-    /// transmission. Individual members may still miss the update.
+    /// Returns the expected time for an update to spread through a cluster of `members` nodes. The estimate
+    /// allows one gossip round for each time that a node sends the update. Individual members may still miss
+    /// the update.
     pub fn settling_time(&self, members: usize) -> Duration {
         self.gossip_round() * self.retransmit_limit(members)
     }
@@ -137,7 +141,7 @@ impl Config {
         self.max_incarnation_step / 2
     }
 
-    /// Returns the length of a gossip round for computing timeouts:
+    /// Returns the duration of a gossip round that is assumed when timeouts are computed. This is
     /// [`gossip_interval`](Self::gossip_interval), but at least 100 ms.
     pub fn gossip_round(&self) -> Duration {
         self.gossip_interval.max(ms(100))
@@ -225,7 +229,7 @@ pub struct ConfigError {
     pub field: &'static str,
     /// The rejected value.
     pub value: String,
-    /// The allowed values.
+    /// A description of the values that the setting allows.
     pub limit: String,
 }
 

@@ -41,7 +41,7 @@ pub enum MembershipUpdate {
     /// An alive message, stored as a reference to the member table's record. The message is encoded only when
     /// sent, which saves memory while a cluster forms and every member has a queued update.
     Record(Arc<Member>),
-    /// Any other message, already encoded.
+    /// A membership message other than an alive message, stored in encoded form.
     Written(Box<[u8]>),
 }
 
@@ -68,8 +68,8 @@ pub enum Ticket<T> {
 /// covers two years.
 const TICK: Duration = Duration::from_millis(16);
 
-/// Gossip is considered backlogged if it would take more than this many gossip rounds to send each queued
-/// update once.
+/// Threshold for a gossip backlog, in gossip rounds. The queue is backlogged if sending each queued update
+/// once would take more rounds than this.
 const BACKLOG_ROUNDS: usize = 4;
 
 /// Holds a node's broadcast queues and fills packets from them. `T` is a caller-supplied value that
@@ -171,8 +171,9 @@ impl<T> Gossip<T> {
         }
     }
 
-    /// Queues an announcement that the local node `own` has received the broadcast `id`, so that peers that
-    /// missed it can request it. The announcement is piggybacked on other packets.
+    /// Queues an announcement that the local node `own` has received the broadcast `id`. A peer that missed
+    /// the broadcast can then request it. The announcement is piggybacked on packets that are sent for other
+    /// reasons.
     pub fn announce(&mut self, own: &NodeId, id: BroadcastId) {
         self.announcements.add(own, id);
     }

@@ -286,8 +286,8 @@ impl Keys {
         }
     }
 
-    /// Adds a key and records that it was sent or received over the network, encrypted with another key. An
-    /// attacker who has the other key may therefore know the new key.
+    /// Adds a key and records that it was transmitted over the network. In transit, the new key was encrypted
+    /// with an existing key, so an attacker who has that existing key may know the new key too.
     ///
     /// # Errors
     /// Returns the same errors as [`install`](Self::install).

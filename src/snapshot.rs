@@ -51,15 +51,16 @@ pub const MAX_RECORD: usize = 256 << 10;
 /// of the recorded peers even if most of them are permanently gone.
 pub const MAX_PEERS: usize = 64;
 
-/// If a node has fewer live peers than this, it carries over peers from its previous snapshot, because it may
-/// be partitioned.
+/// If a node has fewer live peers than this, its new snapshot also keeps peers from the previous snapshot. A
+/// node with so few peers may be cut off by a partition.
 const FEW_PEERS: usize = 8;
 
-/// If a node has fewer than `FEW_PEERS` live peers, its snapshot is padded to this many peers from the
-/// previous snapshot. A node with no live peers keeps up to [`MAX_PEERS`].
+/// If a node has fewer than `FEW_PEERS` live peers, peers from the previous snapshot are added to the new
+/// snapshot until it has this many. A node with no live peers keeps up to [`MAX_PEERS`].
 const PADDED_PEERS: usize = 16;
 
-/// Interval at which an unchanged snapshot is rewritten, so that its age shows how long the node was down.
+/// Interval at which the snapshot is rewritten even if it has not changed. After a restart, the snapshot's
+/// age therefore shows how long the node was down.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A peer recorded in a snapshot.
@@ -94,9 +95,9 @@ pub struct Snapshot {
 /// The configured and current labels of a node whose cluster label was changed at runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelChange {
-    /// The labels that were configured at startup.
+    /// The cluster labels that were configured when the node started.
     pub configured: Labels,
-    /// The labels most recently in use.
+    /// The cluster labels that the node used most recently.
     pub last: Labels,
 }
 
@@ -162,8 +163,8 @@ impl SnapshotError {
 }
 
 impl Snapshot {
-    /// Creates a snapshot from `view` at Unix time `wall`, in seconds. If the view has few live peers, some
-    /// peers from the `last` snapshot are kept.
+    /// Creates a snapshot from `view`. `wall` is the current time in seconds since the Unix epoch. If the
+    /// view has few live peers, the new snapshot keeps some peers from the previous snapshot, `last`.
     pub fn of(view: &View, label: &str, last: Option<&Self>, wall: u64, rng: &mut impl Rng) -> Self {
         let local = view.local();
         let left = local.state.is_gone();
@@ -192,10 +193,11 @@ impl Snapshot {
         Self { label: label.to_owned(), id, incarnation, left, written: wall, peers }
     }
 
-    /// Returns whether a new snapshot should be written.
+    /// Returns whether a new snapshot should be written. That is the case if any of the following holds:
     ///
-    /// That is the case if the node's own state has changed, if more than an eighth of the peer entries could
-    /// be filled or replaced with live members, or if the [refresh interval](Self::refresh) has passed.
+    /// - The node's own state has changed.
+    /// - More than an eighth of the snapshot's peer entries could be filled or replaced with live members.
+    /// - The [refresh interval](Self::refresh) has passed.
     pub fn is_outdated(&self, view: &View, wall: u64, dead_retention: Duration) -> bool {
         let local = view.local();
         if self.id != local.id || self.incarnation != local.incarnation || self.left != local.state.is_gone()
@@ -223,8 +225,8 @@ impl Snapshot {
         Duration::from_secs(wall.saturating_sub(self.written))
     }
 
-    /// Returns the initial incarnation of the next instance, which is one above the recorded incarnation.
-    /// Wraps around to 1 when the incarnation numbers are exhausted.
+    /// Returns the incarnation with which the node starts after a restart, which is one above the recorded
+    /// incarnation. Wraps around to 1 when the incarnation numbers are exhausted.
     pub fn next_incarnation(&self) -> u32 {
         self.incarnation.checked_add(1).filter(|next| *next <= MAX_FIRST_INCARNATION).unwrap_or(1)
     }

@@ -64,12 +64,12 @@ pub struct AddressError {
     pub text: String,
     /// The reason why the input is invalid.
     pub reason: &'static str,
-    /// A suggested correction, if the intent is clear.
+    /// A suggested correction of the input, if it is clear which address was meant.
     pub instead: Option<String>,
 }
 
 impl AddressError {
-    /// Returns the reason, followed by the suggested correction if there is one.
+    /// Returns the reason why the address is invalid, followed by the suggested correction if there is one.
     pub fn why(&self) -> String {
         let instead = self.instead.as_ref().map(|instead| format!("; write {instead}"));
         self.reason.to_owned() + &instead.unwrap_or_default()
@@ -86,7 +86,8 @@ impl std::error::Error for AddressError {}
 
 crate::debug_as_display!(AddressError);
 
-/// The reason and suggested correction of an [`AddressError`], without the input.
+/// The reason why an address is invalid, and a suggested correction. Unlike [`AddressError`], this type does
+/// not include the rejected input.
 struct InvalidAddress(&'static str, Option<String>);
 
 impl From<&'static str> for InvalidAddress {

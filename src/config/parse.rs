@@ -37,8 +37,8 @@ pub(crate) fn clean(text: &str) -> &str {
     text.trim_matches(is_padding)
 }
 
-/// Returns the entry of `all` that `text` names, ignoring case. `kind` describes the entries in the error
-/// message.
+/// Looks up `text` among the names in `all`, ignoring case, and returns the matching value. `kind` describes
+/// the values in the error message.
 pub(crate) fn choose<T: Copy>(text: &str, kind: &str, all: &[(&str, T)]) -> Result<T, ParseError> {
     let named = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(clean(text)));
     named.map(|(_, one)| *one).ok_or_else(|| {

@@ -34,20 +34,20 @@ const MAX_COUNT: usize = 1_000_000;
 /// including the IP and UDP headers (RFC 9000, section 14.1).
 pub(super) const SAFE_PACKET: usize = 1200;
 
-/// The default of `udp_buffer_size`, as in memberlist. Fits an MTU of 1,500 bytes unless the path has a
-/// tunnel.
+/// The default value of `udp_buffer_size`, which is the same as in HashiCorp's memberlist. A packet of this
+/// size fits an MTU of 1,500 bytes unless the network path includes a tunnel.
 pub(super) const DEFAULT_PACKET: usize = 1400;
 
-/// The smallest packet size that fits any single protocol message, with a 255-byte name and 512 bytes of
-/// metadata.
+/// The minimum packet size, in bytes. A packet of this size can hold any single protocol message, even with a
+/// 255-byte node name and 512 bytes of metadata.
 const MIN_PACKET: usize = 1024;
 
 /// The maximum packet size, in bytes. A packet of this size still fits in a UDP datagram over IPv6 after
 /// encryption.
 const MAX_PACKET: usize = 65_000;
 
-/// Checks that a setting is within `range`. A non-empty `or_zero` means that 0 is also allowed, and is
-/// appended to the error's description of the allowed values.
+/// Checks that a setting is within `range`. If the string `or_zero` is not empty, 0 is allowed too, and the
+/// error appends that string to its description of the allowed values.
 pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     field: &'static str,
     value: T,
@@ -193,14 +193,15 @@ settings! {
     ///
     /// At most 4,096 names. Default: empty.
     disable_tcp_pings_for: BTreeSet<String> = BTreeSet::new();
-    /// Exclusive upper bound of the local health score, which slows down the probes of an unhealthy node.
-    /// With 1, local health does not affect probing.
+    /// Exclusive upper bound of the local health score. The score rises when this node is unhealthy, and a
+    /// higher score slows down its probes. If this setting is 1, local health does not affect probing.
     ///
     /// Range: 1 to 64. Default: 8.
     awareness_max_multiplier: u32 = 8 => 1..=64;
 
     /// Minimum suspicion timeout, in probe intervals. The timeout also grows with the logarithm of the
-    /// cluster size. A suspicion expects `suspicion_mult - 2` confirmations.
+    /// cluster size. The timeout drops to its minimum once `suspicion_mult - 2` other members have confirmed
+    /// the suspicion.
     ///
     /// Range: 1 to 64. Default: 4 (WAN: 6, local: 3).
     suspicion_mult: u32 = 4, wan: 6, local: 3 => 1..=64;
@@ -209,25 +210,30 @@ settings! {
     /// Range: 1 to 64. Default: 6.
     suspicion_max_timeout_mult: u32 = 6 => 1..=64;
 
-    /// Whether a node that pings a target on another member's behalf (an indirect probe) sends its nack early
-    /// enough to arrive before that member's probe ends.
+    /// Whether nacks for indirect probes are sent early. In an indirect probe, this node pings a target on
+    /// another member's behalf, and sends that member a nack if the target does not respond.
     ///
-    /// If disabled, the node sends the nack only after its own ping times out, which is too late when
-    /// `probe_interval` is twice `probe_timeout`. Default: `true`.
+    /// If enabled, the nack is sent in time to arrive before the requesting member's probe ends. If disabled,
+    /// the node sends the nack only after its own ping times out, which is too late when `probe_interval` is
+    /// twice `probe_timeout`. Default: `true`.
     early_nacks: bool = true;
     /// Whether each node decides independently that a member is dead.
     ///
-    /// If enabled, a dead message from a peer does not take effect directly. The node only records the
-    /// suspicions that led to the message, and the member can refute them until the suspicion times out.
-    /// Before the timeout, each node that still suspects the member pings it, unless enough healthy peers
-    /// have found it unresponsive. If disabled, dead messages take effect immediately. Default: `true`.
+    /// If enabled, a peer's message that declares a member dead does not take effect directly. The node only
+    /// records the suspicions that led to the message, and the member can refute them until the suspicion
+    /// times out. Before the timeout, each node that still suspects the member pings it. This ping is skipped
+    /// if enough healthy peers have found the member unresponsive.
+    ///
+    /// If disabled, dead messages take effect immediately. Default: `true`.
     own_verdicts: bool = true;
     /// Whether strong evidence of a failure shortens the suspicion timeout.
     ///
-    /// If enabled, confirmations beyond the expected number reduce the timeout to as little as half of the
-    /// minimum. A confirmation counts only if it comes from a healthy member that received a nack for each of
-    /// its indirect probes. Members also cooperate to detect unresponsive hosts, with `frozen_host_limit` as
-    /// the timeout. Default: `true`.
+    /// If enabled, the timeout keeps shrinking when a suspicion gets more confirmations than it needs, down
+    /// to half of the usual minimum. Such a confirmation counts only if it comes from a healthy member that
+    /// received a nack for each of its indirect probes.
+    ///
+    /// Members also cooperate to detect unresponsive hosts. For such a host, the timeout is
+    /// `frozen_host_limit`. Default: `true`.
     early_verdicts: bool = true;
     /// Maximum time that a host may be unresponsive without being declared dead, for example during a VM
     /// migration or a switch failover.
@@ -244,8 +250,10 @@ settings! {
 
     /// Whether a refused connection to a member is treated as evidence that the member's process has exited.
     ///
-    /// If enabled, other members also try to connect. The member is declared dead as soon as the number of
-    /// refusals reaches the number of confirmations that would reduce the suspicion timeout to its minimum.
+    /// If enabled, a refusal prompts other members to try connecting too. The member is declared dead as soon
+    /// as enough of them are refused. The required number of refusals equals the number of confirmations that
+    /// would reduce the suspicion timeout to its minimum.
+    ///
     /// If disabled, a refused connection is treated like a timeout. Default: `true`.
     count_refusals: bool = true;
 
@@ -261,12 +269,14 @@ settings! {
     /// `true`.
     measured_timeouts: bool = true;
 
-    /// Whether suspicions are weighted by their source.
+    /// Whether suspicions from unreliable sources are disregarded.
     ///
-    /// If enabled, suspicions raised by dead members are ignored. A node also does not gossip its own
-    /// suspicion if it asked two or more members for an indirect probe and none of them sent a nack (this
-    /// requires `early_nacks`). If disabled, a single member that cannot receive packets causes suspicions
-    /// throughout the cluster. Default: `true`.
+    /// If enabled, suspicions raised by dead members are ignored. In addition, a node does not gossip its own
+    /// suspicion if it appears unable to receive packets. That is the case if it asked two or more members
+    /// for an indirect probe and none of them sent a nack. This check requires `early_nacks`.
+    ///
+    /// If disabled, a single member that cannot receive packets causes suspicions throughout the cluster.
+    /// Default: `true`.
     weigh_accusers: bool = true;
 
     /// Whether members compare digests of their membership views (anti-entropy).
@@ -280,12 +290,14 @@ settings! {
     /// regular push/pull, which can take minutes in large clusters. Default: `true`.
     compare_views: bool = true;
 
-    /// The flap damping period. A flapping member is considered alive again only after this much time has
-    /// passed without a well-founded suspicion against it (as defined at `flap_limit`).
+    /// The flap damping period. A member that fails and returns repeatedly (flaps) remains listed as dead
+    /// until it has gone this long without a well-founded suspicion. See `flap_limit` for the definition of
+    /// well-founded.
     ///
-    /// Damping applies to members that die again within ten times this period, or that exceed `flap_limit`.
-    /// It is suspended while many members flap simultaneously. Choose a period longer than the disturbance to
-    /// be damped, such as a network path that alternates between up and down every 20 s.
+    /// Damping applies to a member that is declared dead twice within ten times this period, and to a member
+    /// that exceeds `flap_limit`. Damping is suspended while many members flap simultaneously. Choose a
+    /// period longer than the disturbance to be damped, such as a network path that alternates between up and
+    /// down every 20 s.
     ///
     /// Range: 1 s to 1 h, or 0 to disable. Default: 30 s (WAN: 2 min, local: 10 s).
     #[serde(with = "crate::config::span")]
@@ -306,22 +318,24 @@ settings! {
     /// 500 ms, local: 100 ms).
     #[serde(with = "crate::config::span")]
     gossip_interval: Duration as Span = ms(200), wan: ms(500), local: ms(100) => ms(10)..=secs(60), or 0;
-    /// Whether new updates are sent without waiting for the next gossip round.
+    /// Whether new membership updates are sent without waiting for the next gossip round.
     ///
-    /// This adds at most eight rounds per `gossip_interval`, and does not change how many times each update
-    /// is sent. Default: `true`.
+    /// Enabling this adds at most eight extra gossip rounds per `gossip_interval`. It does not change how
+    /// many times each update is sent. Default: `true`.
     gossip_at_once: bool = true;
     /// Number of members that each gossip round is sent to (the fanout).
     ///
     /// Range: 0 to 64, where 0 disables gossip rounds. Default: 3 (WAN: 4).
     gossip_nodes: usize = 3, wan: 4 => 0..=64;
-    /// How long a dead member still receives gossip, so that it can refute its death.
+    /// How long a member still receives gossip after being declared dead, so that it can refute the
+    /// declaration.
     ///
-    /// With the HashiCorp wire format, this is also how long push/pull includes dead members, because
-    /// memberlist forgets them after this time. Default: 30 s (WAN: 60 s, local: 15 s).
+    /// With the HashiCorp wire format, dead members are also omitted from push/pull exchanges after this
+    /// time, because HashiCorp's memberlist has forgotten them by then. Default: 30 s (WAN: 60 s, local: 15
+    /// s).
     #[serde(with = "crate::config::span")]
     gossip_to_the_dead_time: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(1)..=YEAR, or 0;
-    /// Multiplier for the number of times that each node sends an update:
+    /// Multiplier that determines how many times each node sends an update. The number of transmissions is
     /// `retransmit_mult * ceil(log10(members + 1))`, but at least `min(members, 6)`.
     ///
     /// Range: 1 to 64. Default: 4 (local: 2).
@@ -364,8 +378,9 @@ settings! {
     /// An attacker who controls part of a packet's content can infer information about the rest from the
     /// packet's length. Default: `false`.
     compress_packets: bool = false;
-    /// Whether push/pull states, bulk-lane messages and uploads are compressed when that reduces their size.
-    /// Ordered messages are never compressed. Default: `true`.
+    /// Whether large stream payloads are compressed when that reduces their size. This applies to push/pull
+    /// states, uploads, and messages on the bulk lane of a link. Messages on the ordered lane are never
+    /// compressed. Default: `true`.
     compress_streams: bool = true;
 
     /// Interval between full state exchanges (push/pull) with a random member. The interval is scaled up in
@@ -374,7 +389,7 @@ settings! {
     /// Range: 100 ms to 1 h, or 0 to run push/pull only when joining. Default: 30 s (WAN: 60 s, local: 15 s).
     #[serde(with = "crate::config::span")]
     push_pull_interval: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(100)..=HOUR, or 0;
-    /// Timeout for connecting, and for each phase of a stream.
+    /// Timeout for opening a TCP connection, and for each phase of the exchange that follows.
     ///
     /// Range: 10 ms to 5 min. Default: 10 s (WAN: 30 s, local: 1 s).
     #[serde(with = "crate::config::span")]
@@ -384,10 +399,11 @@ settings! {
     /// Range: 10 ms to 10 min. Default: 10 s (WAN: 30 s, local: 2 s).
     #[serde(with = "crate::config::span")]
     join_timeout: Duration as Span = secs(10), wan: secs(30), local: secs(2) => ms(10)..=secs(600);
-    /// Interval at which a node that has peers queries each seed source, with ±25 % jitter.
+    /// Interval at which a node queries each of its seed sources for addresses, with ±25 % jitter.
     ///
-    /// A node without peers queries after 1 s and then backs off to every 10 s. When the last seed of a
-    /// source disappears, some members query that source every second for ten minutes.
+    /// The interval applies while the node has peers. A node without peers queries the sources after 1 s, and
+    /// then backs off to every 10 s. If a source stops returning any seeds, some members query that source
+    /// every second for ten minutes.
     ///
     /// Range: 100 ms to 1 h, or 0 to query only while the node has no peers. Default: 30 s (WAN: 60 s, local:
     /// 15 s).
@@ -426,11 +442,11 @@ settings! {
     /// How long a member that left stays in the member table. Default: 24 h.
     #[serde(with = "crate::config::span")]
     left_retention: Duration as Span = secs(24 * 3600) => ms(1)..=YEAR;
-    /// With the HashiCorp wire format, the delay before a node at another address can reuse a dead member's
-    /// name.
+    /// How long after a member's death a node at another address must wait to reuse the member's name.
+    /// Applies only to the HashiCorp wire format.
     ///
-    /// The native format has no delay: a new instance, or the same instance with a higher incarnation, can
-    /// reuse the name immediately. Default: 0, which means `gossip_to_the_dead_time`.
+    /// The native format has no such delay: a new instance, or the same instance with a higher incarnation,
+    /// can reuse the name immediately. Default: 0, which means `gossip_to_the_dead_time`.
     #[serde(with = "crate::config::span")]
     dead_node_reclaim_time: Duration as Span = Duration::ZERO => ms(1)..=YEAR, or 0;
     /// How long the last incarnation of a removed member is kept as a tombstone, so that stale updates cannot
@@ -450,8 +466,8 @@ settings! {
     /// Range: 1 to 1,000,000. Default: 100,000.
     max_members: usize = 100_000 => 1..=MAX_COUNT;
 
-    /// Capacity of each actor's queue of membership updates. When the queue is full, the oldest update is
-    /// dropped.
+    /// Capacity of each internal actor's queue of membership updates. When a queue is full, its oldest update
+    /// is dropped.
     ///
     /// Range: 64 to 1,000,000. Default: 4,096.
     handoff_queue_depth: usize = 4096 => 64..=MAX_COUNT;
@@ -481,8 +497,9 @@ settings! {
     ///
     /// Range: 1 to 1,000,000. Default: 1,024.
     subscriber_queue_depth: usize = 1024 => 1..=MAX_COUNT;
-    /// Maximum size of an application broadcast that is sent by gossip, in bytes. A broadcast that is larger,
-    /// or that does not fit in a packet with its header, is sent to each member over a stream.
+    /// Maximum size of an application broadcast that is sent by gossip, in bytes. A larger broadcast is sent
+    /// to each member over a stream instead. A stream is also used if the broadcast and its header do not fit
+    /// in one packet.
     ///
     /// Range: 0 to 65,000. Default: 700, which is half a packet.
     gossiped_broadcast_size: usize as Size = 700 => 0..=MAX_PACKET;
@@ -504,8 +521,8 @@ settings! {
     ///
     /// Range: 1 KiB to 1 GiB. Default: 64 MiB.
     total_queue_bytes: usize as Size = 64 << 20 => 1 << 10..=1 << 30;
-    /// Maximum size of a message on the ordered and urgent lanes of a link, in bytes. Larger messages use the
-    /// bulk lane.
+    /// Maximum size of a message on the ordered and urgent lanes (priority classes) of a link to a peer, in
+    /// bytes. Larger messages use the bulk lane.
     ///
     /// Range: 1 KiB to 1 MiB. Default: 64 KiB.
     max_ordered_size: usize as Size = 64 << 10 => 1 << 10..=1 << 20;
@@ -533,11 +550,11 @@ settings! {
     ///
     /// Range: 1 to 1,000,000. Default: 1,024.
     admit_queue_depth: usize = 1024 => 1..=MAX_COUNT;
-    /// Maximum total size of the application's shared states, in bytes. The effective limit is at most half
-    /// of `max_state_size`.
+    /// Maximum total size of the states that the application shares with peers, in bytes. The effective limit
+    /// is at most half of `max_state_size`.
     ///
-    /// A state that does not fit is not sent, and the omission is counted. Shared maps that are opened
-    /// without options share a separate budget of the same size.
+    /// A state that would exceed the limit is not sent, and a counter records the omission. Shared maps that
+    /// are opened without options have a separate, common budget of the same size.
     ///
     /// Range: 0 to 1 GiB. Default: 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;
@@ -579,9 +596,11 @@ settings! {
     /// Maximum amount by which a member may raise its own incarnation in one message.
     ///
     /// Larger steps are rejected, because a series of them could exhaust a member's incarnation numbers. A
-    /// suspect or dead message may raise the incarnation by only half as much, so that members that missed
-    /// that message still accept the refutation. Keep this value large, because a member cannot rejoin if its
-    /// incarnation grows by more than this while it is unreachable.
+    /// suspect or dead message may raise the incarnation by only half as much. This ensures that a node that
+    /// missed the message still accepts the member's refutation.
+    ///
+    /// Keep this value large. If a member's incarnation grows by more than this value while the member is
+    /// unreachable, the member cannot rejoin.
     ///
     /// Range: 65,536 to 2,147,483,648. Default: 16,777,216.
     max_incarnation_step: u32 = 1 << 24 => 1 << 16..=1 << 31;

@@ -32,7 +32,7 @@ const MAX_MESSAGE_LEN: usize = 1024;
 #[doc(alias = "amplification limit")]
 pub struct Allowance {
     wire: Wire,
-    /// Remaining budget, in bytes.
+    /// Number of bytes that may still be sent in response to the datagram.
     left: usize,
     /// Overhead in bytes of a packet that contains a single response.
     around: usize,
@@ -45,8 +45,8 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Creates the budget for a datagram of `len` bytes. `around` is the packet overhead of each response, in
-    /// bytes.
+    /// Creates the response budget for a received datagram of `len` bytes. `around` is the packet overhead of
+    /// each response, in bytes.
     pub fn new(len: usize, around: usize) -> Self {
         let around = around + 1 + PART_OVERHEAD;
         Self { wire: Wire::default(), left: len, around, filled: false, relayed: false }
@@ -57,8 +57,8 @@ impl Allowance {
         Self { wire, ..self }
     }
 
-    /// Charges the budget for the ack to a ping, and returns whether the ack may carry the payload and
-    /// membership updates.
+    /// Deducts the size of a ping's ack from the response budget. Returns whether the ack may carry the
+    /// application payload and membership updates.
     ///
     /// `member` is `true` if the ping came from a member at its known address.
     ///
@@ -75,7 +75,7 @@ impl Allowance {
         Ok(if first { Piggyback::Yes } else { Piggyback::No })
     }
 
-    /// Charges the budget for the packets that an indirect ping causes.
+    /// Deducts the size of the packets that an indirect ping causes from the response budget.
     ///
     /// `own` is the local node. `member` is `true` if the request came from a member at its known address.
     ///

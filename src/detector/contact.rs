@@ -14,7 +14,7 @@ use crate::membership::suspicion::Bounds;
 pub struct LastContact {
     /// Send time of the most recent acknowledged ping.
     last: Option<Instant>,
-    /// Time until which a message that declares this node dead may still be on its way here.
+    /// Until this time, a message that declares this node dead may still be in transit to this node.
     doubtful_until: Option<Instant>,
 }
 
@@ -44,8 +44,8 @@ impl LastContact {
         self.doubtful_until = Some(now + config.settling_time(members));
     }
 
-    /// Returns `true` if this node is in close enough contact with its peers to be certain that none has
-    /// declared it dead.
+    /// Returns `true` if this node has been in contact with its peers recently enough to be certain that no
+    /// peer has declared it dead.
     pub fn is_sure(&self, now: Instant, config: &Config, members: usize) -> bool {
         let lately = |last| now.saturating_duration_since(last) <= Self::limit(config, members);
         self.last.is_some_and(lately) && self.doubtful_until.is_none_or(|until| now >= until)

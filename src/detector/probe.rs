@@ -63,10 +63,10 @@ use silence::RecentLosses;
 /// the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProbeKind {
-    /// Probes all members in random order.
+    /// A probe round whose target is the next member in a randomly shuffled list of all members.
     Random,
-    /// Probes this node's neighbour on the gossip ring. Occasionally probes a suspect instead, if peers may
-    /// already have declared that suspect dead.
+    /// A probe round whose target is this node's neighbour on the gossip ring. Occasionally the target is a
+    /// suspected member instead, if peers may already have declared that member dead.
     Neighbour,
 }
 
@@ -74,7 +74,7 @@ impl ProbeKind {
     const ALL: [Self; 2] = [Self::Random, Self::Neighbour];
 }
 
-/// The request that a sequence number belongs to.
+/// The kind of pending request that an ack or nack with a given sequence number responds to.
 #[derive(Clone, Copy, Debug)]
 enum ExpectedAnswer {
     Direct(ProbeKind),
@@ -105,8 +105,8 @@ pub struct Detector {
     checks: LivenessChecks,
     application_pings: TimerQueue<u32>,
     degraded: u64,
-    /// The digest of this node's membership view at the time of the last comparison with a peer's digest.
-    /// `None` if the two digests matched.
+    /// The digest of this node's membership view, saved when it was last compared with a peer's digest and
+    /// differed. `None` if the two digests matched in that comparison.
     differed: Option<u32>,
     /// Send time of the ping in the most recent successful probe round.
     answered: Option<Instant>,
@@ -147,8 +147,8 @@ impl Detector {
         self.health.score()
     }
 
-    /// Returns the start time of the random probe that is in progress, if any. Probes of the ring neighbour
-    /// are not considered.
+    /// Returns the time at which the current probe of a random member started, or `None` if no such probe is
+    /// in progress. Probes of the ring neighbour are not considered.
     pub fn probing_since(&self) -> Option<Instant> {
         self.rounds[ProbeKind::Random as usize].as_ref().map(|round| round.sent)
     }
@@ -158,7 +158,7 @@ impl Detector {
         self.late.sent_to(id)
     }
 
-    /// Returns the number of rounds that were extended beyond the probe interval because of poor local
+    /// Returns the number of probe rounds that were extended beyond the probe interval because of poor local
     /// health.
     pub fn degraded_rounds(&self) -> u64 {
         self.degraded
@@ -210,8 +210,9 @@ impl Detector {
         self.members.forget_losses(id);
     }
 
-    /// Discards the probe order, so that the next probe shuffles all members into a new order. The order is
-    /// also discarded automatically when the view has more members than the order contains.
+    /// Discards the order in which members are probed, so that the next probe shuffles all members into a new
+    /// order. This also happens automatically when the membership view has more members than the current
+    /// order.
     pub fn newcomers(&mut self) {
         self.order = ProbeOrder::default();
     }
@@ -239,7 +240,7 @@ impl Detector {
         actions
     }
 
-    /// Advances or ends the current round of the given kind, and starts the next round if it is due.
+    /// Advances or ends the current probe round of the given kind, and starts the next round if it is due.
     fn round_on_time(
         &mut self,
         kind: ProbeKind,
@@ -278,8 +279,8 @@ impl Detector {
         }
     }
 
-    /// Adds `delta` to the local health score after a random probe. Neighbour probes are ignored, because
-    /// they always target the same member and would bias the score.
+    /// Adds `delta` to the local health score if `kind` is a probe of a random member. Probes of the ring
+    /// neighbour are ignored, because they always target the same member and would bias the score.
     fn update_health(&mut self, kind: ProbeKind, delta: i32) {
         if kind == ProbeKind::Random {
             self.health.apply(delta);
@@ -417,8 +418,10 @@ impl Detector {
     /// Handles the outcome of a ping that was sent over a stream.
     ///
     /// An ack ends the probe round immediately. If `count_refusals` is enabled, a refused connection shortens
-    /// the round. If this node sent the ping on behalf of a peer and the connection was refused, this node
-    /// reports the refusal to that peer and also suspects the target.
+    /// the round.
+    ///
+    /// This node may also have sent the ping on behalf of a peer. In that case, it reports a refused
+    /// connection to that peer and suspects the target itself.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no ping with this sequence number is pending.

@@ -18,9 +18,11 @@ use std::time::{Duration, Instant};
 use crate::config::Config;
 use crate::membership::Name;
 
-/// Length of one observation round, in probe intervals. The round is long enough that a reachable node is
-/// almost certain to be probed: on average that happens once per interval, or once in eight intervals if
-/// every node has the worst health score.
+/// Length of one observation round, in probe intervals. During an observation round, this node waits to be
+/// probed by a peer.
+///
+/// The round is long enough that a reachable node is almost certain to be probed. On average, a node is
+/// probed once per interval, or once in eight intervals if every node has the worst health score.
 const INTERVALS_PER_ROUND: u32 = 20;
 
 /// Number of observation rounds without an incoming probe after which this node considers itself unreachable.
@@ -34,8 +36,8 @@ const MAX_WITNESSES: usize = 32;
 #[derive(Debug)]
 pub struct Reachability {
     interval: Duration,
-    /// Time at which the current observation round ends. While this node is unreachable, this is the time of
-    /// the next check instead.
+    /// Time at which this node stops waiting for an incoming probe and ends the current observation round. If
+    /// the node is already considered unreachable, this is the time of the next reachability check instead.
     due: Option<Instant>,
     /// Number of consecutive observation rounds in which no peer probed this node.
     silent: u32,

@@ -8,7 +8,7 @@ use crate::membership::NodeId;
 /// Maximum number of members for which individual round-trip and loss statistics are kept.
 const MAX_MEMBERS: usize = 4096;
 
-/// Number of recent samples used for the median.
+/// Number of recent round-trip time samples from which the median is computed.
 const MEDIAN_WINDOW: usize = 9;
 
 /// A running estimate of the round-trip time over all members.
@@ -16,10 +16,11 @@ const MEDIAN_WINDOW: usize = 9;
 pub struct RoundTrip {
     smoothed: Option<Duration>,
     deviation: Duration,
-    /// Ring buffer of recent samples, including late acks.
+    /// Ring buffer of recent round-trip time samples, including samples from acks that arrived after their
+    /// timeout.
     last: [Duration; MEDIAN_WINDOW],
     answers: usize,
-    /// Median of the recent samples.
+    /// Median of the recent round-trip time samples.
     usual: Duration,
 }
 
@@ -45,8 +46,8 @@ impl RoundTrip {
         self.usual = known[(known.len() - 1) / 2];
     }
 
-    /// Returns the median of the recent samples, including late acks, or zero if there are none. A few slow
-    /// members do not affect the median.
+    /// Returns the median of the recent round-trip times, or zero if none has been measured. Acks that
+    /// arrived after their timeout are included. A few slow members do not affect the median.
     #[doc(alias = "median")]
     pub fn usual(&self) -> Duration {
         self.usual
@@ -80,7 +81,7 @@ struct MemberProbes {
     /// Smoothed round-trip time in microseconds, or zero before the first ack.
     micros: u32,
     loss: f32,
-    /// Number of pings in the average, up to [`LOSS_WINDOW`].
+    /// Number of pings that the loss rate currently averages over, up to [`LOSS_WINDOW`].
     pings: f32,
     /// Number of pings lost since the last ack.
     missed: u32,

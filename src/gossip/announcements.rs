@@ -11,16 +11,16 @@ use crate::wire::native;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-/// Number of packets in which each broadcast is announced. An idle node sends one ping and one ack per probe
-/// interval, so with this value a broadcast is announced for about as long as it is
+/// Number of packets in which each broadcast is announced. An idle node sends two packets per probe interval:
+/// a ping and an ack. At that rate, the announcements continue for about as long as the broadcast is
 /// [retained](super::stream_fallback::SPAN).
 const TRANSMISSIONS: u8 = 8;
 
-/// Maximum number of pending announcements. At the limit, the ID that has been announced most often is
-/// dropped.
+/// Maximum number of broadcast IDs that can be waiting to be announced. At the limit, the ID that has already
+/// been announced most often is dropped.
 const MAX_PENDING: usize = 1024;
 
-/// Maximum number of IDs per packet.
+/// Maximum number of broadcast IDs that are announced in one packet.
 const MAX_IDS_PER_PACKET: usize = 64;
 
 /// Announcements may reserve at most `1 / RESERVE_DIVISOR` of the free space in a packet.
@@ -30,7 +30,8 @@ const RESERVE_DIVISOR: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     own: Option<NodeId>,
-    /// New IDs come first, followed by the IDs that have waited longest.
+    /// The broadcast IDs to announce, each with its remaining number of transmissions. Newly added IDs come
+    /// first, followed by the IDs that have waited longest.
     waiting: VecDeque<(BroadcastId, u8)>,
     /// Whether the previous packet reserved space for announcements.
     had_room: bool,

@@ -37,8 +37,8 @@ struct Missing {
 }
 
 impl MissingBroadcasts {
-    /// Creates an empty set. `timeout` is the time to wait for a payload, both after its announcement and
-    /// after each request.
+    /// Creates an empty set of missing broadcasts. `timeout` is how long to wait for a broadcast to arrive,
+    /// both after it is announced and after each request for it.
     pub fn new(timeout: Duration) -> Self {
         Self { timeout, missing: BTreeMap::new(), due: TimerQueue::default() }
     }

@@ -19,10 +19,10 @@ pub(super) type Receiver = (SocketAddr, u64);
 pub(super) struct Outgoing {
     /// Sequence numbers of the relay messages that were received from the peer and still need an ack.
     pub(super) acks: Vec<u32>,
-    /// Relay messages to send. Each entry holds a sequence number, the ring segment that the peer should
-    /// forward to, and the broadcast ID.
+    /// Relay messages to send to the peer. Each entry holds the message's sequence number, the ring segment
+    /// to which the peer should forward the broadcast, and the broadcast ID.
     pub(super) relays: Vec<(u32, Segment, BroadcastId)>,
-    /// Total size of the broadcasts that the peer has requested in this batch, in bytes.
+    /// Total size in bytes of the broadcasts that the peer has requested since the outbox was last drained.
     pub(super) answered: usize,
     /// Broadcasts to announce to the peer.
     pub(super) has: Vec<BroadcastId>,
@@ -43,8 +43,8 @@ impl Outbox {
         self.0.is_empty()
     }
 
-    /// Drains the outbox into packet bodies of at most `size` bytes. `own` is the local node, and `payload`
-    /// looks up a retained broadcast.
+    /// Drains the outbox into packet bodies of at most `size` bytes. `own` is the local node. `payload`
+    /// returns the stored broadcast for a broadcast ID.
     pub(super) fn send<'a>(
         &mut self,
         own: &NodeId,
@@ -67,7 +67,7 @@ impl Outbox {
 }
 
 impl Outgoing {
-    /// Encodes the messages, limiting each to `room` bytes where possible.
+    /// Encodes the pending messages for one peer, limiting each message to `room` bytes where possible.
     fn parts<'a>(
         &self,
         own: &NodeId,

@@ -8,8 +8,8 @@ use crate::config::Config;
 use crate::gossip::queue::{BroadcastBody, BroadcastOrigin, BroadcastOutcome, BroadcastQueue};
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
-/// Application broadcasts are guaranteed `1 / SHARE_DIVISOR` of the space in a packet. Within that space,
-/// broadcasts forwarded for peers are guaranteed the same fraction again.
+/// Application broadcasts are guaranteed `1 / SHARE_DIVISOR` of the space in a packet. Broadcasts that are
+/// forwarded for peers are in turn guaranteed `1 / SHARE_DIVISOR` of the space for application broadcasts.
 const SHARE_DIVISOR: usize = 4;
 
 #[derive(Debug)]
@@ -23,8 +23,8 @@ pub(super) struct GossipQueues<T> {
     /// Time at which the update queue last became non-empty.
     pub(super) since: Instant,
     pub(super) users: BroadcastQueue<Option<T>>,
-    /// Starvation tracking for membership updates, this node's broadcasts and forwarded broadcasts, in that
-    /// order.
+    /// Tracks for each queue whether its first entry keeps being left out of packets. The queues are those
+    /// for membership updates, this node's broadcasts and forwarded broadcasts, in that order.
     shares: [FairShare; 3],
 }
 
@@ -54,7 +54,8 @@ impl<T> GossipQueues<T> {
 
     /// Fills a packet with forwarded broadcasts, then this node's broadcasts, then membership updates. Each
     /// kind gets its guaranteed share of the packet, plus any space that the earlier kinds left unused. If
-    /// the entry at the head of a queue is starving, extra space is reserved for it.
+    /// the first entry of a queue has repeatedly been left out of packets, extra space is reserved for that
+    /// entry.
     pub(super) fn fill(
         &mut self,
         packer: &mut Packer<'_>,
@@ -115,9 +116,10 @@ impl FairShare {
     }
 }
 
-/// Returns how many of the `room` available bytes one kind of broadcast may use. It may use whatever remains
-/// after the `others` bytes that competing messages need, but never gets less than its guaranteed share or
-/// its `due` reserved bytes.
+/// Returns how many of the `room` available bytes in a packet one kind of broadcast may use.
+///
+/// Competing messages need `others` bytes, and this kind gets the remainder. However, the result is never
+/// less than the kind's guaranteed share, or than the `due` bytes that are reserved for it.
 fn share(room: usize, others: usize, due: usize) -> usize {
     room.saturating_sub(others).max(room / SHARE_DIVISOR).max(due)
 }

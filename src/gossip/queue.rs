@@ -22,12 +22,13 @@ old_names!(gossip::queue);
 struct SendOrder(u64);
 
 impl SendOrder {
-    /// Width of an entry's insertion counter, in bits. The counter wraps after 270 billion entries, which is
-    /// harmless because no entry stays queued that long.
+    /// Width in bits of the counter that records the order in which entries were queued. The counter wraps
+    /// after 270 billion entries, which is harmless because no entry stays queued that long.
     const NUMBER: u32 = 38;
     const LEN: u32 = 16;
     const SENT: u32 = 9;
-    /// Maximum transmission count. This exceeds any limit that the configuration allows.
+    /// The highest transmission count that a sort key can store. It exceeds any retransmit limit that the
+    /// configuration allows.
     const MAX_SENT: u32 = (1 << Self::SENT) - 1;
 
     fn new(source: BroadcastOrigin, sent: u32, len: u16, number: u64) -> Self {
@@ -40,7 +41,8 @@ impl SendOrder {
         (1 << Self::NUMBER) - 1
     }
 
-    /// Returns the lowest key for an entry with `sent` transmissions and at most `len` bytes.
+    /// Returns the lowest sort key that a queue entry from `source` can have if it has been sent `sent` times
+    /// and is at most `len` bytes long.
     fn first(source: BroadcastOrigin, sent: u32, len: u16) -> Self {
         Self::new(source, sent, len, u64::MAX)
     }
@@ -78,12 +80,13 @@ pub enum BroadcastOrigin {
 /// The reason why a broadcast was removed from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BroadcastOutcome {
-    /// The broadcast was sent the full number of times.
+    /// The broadcast was sent as many times as the retransmit limit requires.
     Sent,
     /// A newer broadcast replaced this broadcast.
     Replaced,
     /// The broadcast was dropped because the queue was full. Forwarded broadcasts are dropped before this
-    /// node's own, and within each group the most transmitted broadcast is dropped first.
+    /// node's own broadcasts. Within each of these groups, the broadcast that has been sent most often is
+    /// dropped first.
     Pruned,
 }
 
@@ -291,8 +294,8 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         Some(entry)
     }
 
-    /// Returns the transmission count, length in bytes and insertion counter of the entry from `source` that
-    /// would be sent next.
+    /// Describes the queued broadcast from `source` that would be sent next. Returns how often it has been
+    /// sent, its length in bytes, and a counter that records the order in which it was queued.
     pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
         let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LEN_SENTINEL)..).next()?;
         (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))

@@ -44,8 +44,9 @@ const ANNOUNCE_FANOUT: usize = 2;
 /// immediately.
 const MAX_ANNOUNCE_BATCH: usize = 64;
 
-/// Maximum number of broadcasts that this node tracks because they arrived outside the relay tree and may
-/// need relaying. Beyond this limit, such broadcasts are not tracked.
+/// Maximum number of tracked broadcasts that reached this node by a route other than the relay tree. They are
+/// tracked because this node may have to relay them itself. Beyond this limit, further such broadcasts are
+/// not tracked.
 const MAX_ADOPTED: usize = 1024;
 
 /// Maximum number of retries of an unacknowledged relay.
@@ -77,18 +78,18 @@ pub struct Relays<T> {
     ack_timeout: Duration,
     ring: Ring,
     open: BTreeMap<BroadcastId, OpenRelay<T>>,
-    /// Number of this node's own broadcasts in `open`.
+    /// Number of broadcasts in `open` that originate from this node.
     own: usize,
     /// Maps the sequence number of each unacknowledged relay to its broadcast.
     expected: BTreeMap<u32, BroadcastId>,
     repeats: TimerQueue<BroadcastId>,
-    /// Broadcasts for the next [`Self::send`] to relay. Broadcasts for the same segment go to the same
-    /// members and share packets.
+    /// The broadcasts that the next call to [`Self::send`] will relay, grouped by ring segment. Broadcasts
+    /// for the same segment go to the same members and share packets.
     fresh: BTreeMap<Segment, Vec<BroadcastId>>,
-    /// Broadcasts that arrived outside the relay tree. If no relay message for one of them arrives by its
-    /// deadline, this node relays that broadcast itself.
+    /// Broadcasts that reached this node by a route other than the relay tree, each with a deadline. If no
+    /// relay message for such a broadcast arrives by the deadline, this node relays the broadcast itself.
     adopted: TimerQueue<BroadcastId>,
-    /// Broadcasts that this node has but has not yet announced to any member.
+    /// Broadcasts that this node has received but has not yet announced to any member.
     unannounced: Vec<BroadcastId>,
     announce_at: Option<Instant>,
     /// The broadcasts that were announced to this node but have not arrived.
@@ -134,8 +135,9 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Brings the ring up to date with `view` if the cluster is large. Doing this in advance avoids delaying
-    /// a broadcast at every hop while each node updates its ring.
+    /// If the cluster is large, updates the hash ring to match `view`. Updating the ring in advance keeps
+    /// broadcasts fast, because each node on a broadcast's path would otherwise have to update its ring
+    /// first.
     pub fn keep_ready(&mut self, view: &View, config: &Config) {
         if view.members().is_large() {
             self.ring.follow(view, config.wire);
@@ -175,7 +177,8 @@ impl<T> Relays<T> {
         self.ring.count(segment) > 0
     }
 
-    /// Queues a peer's broadcast, which the next [`Self::send`] relays to the members of `segment`.
+    /// Queues a peer's broadcast, so that the next call to [`Self::send`] relays it to the members of
+    /// `segment`.
     pub fn look_after(&mut self, segment: Segment, id: BroadcastId) {
         self.open_relay(segment, id, None);
     }
@@ -249,10 +252,11 @@ impl<T> Relays<T> {
         open.ticket
     }
 
-    /// Handles a request from `asker` for the broadcasts `ids`, and queues those that this node still has.
+    /// Handles a request from `asker` for the broadcasts `ids`, and queues the requested broadcasts that this
+    /// node still has.
     ///
-    /// Each call to [`Self::send`] sends a member at most one packet of `size` bytes in response to its
-    /// requests. This limits amplification, because the source address of a request can be forged.
+    /// Each call to [`Self::send`] answers a member's requests with at most one packet of `size` bytes. This
+    /// limit guards against amplification attacks, in which the source address of a request is forged.
     pub fn answer<R: ?Sized>(
         &mut self,
         asker: &Member,
@@ -274,7 +278,8 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Returns the time of the next retry, request or announcement.
+    /// Returns the earliest time at which this node must retry a relay, request a missing broadcast or send
+    /// an announcement.
     pub fn next_due(&self) -> Option<Instant> {
         let timers =
             [self.repeats.next_due(), self.missing.next_due(), self.adopted.next_due(), self.announce_at];
@@ -318,8 +323,9 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Relays to all peers each broadcast that arrived outside the relay tree, unless a relay message for it
-    /// has arrived before its deadline.
+    /// Handles the broadcasts that reached this node by a route other than the relay tree. If such a
+    /// broadcast's deadline has passed and no relay message for it has arrived, this node relays it to all
+    /// peers.
     fn relay_adopted<R: ?Sized>(&mut self, context: &Surroundings<'_, R>) {
         while let Some(id) = self.adopted.pop_due(context.now) {
             let is_alone = context.recent.get(&id).is_some() && !context.recent.has_segment(&id);
@@ -391,8 +397,8 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Announces recent broadcasts to random members. Recently dead members are included, because after a
-    /// partition they may know members that this node does not.
+    /// Announces recent broadcasts to random members. Members that were recently declared dead can be chosen
+    /// too. After a partition, such members may know other members that this node does not know.
     fn announce<R: Rng + ?Sized>(&mut self, context: &mut Surroundings<'_, R>) {
         if self.announce_at.is_none_or(|due| due > context.now) {
             return;

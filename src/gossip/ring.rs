@@ -23,7 +23,9 @@ pub(crate) use places::Places;
 /// sends the broadcast to one member in each part, and that member relays it to the rest of the part.
 const PARTS: usize = 4;
 
-/// Target number of members per part when a very large ring segment is split, up to [`MAX_PARTS`] parts.
+/// Target number of members in each part when a very large ring segment is split for relaying a broadcast. A
+/// segment is split into at most [`MAX_PARTS`] parts.
+///
 /// Using more parts reduces the number of hops. Only the first few nodes on a broadcast's path have such
 /// large segments.
 const MEMBERS_PER_PART: usize = 256;
@@ -97,13 +99,14 @@ impl Ring {
         self.complete && !self.places.is_empty()
     }
 
-    /// Returns the position of the local node.
+    /// Returns the local node's position on the hash ring.
     pub fn own(&self) -> u64 {
         self.own
     }
 
-    /// Splits a segment into parts, none of which contains the local node. The parts on the same side of the
-    /// local node differ in size by at most one member.
+    /// Splits a ring segment into parts, none of which contains the local node. If the local node lies within
+    /// the segment, the ranges before and after it are split separately. The parts of each range differ in
+    /// size by at most one member.
     pub fn split(&self, segment: Segment) -> Vec<Segment> {
         let is_inside = segment.contains(self.own);
         let (before, behind) = if is_inside {

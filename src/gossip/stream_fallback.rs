@@ -18,11 +18,11 @@ use crate::config::Config;
 use crate::membership::NodeId;
 use crate::wire::relay::BroadcastId;
 
-/// How long a broadcast is retained, in probe intervals. A node also streams broadcasts to a member for this
-/// long after detecting a UDP failure.
+/// How long a broadcast is retained, in probe intervals. This is also how long a node sends broadcasts to a
+/// member over streams after detecting that UDP to or from the member is failing.
 ///
-/// The value suffices because gossip reaches nearly all members within one or two intervals, and another node
-/// detects the UDP failure within the following interval.
+/// The value is sufficient because gossip reaches nearly all members within one or two intervals. Within one
+/// more interval, some node detects the UDP failure again.
 pub const SPAN: u32 = 4;
 
 /// Maximum number of members that a node streams broadcasts to concurrently. A node typically adds no more
@@ -37,9 +37,10 @@ pub struct StreamFallback<T> {
     max_entries: usize,
     max_bytes: usize,
     recent: VecDeque<RecentBroadcast<T>>,
-    /// Index of the first entry in `recent`, counting all broadcasts ever retained.
+    /// Index of the first entry in `recent`. Indices count all broadcasts that were ever retained, including
+    /// those that have since been discarded.
     first: u64,
-    /// Index of each retained broadcast.
+    /// Maps the ID of each retained broadcast to its index in the sequence of all broadcasts ever retained.
     numbers: BTreeMap<BroadcastId, u64>,
     bytes: usize,
     members: BTreeMap<NodeId, FallbackMember>,
@@ -60,7 +61,7 @@ struct RecentBroadcast<T> {
 #[derive(Debug)]
 struct FallbackMember {
     until: Instant,
-    /// Index of the next broadcast to send to the member.
+    /// Index of the next retained broadcast to send to the member over a stream.
     next: u64,
 }
 
@@ -108,8 +109,8 @@ impl<T> StreamFallback<T> {
     /// Makes this node responsible for relaying the broadcast `id` to a segment of the ring. Returns `false`
     /// if the node is already responsible for a segment, or if the broadcast is not retained.
     ///
-    /// A node accepts only one segment per broadcast, because every member further down the tree would repeat
-    /// a duplicate relay.
+    /// A node accepts only one segment per broadcast. If it relayed a broadcast twice, every member below it
+    /// in the relay tree would relay the duplicate too.
     pub fn take_on(&mut self, id: &BroadcastId) -> bool {
         let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
         let recent = at.and_then(|at| self.recent.get_mut(at as usize));
@@ -144,8 +145,8 @@ impl<T> StreamFallback<T> {
         self.members.entry(member).or_insert(FallbackMember { until: now, next: 0 }).until = now + self.span;
     }
 
-    /// Calls `to` with each member that needs the stream fallback and each retained broadcast that has not
-    /// yet been sent to that member.
+    /// Calls `to` for each pair of a member and a retained broadcast that must still be sent to that member
+    /// over a stream.
     pub fn send_missing(&mut self, now: Instant, mut to: impl FnMut(&NodeId, &T)) {
         self.expire(now);
         let next = self.first + self.recent.len() as u64;
@@ -157,7 +158,8 @@ impl<T> StreamFallback<T> {
         }
     }
 
-    /// Returns the next time at which a retained broadcast or a member's stream fallback expires.
+    /// Returns the next time at which a retained broadcast expires or this node stops streaming broadcasts to
+    /// a member.
     pub fn next_due(&self) -> Option<Instant> {
         let members = self.members.values().map(|served| served.until);
         members.chain(self.recent.front().map(|recent| recent.until)).min()

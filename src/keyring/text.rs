@@ -32,15 +32,17 @@ pub enum KeysError {
     /// The file starts like JSON but is not a list of keys.
     #[error("the list of keys is not a JSON array of strings: see line {line}, column {column}")]
     Json {
-        /// The line of the error, starting at 1.
+        /// The line of the file at which the JSON error occurred, starting at 1.
         line: usize,
-        /// The column of the error, starting at 1.
+        /// The column at which the JSON error occurred, starting at 1.
         column: usize,
     },
-    /// The key at this position (starting at 1) is neither base64 nor hexadecimal.
+    /// A key in the file is neither base64 nor hexadecimal. Contains the key's position in the file, starting
+    /// at 1.
     #[error("key {0} of the list is neither base64 nor hexadecimal")]
     Written(usize),
-    /// The key at this position (starting at 1) is invalid or cannot be added.
+    /// A key in the file is invalid or cannot be added to the keyring. Contains the key's position in the
+    /// file, starting at 1, and the reason.
     #[error("cannot use key {0} of the list: {1}")]
     Key(usize, KeyError),
 }

@@ -6,9 +6,11 @@ use std::collections::VecDeque;
 use super::{ConnectionId, Hello, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
-/// Maximum number of rejected messages that each lane remembers, so that it can report them again after a
-/// reconnect. Beyond this limit the oldest rejections are forgotten. If the connection then breaks, the
-/// outcome of the messages up to the last forgotten rejection is unknown.
+/// Maximum number of rejected messages that the receiver remembers for each lane, so that it can report the
+/// rejections again after a reconnect.
+///
+/// Beyond this limit, the oldest rejections are forgotten. If the connection then breaks, the sender cannot
+/// learn the outcome of any message up to and including the last forgotten one.
 const MAX_REFUSED: usize = if cfg!(any(test, fuzzing)) { 8 } else { 8192 };
 
 /// The highest message sequence number that a handshake may contain. A well-behaved peer never reaches this
@@ -56,7 +58,8 @@ struct ReceiveLane {
     /// All messages with a lower sequence number have been acknowledged on the current connection.
     acked: u64,
     refused: VecDeque<(u64, Receipt)>,
-    /// The receiver has forgotten which messages below this sequence number it rejected.
+    /// For messages with a sequence number below this value, the receiver does not remember whether it
+    /// rejected them.
     forgotten: u64,
 }
 
@@ -76,13 +79,14 @@ impl LinkReceiver {
     }
 
     /// Accepts a new connection, which replaces the previous connection of the same kind (main or bulk).
-    /// Returns, for each lane that uses the connection, which messages have already been received.
+    /// Returns the messages that have already been received, as one range for each lane that uses the
+    /// connection.
     ///
     /// If the connection belongs to a newer link, all state of the previous link is discarded.
     ///
     /// # Errors
     /// Returns [`StaleConnection::Replaced`] if a newer connection already exists, or
-    /// [`StaleConnection::Gap`] if the hello is inconsistent.
+    /// [`StaleConnection::Gap`] if the handshake message `hello` is inconsistent.
     pub fn begin(&mut self, hello: &Hello) -> Result<Vec<ReceivedRange>, StaleConnection> {
         let known = match hello.link.cmp(&self.link) {
             Ordering::Less => return Err(StaleConnection::Replaced),
@@ -169,9 +173,9 @@ impl LinkReceiver {
         track.next += 1;
     }
 
-    /// Returns `true` if an acknowledgement must be sent before the next message is handled. This happens
-    /// when the list of rejected messages is full, so that one more rejection would evict an entry that the
-    /// sender has not been told about.
+    /// Returns `true` if an acknowledgement must be sent before the next message on `lane` is handled. That
+    /// is the case when the receiver cannot remember any more rejected messages. One more rejection would
+    /// then evict a rejection that the sender has not been told about.
     #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
         let track = &self.tracks[lane as usize];

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt};
 
-/// Maximum reconnect delay after the first failure. This maximum doubles with each further failure.
+/// Upper bound of the random reconnection delay after the first failure. The bound doubles with each further
+/// failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maximum delay between reconnection attempts.

@@ -51,8 +51,8 @@ impl<T> Default for SendLane<T> {
     }
 }
 
-/// The sending end of a link, which buffers the messages for one peer until they are acknowledged. `T` is a
-/// message together with the state needed to report its outcome.
+/// The sending end of a link, which buffers the messages for one peer until they are acknowledged. `T` holds
+/// a message and the state that is needed to report the message's delivery outcome.
 #[derive(Debug)]
 pub struct LinkSender<T> {
     lanes: [SendLane<T>; 3],
@@ -70,8 +70,8 @@ impl<T> LinkSender<T> {
         Self { lanes: Default::default(), count: 0, bytes: 0, max, max_bytes }
     }
 
-    /// Sets the sequence number that the next message on `lane` receives. Does nothing if messages already
-    /// sent on the lane are still unacknowledged.
+    /// Sets the sequence number to assign to the next message on `lane`. Does nothing if the lane has sent
+    /// messages that are still unacknowledged.
     pub fn begin_at(&mut self, lane: Lane, number: u64) {
         let track = &mut self.lanes[lane as usize];
         if track.sent == 0 {
@@ -228,8 +228,9 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Returns, for each lane of `carrier`, the range of sequence numbers that were sent but not yet
-    /// acknowledged. The ranges are sent in the [`Hello`](super::Hello) of a new connection.
+    /// Returns the sequence numbers of the messages that were sent but not yet acknowledged, as one range for
+    /// each lane that uses the connection kind `carrier`. The ranges are sent in the [`Hello`](super::Hello)
+    /// handshake of a new connection.
     pub fn sent(&self, carrier: Carrier) -> Vec<SentRange> {
         let of = |lane: &Lane| {
             let track = &self.lanes[*lane as usize];

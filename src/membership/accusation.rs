@@ -19,7 +19,7 @@ pub enum Evidence {
         direct: bool,
         /// The number of peers that were asked to ping the member indirectly.
         helpers: u8,
-        /// How many of the peers that were asked to ping the member reported that they got no response
+        /// The number of peers that pinged the member on request and reported that they got no response
         /// either.
         nacks: u8,
         /// Whether the reporting node was healthy, meaning that its recent probes had succeeded.
@@ -29,7 +29,7 @@ pub enum Evidence {
     Refused,
     /// A peer listed the member as suspect or dead during a full state exchange (push/pull).
     PushPull,
-    /// The report arrived by gossip and carried no evidence.
+    /// The report about the member arrived by gossip and carried no evidence.
     Hearsay,
     /// An operator marked the dead member as left.
     ForceLeave,
@@ -50,13 +50,14 @@ pub enum Evidence {
     /// The member's host is unreachable: it responded to neither pings nor connection attempts. A process
     /// that is merely paused does not cause this, because its kernel still accepts connections.
     Silent {
-        /// The number of peers that were asked to check and also found the host unreachable.
+        /// The number of peers that were asked to probe the member and also found its host unreachable.
         helpers: u8,
     },
 }
 
 impl Evidence {
-    /// Returns the name used in JSON and metrics, such as `no_answer` or `refused`.
+    /// Returns the name of this kind of evidence as used in JSON and metrics, such as `no_answer` or
+    /// `refused`.
     pub fn kind(self) -> &'static str {
         match self {
             Self::NoAnswer { .. } => "no_answer",
@@ -104,8 +105,8 @@ impl Evidence {
         }
     }
 
-    /// Returns the evidence that the pings alone would have produced, ignoring the connection attempt.
-    /// `Silent` becomes `NoAnswer`, and other variants are unchanged.
+    /// Returns this evidence without the result of the connection attempt, as if only pings had been sent.
+    /// `Silent` becomes `NoAnswer`, and the other variants are unchanged.
     pub(crate) fn without_dial(self) -> Self {
         match self {
             Self::Silent { helpers } => {
@@ -120,13 +121,13 @@ impl Evidence {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "suspicion")]
 pub struct Accusation {
-    /// The node that made the first report.
+    /// The node that first reported the member as suspect, dead or left.
     pub by: Name,
-    /// The members that confirmed the report before its outcome was decided.
+    /// The other members that confirmed the accusation while it was still unresolved.
     pub confirmed_by: Vec<Name>,
-    /// The evidence in the first report.
+    /// The evidence given by the node that first made the accusation.
     pub evidence: Evidence,
-    /// The time at which this node received the report.
+    /// The time at which this node received the accusation.
     pub at: Instant,
 }
 
@@ -163,14 +164,15 @@ pub struct MemberAccusations {
 /// Maximum number of accusations kept per member.
 const MAX_PER_MEMBER: usize = 8;
 
-/// Maximum number of members in the history.
+/// Maximum number of members for which a history of accusations is kept.
 const MAX_MEMBERS: usize = 1024;
 
 /// A bounded history of recent accusations, by member.
 #[derive(Clone, Debug, Default)]
 pub struct AccusationHistory {
     members: BTreeMap<Name, MemberAccusations>,
-    /// Member names in the order of their first accusation, for eviction.
+    /// Member names in the order in which they were first accused. This order determines which member is
+    /// evicted when the history is full.
     order: VecDeque<Name>,
 }
 

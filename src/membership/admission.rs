@@ -10,20 +10,22 @@ use crate::wire::message::Remembered;
 
 old_names!(membership::admission);
 
-/// How long a rejection is cached for one incarnation of a node. Gossip repeats each alive message many
-/// times, and the application should be asked only once.
+/// How long the application's rejection of a joining node is cached. The cached rejection applies to one
+/// incarnation of that node. Caching is needed because gossip repeats each alive message many times, and the
+/// application should be asked only once.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The result of requesting admission for a joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The caller should ask the application for a decision. The value identifies the request.
+    /// The caller should ask the application whether to admit the node. The value is the ID of the admission
+    /// request.
     Ask(u64),
-    /// A request for this node name is already pending.
+    /// An admission request for a node with this name is already pending.
     Asked,
     /// The application recently rejected the node.
     Refused,
-    /// Too many requests are pending.
+    /// Too many admission requests are pending.
     Crowded,
 }
 

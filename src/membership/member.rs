@@ -41,8 +41,9 @@ impl NodeId {
         Self { name: name.into(), run }
     }
 
-    /// The wildcard instance number. A ping with this number is answered by the named node, whichever
-    /// instance of it is running. Randomly chosen instance numbers never have this value.
+    /// The wildcard instance number, which matches any instance of a node. A node answers a ping that has its
+    /// name and this number, regardless of its actual instance number. Randomly chosen instance numbers never
+    /// have this value.
     pub const ANY_RUN: u64 = 0;
 
     /// Creates an ID with the given name and a random instance number.
@@ -52,8 +53,8 @@ impl NodeId {
         Self::new(name, run.get())
     }
 
-    /// Returns the wildcard ID, which addresses a ping to whichever node is at an address. The wildcard has
-    /// an empty name, so it never identifies a real node.
+    /// Returns the wildcard ID, which matches every node. Use it to ping an address without knowing which
+    /// node is there. The wildcard has an empty name, so it never identifies a real node.
     #[doc(alias = "wildcard")]
     pub fn anybody() -> Self {
         Self::new("", Self::ANY_RUN)
@@ -170,7 +171,7 @@ pub struct Member {
     /// Whether the IPv4 address was received in its 16-byte mapped form. HashiCorp's wire format treats the
     /// 4-byte and 16-byte forms as different addresses.
     pub(crate) in_sixteen: bool,
-    /// Start time in seconds since the Unix epoch, or 0 if unknown.
+    /// The time at which the member started, in seconds since the Unix epoch, or 0 if unknown.
     pub(crate) started: u32,
 }
 
@@ -191,7 +192,7 @@ impl Member {
         }
     }
 
-    /// Sets the start time, in seconds since the Unix epoch.
+    /// Sets the time at which the member started, in seconds since the Unix epoch.
     #[doc(hidden)]
     #[must_use]
     pub fn with_start(self, seconds: u32) -> Self {
@@ -208,8 +209,8 @@ impl Member {
         (seconds != 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into()))
     }
 
-    /// Returns the start time to broadcast, in seconds since the Unix epoch. Returns 0 if the time is
-    /// unknown, or if the tags and metadata leave no space for it.
+    /// Returns the member's start time for use in its alive message, in seconds since the Unix epoch. Returns
+    /// 0 if the time is unknown, or if the tags and metadata leave no space for it.
     pub(crate) fn start(&self) -> u32 {
         let room = meta_len(&self.meta, &self.tags) + START <= MAX_META && !self.tags.contains_key("");
         if room { self.started } else { 0 }

@@ -214,7 +214,8 @@ impl MemberMap {
         self.shelves.iter().flat_map(|shelf| shelf.iter())
     }
 
-    /// Returns the number of pages. Relies on all shelves having the same length.
+    /// Returns the number of pages (hash buckets). Pages are stored in groups called shelves, and the
+    /// calculation assumes that all shelves have the same length.
     fn page_count(&self) -> usize {
         self.shelves.len() * self.shelves[0].len()
     }
@@ -253,7 +254,8 @@ impl MemberMap {
         picked
     }
 
-    /// Picks an entry uniformly at random. Returns `None` if the entry is empty.
+    /// Picks an entry of the hash table uniformly at random and returns its member. Returns `None` if the
+    /// entry is unused.
     fn draw<R: Rng + ?Sized>(&self, rng: &mut R) -> Option<&Arc<Member>> {
         let at = rng.random_range(0..self.page_count());
         self.shelves[at / PAGES_PER_SHELF][at % PAGES_PER_SHELF]
@@ -291,13 +293,14 @@ impl MemberMap {
     }
 }
 
-/// Returns the index of a member within its page.
+/// Returns the index of the member `name` within `page`, which is one hash bucket of the map.
 fn position(page: &[Entry], hash: u32, name: &str) -> Option<usize> {
     page.iter()
         .position(|entry| entry.hash == hash && entry.member.as_ref().is_some_and(|m| m.name() == name))
 }
 
-/// Returns a larger page with the same members. The members are moved, or cloned if the old page is shared.
+/// Returns a larger page (hash bucket) with the same members. The members are moved out of the old page, or
+/// cloned if another map shares that page.
 fn grow_page(page: &mut Page) -> Page {
     let free = std::iter::repeat_n(Entry::default(), PAGE_GROWTH);
     match Arc::get_mut(page) {

@@ -16,14 +16,14 @@ use crate::membership::{Evidence, Name};
 /// The bounds of the suspicion timeout in a cluster of a given size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Number of confirmations needed to reduce the timeout to `min`.
+    /// Number of confirmations from other members that are needed to reduce the suspicion timeout to `min`.
     pub needed: u32,
-    /// The timeout after all needed confirmations have arrived.
+    /// The suspicion timeout once `needed` members have confirmed the suspicion.
     pub min: Duration,
-    /// The timeout without any confirmations.
+    /// The suspicion timeout while no other member has confirmed the suspicion.
     pub max: Duration,
-    /// Whether the timeout can drop below `min` when more members than needed confirm the suspicion with
-    /// [conclusive evidence](Evidence::is_full).
+    /// Whether the suspicion timeout can drop below `min`. This happens when more than the needed number of
+    /// members confirm the suspicion with [conclusive evidence](Evidence::is_full).
     pub early: bool,
     /// Whether the suspect is declared dead immediately once enough members report that its host refused
     /// their connections.
@@ -68,8 +68,8 @@ impl Bounds {
         Duration::from_millis(millis as u64).max(self.min)
     }
 
-    /// Returns the number of accusing members beyond which further accusers do not shorten the timeout, even
-    /// if they all have conclusive evidence.
+    /// Returns the maximum number of accusing members that can affect the suspicion timeout. Additional
+    /// accusers do not shorten the timeout, even if they have conclusive evidence.
     fn max_effective_accusers(&self) -> u32 {
         if self.early && self.needed > 0 { 2 * (self.needed + 1) } else { self.needed + 1 }
     }
@@ -99,7 +99,8 @@ const MAX_ACCUSERS: u32 = 32;
 pub struct Suspicion {
     bounds: Bounds,
     start: Instant,
-    /// Arrival time of the last confirmation. The deadline is never earlier than this.
+    /// Time at which the most recent confirmation of the suspicion arrived. The suspicion's deadline is never
+    /// earlier than this time.
     last_confirmed: Instant,
     accuser: Name,
     confirmed_by: SmallVec<[Name; 4]>,
@@ -110,10 +111,11 @@ pub struct Suspicion {
     refused: u128,
     /// Bit set of the accusers that found the suspect's host unreachable.
     silent: u128,
-    /// The largest number of peers that have corroborated any single accuser's report that the host is
-    /// unreachable.
+    /// The largest number of peers that agreed with one accuser that the suspect's host is unreachable. The
+    /// maximum is taken over all accusers.
     silent_helpers: u8,
-    /// Time of the first report of an unreachable host. The host may have accepted connections until then.
+    /// Time at which the suspect's host was first reported as unreachable. The host may have accepted
+    /// connections until then.
     silent_since: Instant,
     /// How long the suspect's host may be paused without being declared dead. Copied from
     /// [`Config::frozen_limit`].
@@ -166,8 +168,8 @@ impl Suspicion {
         Self { frozen_limit: limit, ..self }
     }
 
-    /// Records whether the accuser at index `place` had its connection refused or found the suspect's host
-    /// unreachable.
+    /// Records the result of an accuser's attempt to connect to the suspect: whether the connection was
+    /// refused or the host was unreachable. `place` is the accuser's index.
     fn note_dial(&mut self, place: usize, evidence: Evidence) {
         match evidence {
             Evidence::Refused => self.refused |= bit(place),
@@ -258,7 +260,8 @@ impl Suspicion {
     }
 
     /// Returns [`Evidence::Silent`] if enough members found the suspect's host unreachable, or `None`
-    /// otherwise. The evidence describes the single best-corroborated report.
+    /// otherwise. If several accusers reported this, the evidence describes the report that the most peers
+    /// agreed with.
     pub(crate) fn silence(&self) -> Option<Evidence> {
         self.is_silent().then_some(Evidence::Silent { helpers: self.silent_helpers })
     }
@@ -274,8 +277,8 @@ impl Suspicion {
         self.witnesses > 0
     }
 
-    /// Returns `true` if enough accusers have conclusive evidence to reduce the timeout to `min` without
-    /// counting any other confirmations.
+    /// Returns `true` if the accusers with conclusive evidence are numerous enough by themselves to reduce
+    /// the suspicion timeout to its minimum.
     pub fn is_proven(&self) -> bool {
         self.bounds.needed > 0 && self.witnesses > self.bounds.needed
     }
@@ -285,12 +288,12 @@ impl Suspicion {
         &self.confirmed_by
     }
 
-    /// Returns `true` if the suspicion has fewer confirmations than needed.
+    /// Returns `true` if the suspicion has too few confirmations to reduce its timeout to the minimum.
     pub fn is_degraded(&self) -> bool {
         !self.claimed && (self.confirmed_by.len() as u32) < self.bounds.needed
     }
 
-    /// Restarts the timeout, keeping the confirmations.
+    /// Restarts the suspicion timeout, keeping the confirmations received so far.
     pub fn renew(&mut self, now: Instant) {
         (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
     }

@@ -57,8 +57,8 @@ use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
 
-/// Rate limit for two kinds of message: the minimum interval between reports of the same name conflict, and
-/// between replies that correct the same node's outdated state.
+/// Minimum interval between two reports of the same name conflict. The same interval applies between two
+/// replies that correct the outdated state of the same node.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between scans for expired tombstones.
@@ -82,13 +82,13 @@ pub struct Members {
     conflict_reports: KeyedRateLimit<Name>,
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
-    /// Time at which a member most recently left the cluster. Reset to `None` after the leave messages have
-    /// been rebroadcast for a member that missed them.
+    /// Time at which a member most recently left the cluster. Reset to `None` once this node has rebroadcast
+    /// the leave messages for the benefit of a member that missed them.
     last_leave: Option<Instant>,
     leaving: bool,
     rev: u64,
     version: u64,
-    /// Time by which the latest change to the alive and suspect members should have spread to all nodes.
+    /// Time by which all nodes should have learned of the latest change among the alive and suspect members.
     settled: Instant,
     next_sweep: Instant,
 }
@@ -176,8 +176,9 @@ impl Members {
             .fold(self.next_sweep, Instant::min)
     }
 
-    /// Returns the next decision that a timer triggers, such as a suspicion timeout, the end of flap damping
-    /// or the reaping of a member. Call this repeatedly until it returns `None`.
+    /// Handles the next expired timer and returns the resulting decision. A timer may end a suspicion, end
+    /// flap damping for a member, or remove a member from the table. Call this repeatedly until it returns
+    /// `None`.
     ///
     /// If this node was stalled, all suspicion timeouts are extended by the length of the stall, because the
     /// node could not receive refutations.
@@ -247,8 +248,8 @@ impl Members {
         self.dead(&verdict, now, rng)
     }
 
-    /// Returns a decision that sends the suspect `name` its next reminder, which prompts it to refute the
-    /// suspicion.
+    /// Returns a decision that reminds the member `name` that it is suspected, so that the member can refute
+    /// the suspicion.
     fn remind_suspect(&mut self, name: &Name, now: Instant) -> Option<Decision> {
         let record = self.members.get(name).filter(|_| !self.leaving)?;
         let mut suspect = self.suspicion_message(record);

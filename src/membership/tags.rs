@@ -88,7 +88,7 @@ pub fn meta_len(meta: &[u8], tags: &Tags) -> usize {
     meta.len() + tags.iter().map(|(k, v)| 4 + k.len() + v.len()).sum::<usize>()
 }
 
-/// Encoded size of the start time tag, in bytes.
+/// Encoded size in bytes of the tag that carries a node's start time.
 pub(crate) const START: usize = 15;
 
 /// Tags in their compact wire encoding, sorted by key. Packed tags are compared bytewise, and are unpacked

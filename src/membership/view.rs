@@ -23,8 +23,8 @@ pub struct View {
     /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
     oldest: Option<Arc<Member>>,
-    /// Time after which the membership has been unchanged for long enough that its digest can be compared
-    /// with a peer's digest.
+    /// Earliest time at which this view's digest can be compared with a peer's digest. By then, the latest
+    /// membership change should have reached all nodes.
     settled: Option<Instant>,
 }
 

@@ -15,9 +15,9 @@ old_names!(sync::anti_entropy);
 /// Exponential backoff for the push/pull exchanges that a view mismatch triggers.
 #[derive(Debug)]
 pub struct AntiEntropyBackoff {
-    /// Earliest time of the next exchange.
+    /// Earliest time at which the next anti-entropy push/pull may start.
     next: Instant,
-    /// Delay to apply after the next exchange.
+    /// Minimum delay between the next anti-entropy push/pull and the one after it.
     wait: Duration,
 }
 
@@ -40,7 +40,8 @@ impl AntiEntropyBackoff {
         true
     }
 
-    /// Resets the backoff after an exchange delivered updates, because another exchange may deliver more.
+    /// Resets the backoff after a push/pull has delivered missed updates, because another push/pull may
+    /// deliver more.
     pub fn helped(&mut self, config: &Config, now: Instant) {
         self.wait = shortest_pause(config);
         self.next = self.next.min(now + self.wait);

@@ -31,11 +31,11 @@ use crate::membership::{Member, MemberMap, MemberState, View};
 use crate::wire::state::OwnBytes;
 use crate::wire::{Wire, WireError};
 
-/// Target number of members per digest bucket. Buckets hold more members once their number reaches
-/// [`MAX_BUCKETS`].
+/// Target number of members per bucket in the summary of a member table. Once the number of buckets reaches
+/// [`MAX_BUCKETS`], each bucket holds more members than this.
 const MEMBERS_PER_BUCKET: usize = 32;
 
-/// Maximum number of buckets, which limits the summary to 4 KiB.
+/// Maximum number of buckets in the summary of a member table. This limits the summary to 4 KiB.
 const MAX_BUCKETS: usize = 1024;
 
 /// Approximate maximum number of dead members whose records are requested in one exchange.
@@ -75,8 +75,9 @@ pub fn compare(members: &MemberMap, summary: &[u8]) -> Result<Bytes, WireError> 
     Ok(head.chain(marks.into_iter().flat_map(u64::to_le_bytes)).collect())
 }
 
-/// Evaluates a peer's [comparison](compare). Returns the local records that differ, and the list of records
-/// to request from the peer as 4-byte name hashes.
+/// Evaluates a peer's [comparison](compare) of the two member tables. Returns the local member records that
+/// differ from the peer's, and a list of the records to request from the peer. The list identifies each
+/// record by the 4-byte hash of the member's name.
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if `comparison` is invalid.
@@ -108,7 +109,7 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
     Ok((records(view, own.into_iter()), wanted.into_iter().flat_map(u32::to_le_bytes).collect()))
 }
 
-/// Returns the records, in any state, that a peer has [requested](find).
+/// Returns the member records that a peer has [requested](find), regardless of each member's state.
 pub fn wanted(view: &View, names: &[u8]) -> OwnBytes {
     let (names, _) = names.as_chunks();
     let is_wanted = |member: &&Arc<Member>| {
@@ -176,7 +177,7 @@ fn name_of(mark: u64) -> u32 {
     (mark >> 32) as u32
 }
 
-/// An unkeyed hash, which is the same on all nodes.
+/// Hashes `bytes` without a secret key, so that all nodes compute the same value.
 fn hash(bytes: &[u8]) -> u32 {
     let mut hasher = SipHasher13::new();
     hasher.write(bytes);

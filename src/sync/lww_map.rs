@@ -35,20 +35,21 @@ pub const OVERHEAD: usize = 16;
 /// entries causes about 50 entries to be transferred.
 const BUCKETS: usize = 2048;
 
-/// The map size, in bytes, at which the map starts to cache its per-bucket hash sums (16 KiB). Smaller maps
-/// compute the sums on demand. The cache is freed when the map shrinks below half of this size.
+/// The map size, in bytes, from which the map caches the sum of the write hashes in each bucket. The cache
+/// takes 16 KiB. Smaller maps compute the sums on demand. The cache is freed when the map shrinks below half
+/// of this size.
 const CACHE_SUMS_FROM: usize = 64 << 10;
 
-/// Bounds the time spent building one page. The scan stops after it has visited this many times the page size
-/// in bytes, even if the page is not full.
+/// Limits the time spent collecting one page of writes for another replica. The scan of the map stops once
+/// the entries it has visited total this multiple of the page size, even if the page is not full.
 const SCAN_FACTOR: usize = 8;
 
 /// A timestamped value. If two versions conflict, the greater version wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Version {
-    /// Microseconds since the Unix epoch.
+    /// The time of the write, in microseconds since the Unix epoch.
     time: u64,
-    /// `None` in a tombstone.
+    /// The value that was written, or `None` if the write is a removal (a tombstone).
     value: Option<EcoBytes>,
 }
 
@@ -177,7 +178,8 @@ pub struct Page {
 #[derive(Clone, Debug, Default)]
 pub struct LwwMap {
     entries: Table,
-    /// An index by timestamp. It contains all tombstones, and also all values if `indexes_values` is set.
+    /// An index of the map's entries by timestamp. It always contains the tombstones. If `indexes_values` is
+    /// set, it also contains the entries that have a value.
     by_time: BTreeSet<(u64, EcoBytes)>,
     indexes_values: bool,
     /// The expiry cutoff. Writes with an earlier timestamp have been dropped and are rejected.
@@ -200,7 +202,8 @@ struct Totals {
     usage: Usage,
     tombstones: usize,
     checksum: u64,
-    /// The sum of the hashes in each of [`BUCKETS`] buckets. Empty in a small map.
+    /// The sum of the write hashes in each of the [`BUCKETS`] buckets. The vector is empty if the map is too
+    /// small to cache these sums.
     sums: Vec<u64>,
 }
 
@@ -223,9 +226,11 @@ impl Totals {
 }
 
 impl LwwMap {
-    /// Creates an empty map that indexes all writes by time, so that [`expire_writes`](Self::expire_writes)
-    /// and the `_since` methods visit only old writes. Use it for maps with a TTL. The default map
-    /// indexes only tombstones, and scans all entries in those methods.
+    /// Creates an empty map that indexes all writes by time. Use it for maps with a TTL.
+    ///
+    /// The index lets [`expire_writes`](Self::expire_writes) and the methods whose names end in `_since`
+    /// visit only the old writes. A map created with `default` indexes only tombstones, so these methods must
+    /// scan all of its entries.
     pub fn expiring() -> Self {
         Self { indexes_values: true, ..Self::default() }
     }
@@ -273,7 +278,8 @@ impl LwwMap {
         self.totals.usage.memory(self.indexes_values)
     }
 
-    /// Returns the expiry cutoff. This replica has dropped all older writes and rejects any that arrive.
+    /// Returns the expiry cutoff, in microseconds since the Unix epoch. This replica has dropped all writes
+    /// older than the cutoff, and rejects such writes if they arrive again.
     pub fn expired_before(&self) -> u64 {
         self.expired_before
     }
@@ -286,8 +292,8 @@ impl LwwMap {
 
     /// Creates a write at time `now`, without [applying](Self::apply) it.
     ///
-    /// The timestamp is raised if necessary, so that the write overrides the key's current entry even if that
-    /// entry came from a clock that runs ahead. The timestamp is never below
+    /// The new write must override the key's current entry, even if that entry came from a node whose clock
+    /// runs ahead. Its timestamp is therefore raised above `now` if necessary. The timestamp is never below
     /// [`expired_before`](Self::expired_before).
     pub fn write(&self, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
         match self.entries.get(key) {
@@ -439,8 +445,8 @@ impl LwwMap {
             .fold(self.checksum(), |sum, (key, version)| sum.wrapping_sub(version.hash(key)))
     }
 
-    /// Returns a digest with at most `max` buckets. A small map uses fewer buckets, because sending a long
-    /// digest would take more bytes than sending the extra entries.
+    /// Returns a digest of the map with at most `max` buckets. A small map uses fewer buckets, because a
+    /// longer digest would cost more bytes than it saves in transferred entries.
     pub fn digest(&self, max: usize) -> Digest {
         self.digest_since(0, max)
     }
@@ -452,7 +458,8 @@ impl LwwMap {
         Digest(self.sums_since(since, wanted.min(1 << max.clamp(1, BUCKETS).ilog2())))
     }
 
-    /// Returns the sums for `count` buckets. `count` must be a power of two and at most [`BUCKETS`].
+    /// Divides the writes into `count` buckets and returns the sum of the write hashes in each. `count` must
+    /// be a power of two and at most [`BUCKETS`].
     fn sums(&self, count: usize) -> Vec<u64> {
         let mut sums = vec![0_u64; count];
         if self.totals.sums.is_empty() {
@@ -470,8 +477,8 @@ impl LwwMap {
         sums
     }
 
-    /// Returns the next page of writes from the buckets that differ from another replica's digest, starting
-    /// after the key `after`.
+    /// Returns the next page of writes that another replica may be missing, starting after the key `after`. A
+    /// write is included if its bucket differs from the same bucket in that replica's digest, `other`.
     ///
     /// A page holds at most `max` bytes, or a single larger write. A digest with an invalid bucket count is
     /// treated as differing in all buckets.

@@ -39,9 +39,11 @@ pub struct MapFile {
     pub last_sync: u64,
     /// The creation time of the oldest replica from which this replica has received its entries.
     pub origin: u64,
-    /// Set if the replica was restored from a file older than the tombstone retention. The first value is the
-    /// last sync time of that file. Writes older than the second value are provisional, which means that they
-    /// are dropped if a more recent replica lacks their keys.
+    /// Set if the replica was restored from a file that was older than the retention time of tombstones, so
+    /// that it may have missed removals.
+    ///
+    /// The first value is the time at which the replica in that file was last in sync. Writes older than the
+    /// second value are provisional: they are dropped if a more recent replica lacks their keys.
     pub gap: Option<(u64, u64)>,
     /// All values and tombstones.
     pub writes: Vec<Write>,
@@ -128,7 +130,7 @@ fn put_option<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<
     }
 }
 
-/// The unread part of the contents. Each method returns `None` for malformed input.
+/// A reader over the remaining bytes of a map file. Each method returns `None` for malformed input.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {

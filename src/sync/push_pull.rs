@@ -21,7 +21,7 @@ pub struct OwnState {
 
 #[derive(Debug)]
 struct EncodedState {
-    /// Version of the table that was encoded.
+    /// Version of the member table from which the cached state was encoded.
     version: u64,
     /// The time at which this encoding becomes stale, because a dead or departed member must then be omitted
     /// from it.
@@ -30,8 +30,8 @@ struct EncodedState {
 }
 
 impl OwnState {
-    /// Returns the encoded state with all known members. For HashiCorp's wire format, use [`OwnState::at`]
-    /// instead.
+    /// Returns this node's encoded push/pull state, which includes all known members. For HashiCorp's wire
+    /// format, use [`OwnState::at`] instead.
     pub fn get(&mut self, members: &Members, join: bool) -> OwnBytes {
         // No member can have expired by the node's own start time.
         self.at(members, join, members.local().since)
@@ -52,7 +52,7 @@ impl OwnState {
         own
     }
 
-    /// Frees the cached encoding, because the next exchange may be a long time away.
+    /// Frees the cached push/pull state, because it may not be needed again for a long time.
     pub fn forget(&mut self) {
         self.cached = None;
     }
@@ -61,8 +61,9 @@ impl OwnState {
 /// Returns the time after which a dead or departed `member` must be omitted from the push/pull state, or
 /// `None` if there is no such limit.
 ///
-/// The limit applies to HashiCorp's memberlist, which has forgotten the member's death by then. It would
-/// treat the record as a new update, and declare dead any member that has since rejoined under that name.
+/// The limit is needed for peers that run HashiCorp's memberlist, which forget the member's death by that
+/// time. Such a peer would treat the record as a new update. If a node had since rejoined under the same
+/// name, the peer would declare it dead.
 fn included_until(member: &Member, config: &Config) -> Option<Instant> {
     let forgets = config.wire.forgets_the_dead_early() && member.state.is_gone();
     forgets.then(|| member.since + config.gossip_to_the_dead_time)
@@ -132,11 +133,11 @@ pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     if taken { Err(Refusal::NameTaken) } else { Ok(()) }
 }
 
-/// Checks that the peer's cluster would accept the local node's name.
+/// Checks that the local node's name is not already in use in the peer's cluster.
 ///
 /// # Errors
-/// Returns [`Refusal::NameTaken`] if the peer's state lists another instance with that name as present at a
-/// different address.
+/// Returns [`Refusal::NameTaken`] if the peer's state lists another alive or suspect instance with that name
+/// at a different address.
 pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
     for Remembered { alive, state } in peer.namesakes() {
         let (run, own) = (alive.id.run(), local.id.run());
@@ -149,14 +150,15 @@ pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
 }
 
 /// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer to
-/// request the [remaining members](rest).
+/// request the [members that are not in the list](rest).
 pub fn known(view: &View) -> Bytes {
     let mut known: Vec<u32> = view.members().fingerprinted().map(|(fingerprint, _)| fingerprint).collect();
     known.sort_unstable();
     known.into_iter().flat_map(u32::to_le_bytes).collect()
 }
 
-/// Returns this node's state, omitting the members in a peer's list of [known fingerprints](known).
+/// Returns this node's push/pull state without the members that a peer already knows. `known` is the peer's
+/// list of [member fingerprints](known).
 pub fn rest(members: &Members, known: &[u8]) -> OwnBytes {
     let known: Vec<u32> = known.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
     // An unsorted list is harmless: the peer merely receives members that it already knows.

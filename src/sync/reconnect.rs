@@ -37,8 +37,9 @@ old_names!(sync::reconnect);
 /// would keep sending packets to a single dead host for days.
 const NODES_PER_TARGET: usize = 20;
 
-/// The length of the cycle of reconnection attempts. In each cycle, one attempt opens a stream instead of
-/// sending a ping, and another attempt contacts a missing seed, if there is one.
+/// Number of reconnection attempts in one cycle. One attempt in each cycle opens a stream instead of sending
+/// a ping. Another attempt in each cycle contacts a seed address at which no live member is known, if there
+/// is such an address.
 const ATTEMPT_CYCLE: u32 = 4;
 
 /// Maximum number of recently failed members that get priority for reconnection attempts. They are contacted
@@ -77,13 +78,14 @@ pub struct ReconnectAttempt {
     pub addr: SocketAddr,
     /// How to contact the target.
     pub way: ReconnectMethod,
-    /// The delay before the push/pull. The push/pull is skipped if the target has returned by then.
+    /// How long to wait after reaching the target before starting a push/pull with it. The push/pull is
+    /// skipped if the target has rejoined the cluster by then.
     pub pause: Duration,
 }
 
 impl ReconnectAttempt {
-    /// Returns `true` if this reconnection attempt can be cancelled, because its target is not missing any
-    /// more or the local node has left.
+    /// Returns `true` if this reconnection attempt can be cancelled. That is the case if its target is not
+    /// missing from the cluster any more, or if the local node has left.
     pub fn is_over(&self, view: &View) -> bool {
         let back = match &self.whom {
             ReconnectTarget::Member(name) => {
@@ -105,7 +107,8 @@ pub struct Reconnect {
     /// The members that were most recently declared dead. This list and `rest` may include members that have
     /// since returned.
     latest: Vec<Name>,
-    /// All members that were dead when the list was built. Consumed from the end.
+    /// The dead members that remain to be contacted in the current pass over all dead members. The list is
+    /// built at the start of the pass, and members are taken from its end.
     rest: Vec<Name>,
     /// The members that were last found at seed addresses, cached to avoid scanning the member table.
     at_seeds: Vec<Name>,
@@ -199,10 +202,10 @@ impl Reconnect {
         Some(ReconnectAttempt { whom: ReconnectTarget::Member(name), addr, way, pause })
     }
 
-    /// Returns the next dead member to try.
+    /// Returns the dead member that the next reconnection attempt should contact.
     ///
-    /// Attempts alternate between recently dead members and a shuffled pass over all dead members. Every dead
-    /// member is therefore tried eventually, even if new deaths keep occurring.
+    /// Attempts alternate between two lists: the members that died recently, and all dead members in shuffled
+    /// order. Every dead member is therefore tried eventually, even if new deaths keep occurring.
     fn next_dead(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
         let is_missing =
             |member: &&Arc<Member>| member.state == MemberState::Dead && !view.is_on_probation(member.name());

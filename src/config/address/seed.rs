@@ -86,8 +86,8 @@ fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
     if port == Some(0) { Err("the port must not be 0".into()) } else { Ok(Seed(Address { host, port })) }
 }
 
-/// Returns whether the text after a slash is a suffix of an address, as in `10.0.0.0/8` and
-/// `10.0.0.1:7946/tcp`, rather than an address that follows a node name.
+/// Returns whether the text after a slash in a seed is a prefix length or protocol, as in `10.0.0.0/8` and
+/// `10.0.0.1:7946/tcp`. Otherwise, the slash separates a node name from an address.
 fn is_address_suffix(address: &str, rest: &str) -> bool {
     rest.is_empty()
         || is_digits(rest)

@@ -27,8 +27,8 @@ pub enum Action {
         messages: SmallVec<[Message; 1]>,
         /// Whether membership updates may be piggybacked.
         piggyback: Piggyback,
-        /// The sequence number to report back to the detector if the packet cannot be sent. Set only for
-        /// pings whose send failure the detector needs to know about.
+        /// If the packet cannot be sent, the caller should report this sequence number to the failure
+        /// detector. `None` if the detector does not need to know about a failure.
         report: Option<u32>,
     },
     /// Send a ping over a stream, and report whether it was acknowledged before the deadline.
@@ -46,9 +46,9 @@ pub enum Action {
     Accuse {
         /// The member to suspect.
         id: NodeId,
-        /// The incarnation that was probed.
+        /// The member's incarnation at the time of the failed probe.
         incarnation: u32,
-        /// The result of the probe.
+        /// The details of the failed probe, which serve as evidence for the suspicion.
         evidence: Evidence,
     },
     /// A member acknowledged a direct probe within the probe timeout.
@@ -77,13 +77,14 @@ pub enum Action {
     Unanswered {
         /// The sequence number of the ping.
         seq: u32,
-        /// The cause of the failure.
+        /// The reason why the ping failed.
         why: PingFailure,
     },
     /// A node that tried to join under an existing member's name has responded to a ping, so it is known to
     /// be running.
     Found {
-        /// The most recent alive message from the node that wants the name.
+        /// The most recent alive message from the node that is trying to join under the existing member's
+        /// name.
         alive: Box<Alive>,
     },
     /// A member responded over a stream but not over UDP, which suggests that UDP is blocked or lossy.
@@ -116,7 +117,7 @@ pub enum StreamPingOutcome {
     Answered,
     /// The host refused the connection because nothing is listening on the port.
     Refused,
-    /// The response was missing or invalid.
+    /// The response to the ping was missing or invalid.
     Silent,
 }
 
@@ -156,8 +157,8 @@ reasons! {
         TooManyRelaysOfSource "too_many_relays_of_source",
         /// The sender of the indirect ping is not a member at its known address. The sender receives a nack.
         UnknownAsker "unknown_asker",
-        /// Responding would send more bytes than the received datagram allows. This limit prevents
-        /// amplification attacks.
+        /// The response would exceed the byte budget for the received datagram, which depends on the
+        /// datagram's size. This limit prevents amplification attacks.
         TooMuchAsked "too_much_asked",
         /// The per-second limit on pings from unknown senders was reached.
         TooManyStrangers "too_many_strangers",

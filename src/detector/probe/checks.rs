@@ -42,11 +42,12 @@ enum CheckTarget {
     Claimant(Arc<Member>),
 }
 
-/// The step that a check performs when its timer expires.
+/// The step that a liveness check performs when its timer expires.
 #[derive(Clone, Debug)]
 enum CheckStep {
     Ping,
-    /// Connect to the target. Holds the ping's sequence number and target.
+    /// Open a connection to the member that is being checked. The fields are the ping's sequence number and
+    /// that member.
     Dial(u32, Arc<Member>),
     End(u32, Arc<Member>),
 }
@@ -91,13 +92,13 @@ impl LivenessChecks {
         }
     }
 
-    /// Removes and returns a check that is due.
+    /// Removes and returns a liveness check whose next step is due.
     fn next(&mut self, now: Instant) -> Option<LivenessCheck> {
         let place = self.0.iter().position(|check| check.due <= now)?;
         Some(self.0.swap_remove(place))
     }
 
-    /// Removes and returns the check with this sequence number.
+    /// Removes and returns the liveness check whose ping has this sequence number.
     fn end(&mut self, seq: u32) -> Option<LivenessCheck> {
         let has_seq = |check: &LivenessCheck| matches!(check.step, CheckStep::Dial(n, _) | CheckStep::End(n, _) if n == seq);
         let place = self.0.iter().position(has_seq)?;

@@ -26,8 +26,9 @@ use crate::membership::{Evidence, Member, MemberState, View};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, Suspect};
 
-/// How late the nack timer may fire before this node assumes that it was itself stalled. After such a stall,
-/// a connection attempt that is still pending does not prove that the target's host is unreachable.
+/// Maximum delay with which the nack timer may fire. If the timer fires later, this node assumes that it was
+/// itself stalled. After such a stall, a connection attempt that is still pending does not prove that the
+/// target's host is unreachable.
 const MAX_NACK_LATENESS: Duration = Duration::from_millis(50);
 
 /// A ping that this node sends on behalf of a peer that requested an indirect ping.
@@ -37,17 +38,18 @@ struct RelayedPing {
     requester_run: u64,
     requester_seq: u32,
     target: Arc<Member>,
-    /// The time when the nack is due. Set only while the connection to the target is pending.
+    /// The time at which a nack must be sent to the peer that requested the ping. Set only while a connection
+    /// attempt to the ping's target is pending.
     dialling: Option<Instant>,
-    /// Whether the requester's protocol version can understand a report that the target's host is
-    /// unreachable.
+    /// Whether the peer that requested the ping supports reports that the target's host is unreachable. This
+    /// depends on the peer's protocol version.
     supports_silence_reports: bool,
     step: RelayStep,
     expires: Instant,
 }
 
 impl RelayedPing {
-    /// Creates an action that sends `messages` to the requester.
+    /// Creates an action that sends `messages` to the peer that requested the indirect ping.
     fn answer(&self, messages: SmallVec<[Message; 1]>) -> Action {
         let (to, run) = (self.requester, self.requester_run);
         Action::Send { to, run, messages, piggyback: Piggyback::Yes, report: None }
@@ -57,11 +59,11 @@ impl RelayedPing {
         Message::Nack(Nack { seq: self.requester_seq })
     }
 
-    /// Builds the response that the requester receives when the target has not acknowledged in time. The
-    /// response is a nack, plus a report if the target's host is unreachable.
+    /// Builds the response to an indirect ping request whose target has not sent an ack in time. The response
+    /// is a nack. If the target's host is unreachable, the response also includes a report of that fact.
     ///
-    /// The report is omitted if this node was stalled, because the connection may have been established in
-    /// the meantime.
+    /// The report is omitted if this node was stalled, because its connection to the target may have been
+    /// established during the stall.
     fn unanswered(&self, local: &Member, can_confirm: bool, now: Instant) -> Action {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
         let in_time = self.dialling.is_some_and(|due| now <= due + MAX_NACK_LATENESS);
@@ -73,22 +75,23 @@ impl RelayedPing {
     }
 }
 
-/// The next step for a relayed ping that has not been acknowledged.
+/// The next step for an unacknowledged ping that this node sent on behalf of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayStep {
-    /// Connect to the target to find out whether it refuses connections, then send a nack at the given time.
+    /// Connect to the ping's target to find out whether it refuses connections. Then send a nack to the
+    /// requesting peer at the given time.
     Dial(Instant),
-    /// Send a nack.
+    /// Send a nack to the peer that requested the ping.
     Nack,
     /// Wait for the relayed ping to expire.
     End,
 }
 
-/// The relayed pings in flight, by sequence number.
+/// The pings that this node has in flight on behalf of peers, keyed by sequence number.
 #[derive(Debug, Default)]
 pub(super) struct RelayedPings {
     all: BTreeMap<u32, RelayedPing>,
-    /// Number of relayed pings in flight per requester.
+    /// Number of pings in flight for each requesting peer, keyed by the peer's address.
     of: BTreeMap<SocketAddr, usize>,
     timers: TimerQueue<u32>,
 }
@@ -109,7 +112,8 @@ impl RelayedPings {
         self.timers.set(seq, due);
     }
 
-    /// Records that the connection attempt has succeeded or failed.
+    /// Records that the connection attempt for the relayed ping `seq` has finished, whether or not it
+    /// succeeded.
     pub(super) fn connected(&mut self, seq: u32) {
         if let Some(relay) = self.all.get_mut(&seq) {
             relay.dialling = None;
@@ -128,14 +132,15 @@ impl RelayedPings {
         Some(relay)
     }
 
-    /// Forwards the target's ack to the requester.
+    /// Handles the ack for the relayed ping `seq`. Returns the action that forwards the ack to the peer that
+    /// requested the ping.
     pub(super) fn answered(&mut self, seq: u32) -> Option<Action> {
         let relay = self.end(seq)?;
         Some(relay.answer(smallvec![Message::Ack(Ack::bare(relay.requester_seq))]))
     }
 
-    /// Handles the target's refusal of a connection. The returned actions send a nack and a suspect message
-    /// to the requester, and make this node suspect the target too.
+    /// Handles a refused connection to the target of a relayed ping. The returned actions send a nack and a
+    /// suspect message to the peer that requested the ping. They also make this node suspect the target.
     pub(super) fn refused(&mut self, seq: u32, local: &Member) -> Option<Actions> {
         let relay = self.end(seq)?;
         let suspect = Suspect::of(&relay.target, local.id.shared_name(), Evidence::Refused);

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::membership::NodeId;
 
-/// Maximum number of late pings to remember.
+/// Maximum number of timed-out pings that are remembered in case their acks arrive late.
 const MAX_LATE_PINGS: usize = 16;
 
 /// A ping that had not been acknowledged directly when its probe round ended. Its ack may still arrive.

@@ -15,11 +15,13 @@ use crate::membership::{Member, MemberState, Name, View};
 /// Schedules probes of suspects that peers may already have declared dead.
 #[derive(Debug, Default)]
 pub(super) struct MissedVerdicts {
-    /// Whether the next neighbour probe should target a suspect instead.
+    /// Whether the next neighbour probe should target a suspected member instead of the ring neighbour.
     is_due: bool,
-    /// The start time of the most recently probed suspicion, and the name of its suspect. Suspicions are
-    /// probed oldest first and only once each, because the digest mismatch that triggers these probes may be
-    /// permanent.
+    /// Identifies the suspicion that was most recently checked by a probe: its start time and the name of the
+    /// suspected member.
+    ///
+    /// Suspicions are checked oldest first. Each is checked only once, because the mismatch of membership
+    /// digests that triggers these probes may be permanent.
     last: Option<(Instant, Name)>,
 }
 
@@ -32,7 +34,7 @@ impl MissedVerdicts {
         suspects.filter(|m| Some((m.since, m.name())) > last).min_by_key(|m| (m.since, m.name()))
     }
 
-    /// Returns the suspect to probe in place of the neighbour, if any.
+    /// Returns the suspected member that should be probed instead of the ring neighbour, if any.
     pub(super) fn take(&mut self, view: &View) -> Option<Arc<Member>> {
         let suspect = std::mem::take(&mut self.is_due).then(|| self.next(view))??;
         self.last = Some((suspect.since, suspect.id.shared_name().clone()));

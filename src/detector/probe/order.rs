@@ -17,7 +17,7 @@ pub(super) struct ProbeOrder {
 }
 
 impl ProbeOrder {
-    /// Inserts a new member at a random position, so that it is probed soon.
+    /// Inserts a new member at a random position in the probe order, so that the member is probed soon.
     pub(super) fn insert(&mut self, mark: u32, members: usize, rng: &mut impl Rng) {
         // Bound the length, because member churn leaves stale entries until the next shuffle.
         if self.marks.len() < 2 * members + 16 {
@@ -30,8 +30,9 @@ impl ProbeOrder {
         }
     }
 
-    /// Returns the next member to probe. Eligible members are alive, suspect, or waiting for flap damping to
-    /// readmit them. Once every member has been probed, shuffles the members of `view` into a new order.
+    /// Returns the next member to probe. A member is eligible if it is alive or suspect, or if flap damping
+    /// is delaying its return to the cluster. Once every member has been probed, the members of `view` are
+    /// shuffled into a new order.
     pub(super) fn next(&mut self, view: &View, rng: &mut impl Rng) -> Option<Arc<Member>> {
         // A push/pull can add hundreds of members without calling `insert`. Start a new pass so that they are
         // probed soon.

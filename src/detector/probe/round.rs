@@ -16,9 +16,9 @@ use crate::wire::message::{IndirectPing, Message, Ping, Suspect};
 /// this time.
 const SLOW_ACK_RTT_FACTOR: u32 = 3;
 
-/// Minimum ack timeout, as a multiple of the median round-trip time. Without this floor, a short burst of
-/// work on an overloaded CPU would fail many pings together, and the follow-up work would sustain the
-/// overload.
+/// Minimum ack timeout, as a multiple of the median round-trip time. Without this minimum, a short burst of
+/// work on an overloaded CPU would make many pings time out together. Handling those timeouts would then
+/// prolong the overload.
 const MIN_ACK_RTT_FACTOR: u32 = 8;
 
 #[derive(Debug)]
@@ -31,12 +31,12 @@ pub(super) struct ProbeRound {
     pub(super) helpers: SmallVec<[Helper; 4]>,
     pub(super) direct: bool,
     pub(super) refused: bool,
-    /// Whether a connection attempt to the target is pending.
+    /// Whether a connection attempt to the probed member is pending.
     pub(super) dialling: bool,
 }
 
 impl ProbeRound {
-    /// Returns the time of the round's next step.
+    /// Returns the time at which the next step of this probe round is due.
     pub(super) fn due(&self) -> Instant {
         match self.phase {
             ProbePhase::Direct(until) => until.min(self.deadline),
@@ -47,10 +47,10 @@ impl ProbeRound {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProbePhase {
-    /// Waiting for the direct ack until the given time.
+    /// The probe round is waiting for the ack to its direct ping until the given time.
     Direct(Instant),
-    /// Waiting for a direct or indirect ack until the round's deadline. At the given time, if any, the
-    /// request is resent to helpers that have not responded.
+    /// The probe round is waiting for a direct or indirect ack until its deadline. If a time is given, the
+    /// indirect ping request is resent at that time to the peers that have not responded to it.
     Indirect(Option<Instant>),
 }
 
@@ -59,12 +59,13 @@ pub(super) struct Helper {
     pub(super) member: Arc<Member>,
     pub(super) seq: u32,
     pub(super) nacked: bool,
-    /// Whether this helper reported the target's host as unreachable.
+    /// Whether this peer, which was asked to ping the probe's target, reported that the target's host is
+    /// unreachable.
     pub(super) found_silence: bool,
 }
 
 impl Helper {
-    /// Builds the request that asks this helper to ping `target` on behalf of `requester`.
+    /// Builds the request that asks this peer to ping `target` on behalf of `requester`.
     fn request(&self, target: &Member, requester: &NodeId) -> Action {
         let (seq, addr) = (self.seq, target.addr);
         let request = IndirectPing { seq, target: target.id.clone(), addr, from: requester.clone() };
@@ -132,8 +133,7 @@ impl Detector {
     /// Returns an extended ack timeout if most acks are slow, or `None` otherwise.
     ///
     /// Without the extension, an overloaded cluster would suspect healthy members and create even more load.
-    /// The timeout never exceeds half of the longest possible probe round, which is the round at the worst
-    /// health score.
+    /// The timeout is capped at half the duration that a probe round has when local health is at its worst.
     fn slow_ack_timeout(&self) -> Option<Duration> {
         let longest = self.config.probe_interval * self.config.awareness_max_multiplier;
         let slow_ack_timeout = (SLOW_ACK_RTT_FACTOR * self.usual_round_trip()).min(longest / 2);
@@ -199,8 +199,8 @@ impl Detector {
         self.rounds[kind as usize] = Some(round);
     }
 
-    /// Resends the indirect ping request to the helpers that have not responded at all, in case a packet was
-    /// lost.
+    /// Resends the indirect ping request to each peer that has sent neither an ack nor a nack, in case a
+    /// packet was lost.
     pub(super) fn repeat_indirect_pings(&mut self, kind: ProbeKind, view: &View, actions: &mut Actions) {
         let Some(round) = &mut self.rounds[kind as usize] else { return };
         round.phase = ProbePhase::Indirect(None);

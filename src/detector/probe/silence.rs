@@ -25,8 +25,8 @@ use crate::wire::message::Suspect;
 /// unreachable.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
 
-/// Loss history of the recent direct pings to live members, one bit per ping. A bit is set if the probe fell
-/// back to indirect pings although the member was alive.
+/// The packet loss history of recent direct pings, with one bit per ping. A set bit means that the target was
+/// alive, but the probe had to fall back to indirect pings.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecentLosses(u16);
 
@@ -35,8 +35,8 @@ impl RecentLosses {
         self.0 = self.0 << 1 | u16::from(lost);
     }
 
-    /// Records a failed probe round as packet loss, unless every helper sent a nack. Nacks from all helpers
-    /// show that the network works and that the target has failed.
+    /// Records a failed probe round as packet loss, unless every peer that was asked for an indirect ping
+    /// sent a nack. If all of those peers sent a nack, the network works and the probed member has failed.
     pub(super) fn note_failed(&mut self, all_nacked: bool) {
         if !all_nacked {
             self.note(true);
@@ -50,8 +50,12 @@ impl RecentLosses {
 }
 
 impl Detector {
-    /// Returns `true` if this node may report a host as unreachable. This requires good local health, few
-    /// recent losses, and a round-trip time well below the time allowed for a connection attempt.
+    /// Returns `true` if this node is reliable enough to report a host as unreachable. All of the following
+    /// must hold:
+    ///
+    /// - The node is healthy.
+    /// - Few of its recent pings were lost.
+    /// - The round-trip time is well below the time allowed for a connection attempt.
     pub(super) fn can_confirm(&self) -> bool {
         let dial = self.config.nack_delay() * 3 / 4;
         self.config.early_verdicts
@@ -78,14 +82,15 @@ impl Detector {
         }
     }
 
-    /// Returns `true` if `report` comes from a helper in a current round and reports the target's host as
-    /// unreachable.
+    /// Returns `true` if `report` states that the target of a current probe round has an unreachable host.
+    /// The report must come from a peer that was asked to ping that target.
     pub fn expects_report(&self, report: &Suspect, from: SocketAddr) -> bool {
         report.evidence == Evidence::Silent { helpers: 0 }
             && self.rounds.iter().flatten().any(|round| round.helper(report, from).is_some())
     }
 
-    /// Handles a helper's report of an unreachable host. The round ends once every helper has reported.
+    /// Handles a peer's report that the host of a probed member is unreachable. The probe round ends once all
+    /// peers that were asked to ping the member have sent such a report.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if the report does not belong to a current round.
@@ -106,7 +111,8 @@ impl Detector {
         Ok(())
     }
 
-    /// Returns the evidence for a failed round if this node and all its helpers found the host unreachable.
+    /// Returns evidence that the probed member's host is unreachable. Returns `None` unless both this node
+    /// and all peers that it asked to ping the member failed to reach the host.
     pub(super) fn silence(&self, round: &ProbeRound) -> Option<Evidence> {
         let helpers = round.helpers.len() as u8;
         (self.can_confirm() && round.found_silence()).then_some(Evidence::Silent { helpers })
@@ -114,7 +120,8 @@ impl Detector {
 }
 
 impl ProbeRound {
-    /// Returns the index of the helper that sent `report`, if the report is about this round's target.
+    /// Finds the sender of `report` among the peers that were asked for an indirect ping, and returns its
+    /// index. Returns `None` if the report is not about the target of this probe round.
     fn helper(&self, report: &Suspect, from: SocketAddr) -> Option<usize> {
         let is_match = |helper: &super::round::Helper| {
             helper.member.addr == from && *helper.member.id.shared_name() == report.from

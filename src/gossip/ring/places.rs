@@ -9,22 +9,23 @@ use std::sync::Arc;
 use super::place;
 use crate::membership::{Member, MemberMap, View};
 
-/// Maximum number of membership changes to apply incrementally. Beyond this limit it is faster to rebuild the
-/// list, because each change moves half of its entries on average.
+/// Maximum number of membership changes that are applied incrementally to the sorted list of members. Beyond
+/// this limit, rebuilding the list is faster, because each change moves half of the list's entries on
+/// average.
 const MAX_CHANGES: usize = 128;
 
 /// A subset of a view's peers, sorted by ring position.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     list: Vec<(u64, Arc<Member>)>,
-    /// The member map that the list was built from. Kept only if the map is large enough to justify the
-    /// memory.
+    /// The member map from which the sorted list of members was built. It is kept to allow incremental
+    /// updates, but only if the map is large enough to justify the memory.
     of: Option<MemberMap>,
 }
 
 impl Places {
-    /// Updates the list so that it contains the peers in `view` that satisfy `wanted`. The caller must pass
-    /// the same predicate on every call.
+    /// Updates this list of members so that it contains the peers in `view` that satisfy `wanted`. The caller
+    /// must pass the same predicate on every call.
     pub(crate) fn follow(&mut self, view: &View, wanted: impl Fn(&Member) -> bool) {
         let is_listed = |member: &&Arc<Member>| member.name() != view.local().name() && wanted(member);
         let (old, new) = (self.of.take(), view.members());
@@ -41,14 +42,14 @@ impl Places {
         self.of = new.is_large().then(|| new.clone());
     }
 
-    /// Frees the list's memory if the cluster is small enough that the list is cheap to rebuild.
+    /// Frees this list of members if the cluster is small, because the list is then cheap to rebuild.
     pub(crate) fn free_if_small(&mut self) {
         if self.of.is_none() {
             self.list = Vec::new();
         }
     }
 
-    /// Returns the number of members with a position below `place`.
+    /// Returns the number of members whose ring position is below `place`.
     pub(crate) fn rank(&self, place: u64) -> usize {
         self.list.partition_point(|(at, _)| *at < place)
     }

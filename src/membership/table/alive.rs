@@ -101,11 +101,11 @@ impl Members {
         Ok(())
     }
 
-    /// Inserts a previously unknown member from a peer's push/pull state. This is a fast path with the same
-    /// effect as deciding on the message and applying the decision.
+    /// Inserts a previously unknown member from a peer's push/pull state. This is a fast path that has the
+    /// same effect as handling the alive message `m` in the usual way.
     ///
-    /// Returns the event's revision and the new record, or `None` if the message must go through
-    /// [`Members::alive`].
+    /// Returns the revision of the resulting join event and the new member record. Returns `None` if the fast
+    /// path does not apply, in which case the caller must pass the message to [`Members::alive`].
     pub fn learn(&mut self, m: &Alive, now: Instant) -> Option<(u64, Arc<Member>)> {
         let m = self.with_valid_address(m).ok()?;
         let is_new = m.id.name() != self.local.name()
@@ -149,8 +149,9 @@ impl Members {
         Bounds::new(&self.config, present).needed > 0 && self.flaps.is_relapse(id, present, now)
     }
 
-    /// Handles an alive message from a member that flap damping keeps out of the cluster (on probation). The
-    /// message is broadcast immediately, but is applied to the table only when the probation ends.
+    /// Handles an alive message from a member that is on probation, which means that flap damping is delaying
+    /// its return to the cluster. The message is broadcast immediately, but is applied to the table only when
+    /// the probation ends.
     pub(super) fn hold_on_probation(&self, m: Alive) -> RuleResult {
         if self.flaps.last_alive(&m.id).is_some_and(|last| last.incarnation >= m.incarnation) {
             return Err(UpdateDropReason::Stale);
@@ -216,8 +217,8 @@ impl Members {
         decision
     }
 
-    /// Handles an outdated alive message. If the message has the member's known address, this node replies
-    /// with its current record of the member, so that the member can refute that record.
+    /// Handles an outdated alive message. If the address in the message matches the member's known address,
+    /// this node replies with its current record of the member. The member can then refute that record.
     fn answer_outdated(&self, record: &Arc<Member>, m: &Alive, now: Instant) -> RuleResult {
         let outdated = record.id != m.id || record.state != MemberState::Alive;
         let name = record.id.shared_name().clone();

@@ -41,10 +41,11 @@ pub enum MembershipAction {
     /// Worsen the local health score. This node had to refute a suspicion, which suggests that it is
     /// responding slowly.
     LowerHealth,
-    /// Record a confirmation in the [accusation history](crate::membership::accusation::AccusationHistory).
+    /// Record in the [accusation history](crate::membership::accusation::AccusationHistory) that another node
+    /// has confirmed an accusation against a member.
     RecordConfirmation(NodeId, Accusation),
-    /// Start probing a member that has come back after being declared dead, but that flap damping has not
-    /// readmitted yet.
+    /// Start probing a member that is on probation. Such a member has come back after being declared dead,
+    /// but flap damping has not readmitted it yet.
     ProbeOnProbation(Name),
     /// Check whether an existing member is still alive, because another node is trying to join under its
     /// name.
@@ -52,7 +53,8 @@ pub enum MembershipAction {
     /// Increment the counter of suspicions that timed out with fewer confirmations than needed.
     CountDegradedSuspicion,
     /// Ping a node that is trying to join under the name of a suspect or recently dead member. If the node
-    /// responds, call [`Members::answered`], and let the node join if the name is free.
+    /// responds, the caller must call [`Members::answered`]. The node may then join if no other member uses
+    /// the name.
     ProbeClaimant(Alive),
 }
 
@@ -67,7 +69,8 @@ pub struct Effects {
     pub tell: Option<(SocketAddr, u64, Message)>,
     /// Whether this node refuted a suspicion. See [`MembershipAction::LowerHealth`].
     pub refuted: bool,
-    /// The confirmation to record. See [`MembershipAction::RecordConfirmation`].
+    /// A member and a newly confirmed accusation against it, to be recorded in the accusation history. See
+    /// [`MembershipAction::RecordConfirmation`].
     pub confirmed: Option<(NodeId, Accusation)>,
     /// Whether a suspicion timed out with too few confirmations. See
     /// [`MembershipAction::CountDegradedSuspicion`].

@@ -27,13 +27,13 @@ reasons! {
         /// The update is about a member that was replaced or removed, and is no newer than that member's
         /// tombstone.
         Tombstone "tombstone",
-        /// The incarnation is implausibly far above the known incarnation.
+        /// The incarnation in the update is implausibly far above the member's known incarnation.
         IncarnationStep "incarnation_step",
-        /// The address is not a usable unicast address.
+        /// The member address in the update is not a usable unicast address.
         Address "address",
-        /// The address is outside the allowed networks.
+        /// The member address in the update is outside the allowed networks.
         NotAllowed "not_allowed_member",
-        /// The protocol version range is invalid.
+        /// The protocol version range in the update is invalid.
         Versions "versions",
         /// The node's protocol versions are incompatible with the local node's.
         Incompatible "incompatible",
@@ -79,15 +79,15 @@ pub enum Change {
     Joined(Arc<Member>),
     /// A member changed its tags, metadata, versions or address.
     Updated {
-        /// The new record.
+        /// The member's record after the update.
         member: Arc<Member>,
-        /// The previous record.
+        /// The member's record before the update.
         before: Arc<Member>,
     },
     /// A member became suspect. This change is also reported, with [`Evidence::Silent`], when a suspect's
     /// host is found to be unreachable.
     Suspected {
-        /// The new record.
+        /// The member's record after it became suspect.
         member: Arc<Member>,
         /// The node that suspects the member, and its evidence.
         why: Accusation,
@@ -96,25 +96,25 @@ pub enum Change {
     Refuted(Arc<Member>),
     /// A member left gracefully, or an operator marked it as left.
     Left {
-        /// The new record.
+        /// The member's record after it left.
         member: Arc<Member>,
-        /// The source of the report, and its evidence.
+        /// The node that reported that the member left, and the evidence for that report.
         why: Accusation,
     },
     /// A member was declared dead.
     Dead {
-        /// The new record.
+        /// The member's record after it was declared dead.
         member: Arc<Member>,
-        /// The source of the report, and its evidence.
+        /// The node that reported the member as dead, and the evidence for that report.
         why: Accusation,
     },
     /// A dead or left member was removed from the table.
     Reaped(NodeId),
     /// Another node is trying to use the name of an existing member.
     Conflict {
-        /// The member that keeps the name.
+        /// The existing member, which keeps the contested name.
         kept: Arc<Member>,
-        /// The address of the other instance.
+        /// The address of the node that is trying to use the same name.
         other: SocketAddr,
     },
 }
@@ -137,8 +137,8 @@ pub struct Decision {
     pub(super) broadcast: Option<(Name, Message)>,
     pub(super) send: Option<(SocketAddr, u64, Message)>,
     pub(super) refuted: bool,
-    /// Whether this decision refutes a message that declared the local node dead, as opposed to merely
-    /// suspect.
+    /// Whether this decision refutes a message that declared the local node dead. `false` if the message only
+    /// declared it suspect.
     pub(super) death_refuted: bool,
     /// A peer's report that a member is dead, although the member is alive in this table.
     pub(super) unconfirmed: Option<(Name, UnconfirmedDeath)>,
@@ -165,7 +165,8 @@ impl Decision {
         self.refuted
     }
 
-    /// Suppresses the decision's broadcast if the decision does nothing except add a member.
+    /// Returns this decision without its broadcast if the decision only adds a member. Any other decision is
+    /// returned unchanged.
     #[must_use]
     pub fn without_joins(mut self) -> Self {
         if matches!(self.changes[..], [Change::Joined(_)]) {
@@ -175,7 +176,8 @@ impl Decision {
     }
 }
 
-/// The kind of rate-limited message that a decision sends, with the member name that the limit applies to.
+/// Identifies the rate limit that applies to a decision's message, by the kind of message and the name of the
+/// member concerned.
 #[derive(Debug)]
 pub(super) enum RateLimited {
     /// A report of a name conflict.

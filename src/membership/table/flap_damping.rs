@@ -43,13 +43,13 @@ const REFUTATION_WINDOW: u32 = 60;
 /// `1 / GOSSIP_DIVISOR` of the probation period has passed since the previous suspicion.
 const GOSSIP_DIVISOR: u32 = 6;
 
-/// A member is considered to be flapping only if it has refuted more than this many times as many suspicions
-/// as the average member.
+/// A member is considered to be flapping only if its number of refuted suspicions exceeds the average across
+/// members by more than this factor.
 const OUTLIER_FACTOR: usize = 4;
 
-/// If more than `1 / RELAPSE_DIVISOR` of all members are repeatedly declared dead, the network is assumed to
-/// be at fault and nobody is put on probation. However small the cluster is, a single flapping member can
-/// still be put on probation.
+/// Flap damping is suspended if more than `1 / RELAPSE_DIVISOR` of all members are repeatedly declared dead,
+/// because the network is then assumed to be at fault. A single flapping member never suspends flap damping,
+/// however small the cluster is.
 const RELAPSE_DIVISOR: usize = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -65,7 +65,8 @@ struct FlapRecord {
 #[derive(Clone, Debug)]
 struct Probation {
     alive: Box<Alive>,
-    /// Start of the probation, or the time of the most recent suspicion.
+    /// The time from which the probation period is measured. This is the start of the probation, or the time
+    /// at which the member was last suspected.
     since: Instant,
 }
 
@@ -172,8 +173,8 @@ impl FlapDamping {
         own * present.max(1) > OUTLIER_FACTOR * others
     }
 
-    /// Returns `true` if a dead member that announces its return must first go on probation. `present` is the
-    /// number of alive and suspect members.
+    /// Returns `true` if flap damping should put a returning dead member on probation instead of readmitting
+    /// it immediately. `present` is the number of alive and suspect members.
     pub(super) fn is_relapse(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let fresh = |flap: &FlapRecord| {
             let died = flap.died.filter(|_| flap.relapsed);
@@ -221,8 +222,9 @@ impl FlapDamping {
         }
     }
 
-    /// Updates the probation state after a member's record has changed. The probation is cancelled unless the
-    /// member is still dead and its deferred alive message is still newer than the record.
+    /// Cancels a member's probation if a change to its record has made the probation obsolete. The probation
+    /// continues only if the member is still dead and the alive message that is being held back is newer than
+    /// the record.
     pub(super) fn settle(&mut self, member: &Member) {
         if self.probations.contains_key(member.name()) {
             let waits = self.last_alive(&member.id).is_some_and(|alive| {

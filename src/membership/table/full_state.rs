@@ -20,8 +20,8 @@ use super::{Members, MembershipAction};
 use crate::membership::{Evidence, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Dead, Message, Remembered};
 
-/// Maximum number of leave messages to rebroadcast in one batch. The periodic push/pull delivers the
-/// remaining ones.
+/// Maximum number of leave messages to rebroadcast in one batch. The periodic push/pull delivers any leave
+/// messages beyond this limit.
 const MAX_REPEATED_LEAVES: usize = 16;
 
 impl Members {
@@ -57,11 +57,11 @@ impl Members {
         Dead { by, ..Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull) }
     }
 
-    /// If the record `new` marks a dead member as alive again, rebroadcasts the leave messages that this
-    /// member may have missed while it was considered dead.
+    /// Rebroadcasts the leave messages that a returning member may have missed while it was considered dead.
+    /// Does nothing unless the record `new` marks a dead member as alive again.
     ///
-    /// Push/pull alone may not deliver them: a partition can heal through a recently joined node, which knows
-    /// nothing about the members that left before it joined.
+    /// Push/pull alone may not deliver these messages. A partition can heal through a recently joined node,
+    /// which knows nothing about the members that left before it joined.
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
         if new.state == MemberState::Left {
             self.last_leave = self.last_leave.max(Some(new.since));
@@ -82,8 +82,8 @@ impl Members {
         }
     }
 
-    /// Returns `true` if a peer's report that `id` is dead or suspect at `incarnation` applies to a member
-    /// that this table still lists as alive.
+    /// Returns `true` if this table still lists the member `id` as alive, contrary to a peer's report that
+    /// the member is dead or suspect at `incarnation`.
     fn is_unconfirmed(&self, id: &NodeId, incarnation: u32) -> bool {
         self.members.get(id.name()).is_some_and(|record| {
             record.id == *id
@@ -102,8 +102,9 @@ impl Members {
         Ok(Decision { unconfirmed: Some((id.shared_name().clone(), death)), ..Decision::default() })
     }
 
-    /// Takes the next step for a member that a peer reported as dead: first notifies the member, and on the
-    /// next call suspects it. Returns `None` if the member has refuted the report in the meantime.
+    /// Acts on a peer's unconfirmed report that a member is dead. The first call notifies the member of the
+    /// report, and the second call suspects the member. Returns `None` if the member has refuted the report
+    /// in the meantime.
     pub(super) fn resolve_unconfirmed(
         &self,
         name: &Name,

@@ -70,8 +70,8 @@ impl Members {
         *id == self.local.id && incarnation < self.local.incarnation && !self.leaving
     }
 
-    /// Resends the last refutation to an accuser that missed it. Otherwise, the accuser's suspicion would
-    /// time out and declare this responsive node dead.
+    /// Resends this node's last refutation to an accuser that missed it. Otherwise, the accuser's suspicion
+    /// would time out, and the accuser would declare this node dead.
     pub(super) fn repeat_refutation(&self, accuser: &Name, now: Instant) -> RuleResult {
         let accuser =
             self.members.get(accuser).filter(|m| m.id != self.local.id).ok_or(UpdateDropReason::Stale)?;
@@ -83,8 +83,8 @@ impl Members {
         Ok(Decision { send, rate_limited: Some(RateLimited::Answer(name)), ..Decision::default() })
     }
 
-    /// Rebroadcasts this node's alive message when a previous instance is reported dead, because the sender
-    /// may not know the current instance yet.
+    /// Rebroadcasts this node's alive message after a peer has reported a previous instance of this node as
+    /// dead. That peer may not know the current instance yet.
     pub(super) fn repeat_alive(&self, now: Instant) -> RuleResult {
         let name = self.local.id.shared_name();
         if !self.answers.allows(name, now) {

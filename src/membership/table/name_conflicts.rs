@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use crate::membership::{Name, NodeId};
 use crate::wire::message::Alive;
 
-/// Maximum number of name conflicts to remember. If every stored alive message has metadata of the maximum
-/// size, the table uses about 300 KiB.
+/// Maximum number of name conflicts to remember. Each conflict stores an alive message, so the conflicts use
+/// about 300 KiB in total if all metadata has the maximum size.
 const MAX_CLAIMS: usize = 256;
 
 /// For each contested name, the most recent alive message from a node that wants to use that name. Entries
@@ -30,9 +30,9 @@ pub(super) struct NameConflicts(BTreeMap<Name, NameConflict>);
 struct NameConflict {
     alive: Alive,
     until: Instant,
-    /// Time until which the node that wants the name is considered running, because it has acknowledged a
-    /// ping. This status must expire, because an alive message can keep circulating after its sender has
-    /// stopped.
+    /// Time until which the node that claims the contested name is assumed to be running. Set when that node
+    /// acknowledges a ping. The assumption must expire, because an alive message can keep circulating after
+    /// its sender has stopped.
     verified_until: Option<Instant>,
     /// Earliest time at which a further conflict can trigger another probe of the member that currently has
     /// the name.
@@ -46,8 +46,8 @@ impl NameConflict {
 }
 
 impl NameConflicts {
-    /// Remembers an alive message that conflicts with an existing member's name, for the duration `within`.
-    /// Does nothing if the table is full.
+    /// Remembers an alive message that conflicts with an existing member's name. The message is kept for the
+    /// duration `within`. Does nothing if the maximum number of conflicts is already stored.
     ///
     /// Returns `true` if the existing member should be probed now. This happens on the first conflict, and
     /// then at most once per `within`.

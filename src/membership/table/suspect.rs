@@ -129,8 +129,8 @@ impl Members {
     /// Returns the active suspicion of the member, provided that the suspicion is at exactly this
     /// incarnation.
     ///
-    /// A suspicion at a lower incarnation is not returned. In that case the member has refuted it and this
-    /// node missed the refutation, so the member is entitled to a new, full timeout.
+    /// A suspicion at a lower incarnation is not returned, because the member must have refuted it in a
+    /// message that this node missed. The member therefore gets a new suspicion with a full timeout.
     pub(super) fn suspicion_of(&self, record: &Member, incarnation: u32) -> Option<&RunningSuspicion> {
         self.suspicions.get(record.name()).filter(|_| incarnation == record.incarnation)
     }
@@ -151,9 +151,11 @@ impl Members {
         }))
     }
 
-    /// Returns `true` if a suspicion with this evidence should be broadcast. A suspicion is normally withheld
-    /// if the accuser received no nacks. That check is skipped if `weigh_accusers` is disabled, or if
-    /// `early_nacks` is disabled, because nacks then arrive too late to be counted.
+    /// Returns `true` if a suspicion with this evidence should be broadcast.
+    ///
+    /// A suspicion is normally withheld if the accuser received no nacks for its indirect pings. This check
+    /// is skipped if `weigh_accusers` is disabled. It is also skipped if `early_nacks` is disabled, because
+    /// nacks then arrive too late to be counted.
     pub(super) fn is_shared(&self, evidence: Evidence) -> bool {
         evidence.is_heard() || !(self.config.weigh_accusers && self.config.early_nacks)
     }

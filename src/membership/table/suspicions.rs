@@ -9,12 +9,12 @@ use crate::membership::suspicion::Suspicion;
 use crate::membership::{Accusation, Name};
 use crate::util::timer_queue::TimerQueue;
 
-/// Maximum number of concurrent suspicions for which this node sends every reminder. A larger number
-/// indicates a network outage, which extra packets would worsen. Above the limit, reminders go only to
-/// suspects whose hosts are unreachable and to suspects that no other node has accused.
+/// Maximum number of concurrent suspicions for which this node reminds every suspect to refute. More
+/// suspicions than this indicate a network outage, which extra packets would worsen. Above the limit, a
+/// suspect is reminded only if its host is unreachable or no other node has accused it.
 pub(super) const MAX_REMINDED: usize = 64;
 
-/// Maximum time between two reminders, in probe intervals.
+/// Maximum time between two reminders that prompt a suspected member to refute, in probe intervals.
 const MAX_REMINDER_INTERVALS: u32 = 8;
 
 /// A message sent to a suspect before its suspicion times out.
@@ -33,10 +33,10 @@ pub(super) struct RunningSuspicion {
     accusation: Accusation,
     /// Whether the suspicion was restarted because this node itself was unreachable.
     renewed: bool,
-    /// Time until which this node waits for the suspect to respond to the final reminders. `None` until those
-    /// reminders have started.
+    /// Time until which this node waits for the suspect to respond to the final reminders, which are sent
+    /// just before the suspicion times out. `None` until those reminders have started.
     answer_due: Option<Instant>,
-    /// The last reminder that was sent.
+    /// The last reminder that this node sent to the suspected member.
     pub(super) reminded: Option<Reminder>,
 }
 
@@ -62,7 +62,8 @@ impl RunningSuspicion {
         self.accusation.by == *name || self.suspicion.confirmed_by().contains(name)
     }
 
-    /// Returns the time of the next reminder for a suspicion that started at `since`.
+    /// Returns the time at which the suspect should next be reminded to refute. The suspicion started at
+    /// `since`.
     ///
     /// Reminders are frequent at first and then back off. They become frequent again shortly before the
     /// deadline, while the suspect still has time to respond. The backoff is capped, because a partition may
@@ -109,9 +110,9 @@ impl Suspicions {
         &self.unreachable
     }
 
-    /// If enough members have just found the suspect's host unreachable, marks the suspect as unreachable and
-    /// returns the accusation against it. Returns `None` if the host is not known to be unreachable or was
-    /// already marked.
+    /// Marks the suspect `name` as unreachable once enough members have failed to reach its host, and returns
+    /// the accusation against the suspect. Returns `None` if too few members have reported this, or if the
+    /// suspect was already marked.
     pub(super) fn became_unreachable(&mut self, name: &Name) -> Option<Accusation> {
         let running = self.running.get(name).filter(|running| running.suspicion.is_silent())?;
         (!self.unreachable.contains(name)).then(|| {
@@ -124,7 +125,7 @@ impl Suspicions {
         self.running.get(name)
     }
 
-    /// Returns the time of the next deadline or reminder.
+    /// Returns the next time at which a suspicion times out or a suspect must be sent a reminder.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.deadlines.next_due().into_iter().chain(self.reminders.next_due()).min()
     }
@@ -186,8 +187,9 @@ impl Suspicions {
         });
     }
 
-    /// Applies `changes` to every suspicion and reschedules the deadlines. If `changes` returns `true`, the
-    /// reminders restart too, because the suspect message may have been lost.
+    /// Applies `changes` to every suspicion and reschedules the deadlines. If `changes` returns `true` for a
+    /// suspicion, the reminders to its suspect start over too, because the suspect may not have received the
+    /// earlier ones.
     fn restart_each(&mut self, now: Instant, mut changes: impl FnMut(&mut RunningSuspicion) -> bool) {
         let mut restarted = Vec::new();
         for (name, running) in &mut self.running {
@@ -217,8 +219,9 @@ impl Suspicions {
         }
     }
 
-    /// If the suspect's final reminders are about to start, extends its deadline so that it has time to
-    /// respond even when the reminders are late. Returns `true` in that case.
+    /// Extends a suspicion's deadline if the final reminders to the suspect are about to start. The extension
+    /// gives the suspect time to respond even if the reminders are sent late. Returns `true` if the final
+    /// reminders are about to start.
     fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
         let begin = running.answer_due.is_none()
@@ -275,11 +278,11 @@ impl Suspicions {
         })
     }
 
-    /// Schedules the first reminder for a suspicion that starts now.
+    /// Schedules the first reminder to the member `name`, whose suspicion starts now.
     ///
-    /// If other nodes have accused the suspect, they notify it, but this node may still miss the refutation.
-    /// In that case this node sends reminders only shortly before the deadline, and repeats them in case of
-    /// packet loss.
+    /// If other nodes have accused the member, those nodes tell it about the suspicion. This node then needs
+    /// reminders only in case it misses the member's refutation. It sends them shortly before the deadline,
+    /// and repeats them in case of packet loss.
     fn schedule_first_reminder(&mut self, name: &Name, now: Instant) {
         let Some(running) = self.running.get(name) else { return };
         let left = running.suspicion.deadline().saturating_duration_since(now);

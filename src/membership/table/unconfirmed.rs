@@ -32,7 +32,7 @@ impl UnconfirmedDeaths {
         self.timers.set(name, due);
     }
 
-    /// Removes and returns the next entry that is due.
+    /// Removes and returns the next unconfirmed report of a death that is due to be acted on.
     pub(super) fn next(&mut self, now: Instant) -> Option<(Name, UnconfirmedDeath)> {
         self.open.remove_entry(&self.timers.pop_due(now)?)
     }

@@ -8,8 +8,8 @@ use ecow::EcoBytes;
 use super::table::{ENTRY_MEMORY, MIN_LEAF};
 use super::{BUCKETS, CACHE_SUMS_FROM, Version};
 
-/// The bytes allowed for the table's first leaf and the time index's root node, which are allocated even if
-/// the map is almost empty.
+/// The fixed memory overhead of a map, in bytes. It covers the first leaf of the entry table and the root
+/// node of the time index, which are allocated even if the map is almost empty.
 const ROOTS: usize = 1024;
 
 /// The estimated memory per entry of the time index, in bytes. It assumes the worst case for a B-tree, where

@@ -16,7 +16,7 @@ mod tests;
 /// A leaf is split when it reaches this many entries.
 const MAX_LEAF: usize = 512;
 
-/// A leaf with fewer entries is merged with a neighbour.
+/// A leaf that has fewer than this many entries is merged with a neighbouring leaf.
 pub(super) const MIN_LEAF: usize = 64;
 
 /// An upper bound on the table's memory per entry, in bytes, excluding the heap allocations of keys and
@@ -28,7 +28,7 @@ pub(super) const ENTRY_MEMORY: usize = 112;
 pub(super) struct Table {
     /// Leaves in key order.
     leaves: Vec<Leaf>,
-    /// The lower bound of the keys in each leaf but the first.
+    /// The lower bound of the keys in each leaf. The first leaf has no lower bound and is omitted.
     separators: Vec<Separator>,
     len: usize,
 }
@@ -38,12 +38,14 @@ type Separator = (u128, Box<[u8]>);
 
 #[derive(Clone, Debug, Default)]
 struct Leaf {
-    /// A hash of the key of each entry. Collisions cost at most a scan of the leaf.
+    /// A short hash of each entry's key, used to search the leaf. In the worst case, hash collisions make a
+    /// lookup scan the whole leaf.
     tags: Vec<u16>,
     entries: Vec<(EcoBytes, Version)>,
 }
 
-/// The position of a key, or the position at which it would be inserted. Valid until the table changes.
+/// The position of a key in the table, or the position at which the key would be inserted. The position is
+/// valid until the table changes.
 #[derive(Clone, Copy)]
 pub(super) struct Slot {
     leaf: usize,
@@ -151,12 +153,13 @@ impl Leaf {
         None
     }
 
-    /// Returns the prefix, key and index of each entry.
+    /// Returns the values by which this leaf's entries are sorted. For each entry, these are the key's
+    /// 16-byte prefix, the key itself and the entry's index.
     fn sort_keys(&self) -> Vec<(u128, &[u8], usize)> {
         self.entries.iter().enumerate().map(|(index, (key, _))| (prefix(key), &**key, index)).collect()
     }
 
-    /// Moves the entries with the greater half of the keys to a new leaf.
+    /// Splits this leaf by moving the upper half of its entries, in key order, to a new leaf.
     fn split(&mut self) -> (Separator, Self) {
         let mut keys = self.sort_keys();
         let (_, &mut (median_prefix, median, _), _) = keys.select_nth_unstable(self.entries.len() / 2);

@@ -15,8 +15,9 @@ pub const MAX_SEEDS: usize = 64;
 pub enum SeedIdentity {
     /// Any node is accepted, because the address was configured explicitly.
     Anybody,
-    /// Any node is accepted while this DNS host or service name resolves to the seed address, as of the most
-    /// recent lookup. The second field is the default port, for DNS records that do not specify one.
+    /// The seed address came from a DNS host or service name. Any node at the address is accepted, as long as
+    /// the most recent lookup of the name returned that address. The second field is the default port, for
+    /// DNS records that do not specify one.
     Host(Name, u16),
     /// The named member had this address before the local node restarted. Only that member, or another member
     /// of the same cluster, is accepted.
@@ -47,8 +48,9 @@ impl Seeds {
         self.0.push_back((addr, meant));
     }
 
-    /// Updates the seeds after a DNS lookup of `host` has returned `addrs`. Removes the host's seed addresses
-    /// that are not in `addrs`. If none remains, adds the first address in `addrs` instead.
+    /// Updates the seeds after a DNS lookup of `host` has returned `addrs`. Seed addresses from earlier
+    /// lookups of `host` are removed if they are not in `addrs`. If the host then has no seed address left,
+    /// the first address in `addrs` is added.
     pub fn looked_up(&mut self, host: &str, port: u16, addrs: &[SocketAddr]) {
         let host = SeedIdentity::Host(host.into(), port);
         let before = self.0.len();
@@ -71,9 +73,9 @@ impl Seeds {
         self.0.iter().find(|(known, _)| *known == addr).map(|(_, meant)| meant)
     }
 
-    /// Returns the seed addresses that this node should try to reconnect to: those where it knows no member,
-    /// or only a dead member. The address of a member that has left is excluded, because that member rejoins
-    /// on its own.
+    /// Returns the seed addresses that this node should try to reconnect to. An address is included if no
+    /// member is known at it, or if the member at it is dead. The address of a member that has left is
+    /// excluded, because that member rejoins on its own.
     ///
     /// `cached` holds the members that were previously found at seed addresses. Checking them first usually
     /// avoids a scan of the member table.
