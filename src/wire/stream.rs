@@ -22,8 +22,8 @@ pub const REFUSED: [u8; 4] = [0xFE, 0xFF, 0xFF, 0xFF];
 
 /// Returns whether the first four bytes of a response could be a TLS alert from a node that accepts only TLS.
 ///
-/// The same four bytes could also be a valid length prefix. The caller can tell the two apart, because an
-/// alert is followed by only three more bytes.
+/// The same four bytes could also be a valid length prefix. The two cases can be told apart later, because an
+/// alert is only seven bytes long in total.
 pub fn may_be_alert(answer: [u8; 4]) -> bool {
     matches!(answer, [0x15, 3, _, 0])
 }
