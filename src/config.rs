@@ -31,8 +31,8 @@ impl Config {
         Versions { protocol, delegate: self.delegate_version }
     }
 
-    /// Returns a copy of these settings in which every feature is disabled that the selected wire format does
-    /// not support.
+    /// Adapts these settings to the selected wire format by disabling the features that the format does not
+    /// support.
     ///
     /// The HashiCorp wire format carries neither evidence for suspicions nor digests of the membership view.
     /// With that format, the node accepts suspect and dead messages as memberlist does, applies no flap

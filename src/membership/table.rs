@@ -57,8 +57,8 @@ use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
 
-/// Minimum interval between two reports of the same name conflict. The same interval applies between two
-/// replies that correct the outdated state of the same node.
+/// Minimum interval between two reports of the same name conflict. Replies that correct a node's outdated
+/// state are rate-limited by this interval too, or by half a probe interval if that is shorter.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between scans for expired tombstones.

@@ -50,12 +50,13 @@ impl RecentLosses {
 }
 
 impl Detector {
-    /// Returns `true` if this node is reliable enough to report a host as unreachable. All of the following
-    /// must hold:
+    /// Returns `true` if this node may report a host as unreachable. All of the following must hold:
     ///
+    /// - The `early_verdicts` setting is enabled.
     /// - The node is healthy.
     /// - Few of its recent pings were lost.
-    /// - The round-trip time is well below the time allowed for a connection attempt.
+    /// - The time allowed for a connection attempt is at least `MIN_CONNECT_TIME`, and well above the
+    ///   round-trip time.
     pub(super) fn can_confirm(&self) -> bool {
         let dial = self.config.nack_delay() * 3 / 4;
         self.config.early_verdicts
