@@ -37,15 +37,15 @@ pub(crate) struct JoiningNode {
     /// The seeds that this node has joined or intends to join. The node also contacts these seeds to heal a
     /// network partition.
     seeds: Mutex<Seeds>,
-    /// The names of the members that the rejoin file listed at startup. Set only if the node tries to rejoin
-    /// through those members.
+    /// The names of the members that the rejoin file listed at startup. This field is set only if the node
+    /// tries to rejoin the cluster through those members.
     pub(crate) last_run: OnceLock<BTreeSet<Name>>,
     /// The names of the members in the rejoin file.
     remembered: Mutex<BTreeSet<Name>>,
     /// Notified when an operator declares that a member listed in the rejoin file is permanently gone.
     pub(crate) forgotten: Notify,
-    /// The source address of the most recent ping that was meant for this node's previous instance, from
-    /// before the restart.
+    /// The source address of the most recent ping that was meant for this node's previous instance. The
+    /// previous instance is the one that ran before the restart.
     pub(crate) former_peer: watch::Sender<Option<SocketAddr>>,
 }
 

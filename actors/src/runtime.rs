@@ -69,7 +69,7 @@ pub(crate) struct Core {
     pub(crate) contact: ContactClock,
     pub(crate) node_events: Publisher<NodeEvent>,
     pub(crate) link_events: Publisher<LinkEvent>,
-    /// Publishes an event for each answered probe.
+    /// Publishes an event each time a peer answers one of this node's probes.
     pub(crate) pings: Publisher<Pinged>,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
@@ -119,14 +119,14 @@ impl Core {
         self.numbers.fetch_add(1, Relaxed)
     }
 
-    /// Returns the member with this name and instance, if it is alive or suspect.
+    /// Returns the member with this ID (name and instance), if that member is alive or suspect.
     pub(crate) fn present(&self, id: &NodeId) -> Option<Arc<Member>> {
         let view = self.view.borrow();
         view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
     }
 
-    /// Returns whether this node and `member` send each other clock readings, which requires both to support
-    /// protocol version 3. The check is symmetric, because both ends of a link must agree.
+    /// Returns true if this node and `member` send each other clock readings. They do so only if both support
+    /// protocol version 3. The check is symmetric, because both ends of a link must reach the same result.
     pub(crate) fn exchanges_clocks(&self, member: &Member) -> bool {
         let wire = self.config.wire;
         wire.has_version_3(member.versions) && wire.has_version_3(self.view.borrow().local().versions)
@@ -159,8 +159,9 @@ impl Core {
         }
     }
 
-    /// Records that a peer answered a message that this node sent at `sent`. If the node had been out of
-    /// contact for so long that peers may have declared it dead, returns the length of that gap.
+    /// Records that a peer answered a message that this node sent at time `sent`. Returns how long the node
+    /// had been out of contact, but only if that time is long enough for peers to have declared the node
+    /// dead.
     pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
         self.contact.answered(sent, &self.config, members)
     }

@@ -75,12 +75,13 @@ fn kind(ip: IpAddr) -> AddressKind {
 /// An advertised address, with details for the startup log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Advertised {
-    /// The address to advertise. If its port is 0, the node advertises the port that it is bound to.
+    /// The address to advertise to peers. If the port in this address is 0, the node advertises its bound
+    /// port instead.
     pub(crate) addr: SocketAddr,
-    /// A warning, if some peers may be unable to reach the address.
+    /// A warning to log if some peers may be unable to reach the advertised address.
     pub(crate) warning: Option<&'static str>,
-    /// Details of the selection, if the address was chosen automatically. An automatically chosen address may
-    /// change while the node runs.
+    /// Details of how the advertised address was chosen, if it was chosen automatically. An automatically
+    /// chosen address may change while the node runs.
     pub(crate) choice: Option<AddressChoice>,
 }
 

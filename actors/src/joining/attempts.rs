@@ -11,20 +11,21 @@ use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, now};
 use crate::supervisor::lock;
 
-/// How long a restarted node searches for its former peers before it concludes that none of them is running.
-/// The period is longer than the maximum backoff between searches, so that nodes that restart together find
-/// each other before they give up.
+/// How long a restarted node searches for its former peers before concluding that none of them is running.
+/// This period is longer than the maximum backoff between searches. Nodes that restart together therefore
+/// find each other before they give up.
 const REJOIN_SEARCH_PERIOD: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
-    /// The application requested the join. Every address is tried, and a node that has left the cluster
-    /// rejoins it.
+    /// The application requested the join. The node tries every seed address. If the node had left the
+    /// cluster, it rejoins.
     Program,
-    /// A seed source with a fixed list of seeds requested the join. Addresses of current members are skipped.
+    /// A seed source with a fixed list of seeds requested the join. The node skips seed addresses that belong
+    /// to current members.
     Source(usize),
-    /// A seed source whose seeds may change requested the join. The node does not remember these seeds,
-    /// because it can query the source again.
+    /// A dynamic seed source, whose seeds may change, requested the join. The node does not remember these
+    /// seeds, because it can query the source again.
     Changing(usize),
 }
 
@@ -36,13 +37,14 @@ struct AttemptsState {
     searches: bool,
     untried: BTreeSet<JoinRequester>,
     failed: BTreeMap<JoinRequester, Vec<(String, JoinError)>>,
-    /// True if a seed was reached or is already a member, or if there was no seed to look for.
+    /// True if the node has found its cluster, meaning that it reached a seed or that a seed is already a
+    /// member. Also true if there was no seed to look for.
     found: bool,
     was_joined: bool,
     /// The time at which the node began to search for the peers that it knew before a restart. `None` if it
     /// knew no peers.
     looks_for_last_run: Option<Instant>,
-    /// The last state that was published to subscribers.
+    /// The join state that was most recently published to subscribers.
     reported: Option<JoinState>,
     /// Evidence that no member can reach this node, or `None` if the node is reachable.
     unreachable: Option<Accusation>,
@@ -65,13 +67,14 @@ impl Attempts {
         lock(&self.0).looks_for_last_run = Some(now());
     }
 
-    /// Returns true if the node has seeds but has not reached any of them yet. In that case, the members in
-    /// its view may not be the intended cluster.
+    /// Returns true if the node has seeds but has not reached any of them yet. In that case, the members that
+    /// the node knows may not belong to the cluster that it is meant to join.
     pub(crate) fn is_searching(&self) -> bool {
         lock(&self.0).is_searching()
     }
 
-    /// Records whether a seed was found and which seeds failed, and publishes the new join state.
+    /// Records the result of a join attempt: whether any seed was found, and which seeds failed. Then
+    /// publishes the new join state.
     pub(crate) fn record(
         &self,
         core: &Core,
@@ -166,10 +169,10 @@ impl AttemptsState {
     /// Returns true if this node has been in a cluster with other members, either since it started or before
     /// its last restart.
     ///
-    /// Membership before the restart is included so that the last surviving node of a cluster reports the
-    /// same state after a restart. It is included only once the search for former peers has lasted
-    /// `REJOIN_SEARCH_PERIOD`, and only if no peer has rejected this node, because a rejection shows that
-    /// another node is still running.
+    /// Membership from before the restart counts so that the last surviving node of a cluster keeps its join
+    /// state across a restart. That earlier membership counts only under two conditions. First, the node must
+    /// have searched for its former peers for `REJOIN_SEARCH_PERIOD`. Second, no peer may have rejected this
+    /// node, because a rejection shows that another node is still running.
     fn was_joined(&self) -> bool {
         let is_no_response = |error: &JoinError| {
             matches!(

@@ -25,15 +25,16 @@ use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
 use crate::supervisor::lock;
 
-/// Maximum number of addresses that are tried concurrently.
+/// Maximum number of seed addresses that one join operation dials concurrently.
 const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 
-/// A connection attempt or name lookup that takes longer than this is considered slow. It keeps running, but
-/// does not count towards [`MAX_CONCURRENT_ATTEMPTS`].
+/// The time after which a connection attempt or name lookup is considered slow. A slow operation keeps
+/// running, but does not count towards [`MAX_CONCURRENT_ATTEMPTS`].
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// Maximum number of slow connection attempts that may be in flight. Any further attempt is abandoned when it
-/// becomes slow, because it would occupy a stream that the node needs for other work.
+/// Maximum number of slow connection attempts that may be in flight during a join. If another attempt becomes
+/// slow at this limit, that attempt is abandoned, because it would occupy a stream that the node needs for
+/// other work.
 const MAX_SLOW_ATTEMPTS: usize = 256;
 
 /// Maximum number of addresses tried per host name. A name may resolve to the whole cluster, and dialling
@@ -46,7 +47,7 @@ struct Joining {
     /// Limits the number of concurrent name lookups.
     resolving: Semaphore,
     dialling: Semaphore,
-    /// Limits the number of slow attempts.
+    /// Limits the number of slow connection attempts that are in flight.
     waiting: Semaphore,
     /// The addresses of current members. The join does not dial these addresses.
     known: BTreeSet<SocketAddr>,
@@ -154,8 +155,9 @@ impl Joining {
         done.await?
     }
 
-    /// Acquires a permit from `permits` and runs `work`. If the work is slow, it releases the permit and
-    /// continues to run, unless too many slow operations are already in flight.
+    /// Acquires a permit from `permits` and runs `work`. If `work` turns out to be slow, the permit is
+    /// released and `work` continues. If too many slow operations are already in flight, `work` is abandoned
+    /// instead.
     async fn limited<T>(&self, permits: &Semaphore, work: impl Future<Output = T>) -> Result<T, JoinError> {
         let permit = permits.acquire().await.map_err(|_| JoinError::Stopped)?;
         let mut work = pin!(work);
@@ -179,7 +181,8 @@ pub(crate) async fn join(
     join_and_list_addrs(node, seeds, requester).await.0
 }
 
-/// Joins the seeds like [`join`], and also returns their addresses, including addresses that were skipped.
+/// Joins the seeds like [`join`], and also returns the addresses that the seeds resolved to, including
+/// addresses that were not dialled.
 pub(crate) async fn join_and_list_addrs(
     node: Arc<JoiningNode>,
     seeds: Vec<String>,
@@ -275,8 +278,9 @@ async fn join_parsed(
     }
 }
 
-/// Adds a hint to the error if a seed without a port was tried at this node's non-default port. The seed may
-/// be listening on the default port.
+/// Adds a hint to `error` that the seed may be listening on the default port. The hint is added only if
+/// `seed` specifies no port and was therefore dialled at this node's own port, `own`, which is not the
+/// default.
 fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
     match error {
         JoinError::Unreachable(addr, why)
@@ -303,8 +307,9 @@ async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     answer.await.map_err(|_| JoinError::Lost)
 }
 
-/// Returns the nodes that were reached at the addresses of one seed, or the most informative error. After the
-/// first success, the remaining attempts get only a short grace period.
+/// Waits for the connection attempts to all addresses of one seed. Returns the nodes that were reached, or
+/// the most informative error if all attempts failed. Once one attempt has succeeded, the remaining attempts
+/// get only a short time to finish.
 async fn any_reached(
     attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinError>>>,
 ) -> Result<Vec<NodeId>, JoinError> {
@@ -336,7 +341,8 @@ async fn any_reached(
     Err(errors.into_iter().next().unwrap_or(JoinError::NoSeeds))
 }
 
-/// Waits until the condition holds or `within` elapses. Returns true if the condition holds.
+/// Waits until the readiness condition `until` holds, or until the timeout `within` elapses. Returns true if
+/// the condition holds.
 pub(crate) async fn ready(node: Arc<JoiningNode>, Condition(until): Condition, within: Duration) -> bool {
     let mut view = node.view.follow();
     let wait = async {

@@ -1,4 +1,5 @@
-//! Resolves seeds that are given as host names, both for a join and later, in case a host has moved.
+//! Resolves seeds that are given as host names. Names are resolved during a join, and again later in case a
+//! host has moved.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,8 +14,8 @@ use crate::joining::seed::MAX_QUOTED_CHARS;
 use crate::public_types::JoinError;
 use crate::supervisor::{CatchPanic, lock};
 
-/// The fraction of `join_timeout` allowed for name resolution. The lookup must time out before the join does,
-/// so that the error can name the host.
+/// The fraction of `join_timeout` that name resolution may use. The lookup must time out before the whole
+/// join does, so that the error message can name the host that failed to resolve.
 const RESOLVE_TIMEOUT_FRACTION: f64 = 0.75;
 
 pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
@@ -40,11 +41,11 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
 }
 
 /// Returns the address at which to retry a seed that was unreachable at `addr`. If the seed came from the
-/// rejoin file, also returns the name of the member that is expected there.
+/// rejoin file, also returns the name of the member that is expected at that address.
 ///
-/// A host name is resolved again, because the host may have moved and another cluster may use its old
-/// address. Returns `None` if `addr` is not a seed, or if every address of the host is disallowed or already
-/// belongs to a member.
+/// If the seed is a host name, the name is resolved again, because the host may have moved and another
+/// cluster may use its old address. Returns `None` if `addr` is not a seed. Also returns `None` if each of
+/// the host's addresses is either disallowed or used by a current member.
 pub(crate) async fn resolve_seed_again(
     node: &JoiningNode,
     addr: SocketAddr,

@@ -26,8 +26,8 @@ pub(crate) async fn push_pull_now(node: &NodeShared) {
     }
 }
 
-/// Runs a push/pull with a few members before this node leaves, so that they learn of its departure and of
-/// its latest changes to the shared state.
+/// Runs a push/pull with a few members before this node leaves the cluster. Those members thereby learn that
+/// the node is leaving, and receive its latest changes to the shared state.
 pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
     join_all(partners(node, MAX_PARTNERS).iter().map(|partner| push_pull_with(node, partner))).await;
 }

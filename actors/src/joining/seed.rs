@@ -34,15 +34,15 @@ pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
     })
 }
 
-/// Returns true if the seed specifies no port, so that the joining node's own port is used. Returns false for
-/// a service name, because its ports come from SRV records.
+/// Returns true if the seed specifies no port, in which case the joining node dials the seed at its own port
+/// number. Returns false for a DNS service name, because SRV records supply the ports.
 pub(crate) fn names_no_port(seed: &str) -> bool {
     let Ok(address::Seed(Address { host, port })) = seed.parse() else { return false };
     port.is_none() && !matches!(host, Host::Name(name) if address::is_service(&name))
 }
 
-/// Splits strings that contain several seeds. A string without any seed is kept, so that it is later reported
-/// as invalid.
+/// Splits each string into the individual seeds that it lists. A string that contains no seed is kept
+/// unchanged, so that it is later reported as invalid.
 pub(crate) fn each(texts: Vec<String>) -> Vec<String> {
     let mut seeds = Vec::with_capacity(texts.len());
     for text in texts {

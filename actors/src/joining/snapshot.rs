@@ -22,20 +22,21 @@ use crate::node_context::NodeLocal;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, logs};
 
-/// How long startup waits for the snapshot, which is needed before the first message is sent.
+/// How long a starting node waits for the rejoin file to be read. The node needs the file's contents before
+/// it sends its first message.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long shutdown waits for the final snapshot to be written.
+/// How long shutdown waits for the final write of the rejoin file.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A write that takes longer than this is logged.
+/// The node logs any write of the rejoin file that takes longer than this.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// The maximum backoff after a failed write. The backoff starts at `rejoin_interval` and doubles after each
-/// failure.
+/// The maximum delay before a failed write of the rejoin file is retried. The delay starts at
+/// `rejoin_interval` and doubles after each failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The state that a node starts with after a restart.
+/// The state that a restarted node restores from its rejoin file.
 pub(crate) struct RestoredSnapshot {
     pub(crate) incarnation: u32,
     /// The instance ID that the node had before the restart. The new instance must choose a different ID.
@@ -43,9 +44,9 @@ pub(crate) struct RestoredSnapshot {
     /// The cluster labels that the node starts with. These are the configured labels, unless the label was
     /// changed at run time before the restart.
     pub(crate) labels: Labels,
-    /// The members to rejoin through.
+    /// The previously known members through which the node tries to rejoin the cluster.
     peers: Vec<Peer>,
-    /// True if all or part of the snapshot was unusable.
+    /// True if all or part of the snapshot in the rejoin file was unusable.
     failed: bool,
     store: RunningStore,
     last: Option<SnapshotRecord>,
@@ -57,10 +58,11 @@ pub(crate) struct RestoredSnapshot {
 enum FileOwner {
     /// The file belongs to this node, which may overwrite it.
     This,
-    /// The file was written by a node with the same name but a different cluster label. That may have been
-    /// this node, before its label was corrected. If so, peers will admit this node under the new label.
+    /// The rejoin file was written by a node with this node's name but a different cluster label. The writer
+    /// may have been this node, before its label was corrected. In that case, peers will admit this node
+    /// under the new label.
     OtherLabel,
-    /// A different node.
+    /// The rejoin file belongs to a different node.
     Other,
 }
 
@@ -74,7 +76,8 @@ impl FileOwner {
     }
 }
 
-/// A snapshot, and any label change that the node received at run time.
+/// The contents of the rejoin file: a membership snapshot, and the change of cluster label that the node
+/// received at run time, if any.
 type SnapshotRecord = (Snapshot, Option<LabelChange>);
 
 enum SnapshotProblem {
@@ -82,8 +85,8 @@ enum SnapshotProblem {
     Record(SnapshotError),
 }
 
-/// Reads the snapshot of the previous instance. If the snapshot is unusable, logs the problem and returns the
-/// state of a new node.
+/// Reads the snapshot that this node saved in the rejoin file before it restarted. If the snapshot is
+/// unusable, logs the problem and returns the initial state of a new node.
 pub(crate) async fn read(
     store: RunningStore,
     name: &str,
@@ -116,7 +119,7 @@ pub(crate) async fn read(
 /// A snapshot loaded from the rejoin file, and the cluster labels that the node should use after the restart.
 type FoundSnapshot = (SnapshotRecord, Labels);
 
-/// Loads the snapshot, and checks that it belongs to this node.
+/// Loads the snapshot from the rejoin file, and checks that the snapshot belongs to this node.
 async fn load(
     store: &RunningStore,
     name: &str,
@@ -204,7 +207,8 @@ impl RestoredSnapshot {
         self.last = Some((Snapshot { peers: self.peers.clone(), ..record }, label_change));
     }
 
-    /// Starts the tasks that search for the snapshot's members and write new snapshots.
+    /// Starts two background activities: searching for the members listed in the restored snapshot, and
+    /// writing new snapshots to the rejoin file.
     pub(crate) fn resume(
         self,
         joining: &Arc<JoiningNode>,
@@ -248,16 +252,16 @@ fn names(peers: &[Peer]) -> BTreeSet<Name> {
 
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
-    /// Whether this node may overwrite the rejoin file. A file with a different cluster label is preserved
-    /// until this node has joined a peer under its own label.
+    /// Whether this node may overwrite the rejoin file. If the file has a different cluster label, the node
+    /// leaves the file unchanged until a peer has accepted the node's configured label.
     is_ours: Cell<bool>,
-    /// The last snapshot known to have been written.
+    /// The most recent snapshot that is known to have been written to the rejoin file.
     last: RefCell<Option<SnapshotRecord>>,
     rng: RefCell<Xoshiro256PlusPlus>,
 }
 
 impl SnapshotWriter {
-    /// Returns a new snapshot if the last snapshot is outdated.
+    /// Returns a new snapshot to write to the rejoin file, or `None` if no write is needed.
     fn due(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
         let (wall, last) = (self.store.wall(), self.last.borrow());
         let (retention, labels) = (node.config.dead_retention, node.credentials.read().labels);
@@ -284,7 +288,8 @@ impl SnapshotWriter {
         Some((record, label_change))
     }
 
-    /// Writes a snapshot if the last snapshot is outdated. Returns false if the write failed.
+    /// Writes a new snapshot to the rejoin file if the saved snapshot is outdated. Returns false if the write
+    /// failed.
     async fn save(&self, node: &JoiningNode, view: &View) -> bool {
         self.is_ours.set(self.is_ours.get() || view.alive_count() > 1);
         if !self.is_ours.get() {

@@ -18,7 +18,8 @@ use super::Connection;
 /// The size of a record's length field, in bytes.
 const LENGTH_FIELD_SIZE: usize = 2;
 
-/// The error for a stream that the peer refused because the label or key did not match.
+/// The error returned when the peer refuses a stream because the cluster label or encryption key does not
+/// match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the peer refused the stream: label or key mismatch")]
 pub(crate) struct Refused(pub(crate) StreamRejection);
@@ -27,11 +28,11 @@ pub(crate) struct Refused(pub(crate) StreamRejection);
 pub(crate) struct Channel {
     inner: Box<dyn Connection>,
     encryption: Option<StreamEncryption>,
-    /// Written bytes that are not yet encrypted.
+    /// Bytes that have been written to the channel but not yet encrypted.
     plain: Vec<u8>,
     /// Encrypted output, and the offset of the first unsent byte.
     out: (Vec<u8>, usize),
-    /// The partially received record, including its length field.
+    /// The bytes received so far of the current encrypted record, including its length field.
     record: Vec<u8>,
     /// Decrypted input, and the offset of the first unread byte.
     decrypted: (Vec<u8>, usize),
@@ -68,7 +69,7 @@ impl Channel {
         Ok(())
     }
 
-    /// Sends the encrypted bytes.
+    /// Writes the buffered encrypted bytes to the underlying connection.
     fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let (out, at) = &mut self.out;
         while *at < out.len() {
@@ -82,8 +83,8 @@ impl Channel {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads until `len` bytes of the record are buffered. Returns false if the stream ends before the
-    /// record's first byte.
+    /// Reads from the connection until `len` bytes of the current encrypted record are buffered. Returns
+    /// false if the stream ends before the record's first byte.
     fn poll_record(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<bool>> {
         while self.record.len() < len {
             let at = self.record.len();

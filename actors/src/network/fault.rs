@@ -11,8 +11,8 @@ pub(crate) struct TlsFault {
     /// The address of the peer.
     pub(crate) with: SocketAddr,
     pub(crate) kind: TlsFaultKind,
-    /// True if the handshake failed and the stream must be drained before it is closed. Otherwise the peer
-    /// might not receive the alert.
+    /// True if the TLS handshake failed and the stream must be drained before it is closed. Without draining,
+    /// the peer might not receive the TLS alert.
     pub(crate) linger: bool,
 }
 

@@ -90,8 +90,8 @@ impl Link {
     }
 }
 
-/// Burst loss according to the Gilbert-Elliott model. A link is in a good or a bad state, and may switch
-/// before each datagram.
+/// Parameters for bursts of packet loss, following the Gilbert-Elliott model. A link is in either a good
+/// state or a bad (lossy) state. It may switch state before each datagram.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bursts {
     /// The probability of switching from the good state to the bad state, from 0 to 1.
@@ -105,9 +105,9 @@ pub struct Bursts {
 /// The state that one direction of a link keeps between datagrams, to simulate burst loss and replay.
 #[derive(Default)]
 pub(super) struct LinkHistory {
-    /// True in the bad state of the [`Bursts`] model.
+    /// True while the link is in the bad (lossy) state of the [`Bursts`] model.
     is_bad: bool,
-    /// The most recent datagrams. Kept only if replay is enabled.
+    /// The most recent datagrams sent over the link. They are kept only if the replay fault is enabled.
     last: VecDeque<Bytes>,
 }
 
@@ -118,7 +118,8 @@ pub(super) enum Fate {
     Arrives(Arrivals),
 }
 
-/// The datagrams that arrive as the result of one send, each with its delay.
+/// The copies of datagrams that are delivered when one datagram is sent over a simulated link, each with its
+/// delay.
 pub(super) struct Arrivals {
     pub(super) datagrams: SmallVec<[(Duration, Bytes); 2]>,
     pub(super) is_duplicated: bool,
@@ -132,7 +133,7 @@ impl Link {
         Self { latency: Duration::ZERO..Duration::ZERO, ..Self::default() }
     }
 
-    /// Returns true if the faults depend on earlier datagrams.
+    /// Returns true if this link has faults that depend on earlier datagrams, namely burst loss or replay.
     pub(super) fn has_history(&self) -> bool {
         self.bursts.is_some() || self.replay > 0.0
     }

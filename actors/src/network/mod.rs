@@ -49,17 +49,17 @@ pub trait Network: Send + Sync + 'static {
     /// Fails if the address is in use, does not belong to this host, or may not be bound.
     fn bind(&self, addr: SocketAddr) -> Binding;
 
-    /// Returns the host's addresses. A node uses them to choose its advertised address if it is bound to a
-    /// wildcard address and none is configured.
+    /// Returns the host's IP addresses. A node chooses its advertised address from them if it is bound to a
+    /// wildcard address and has no advertised address configured.
     ///
-    /// Implementations must not block for long. The default returns no addresses.
+    /// Implementations must not block for long. The default implementation returns no addresses.
     fn host(&self) -> Host {
         Host::default()
     }
 
-    /// Returns the wall-clock time. The node uses it to timestamp its start and its writes to shared maps,
-    /// and to detect that its host was suspended. A network in virtual time overrides this method with its
-    /// own clock.
+    /// Returns the wall-clock time. The node uses this time to timestamp its startup and its writes to shared
+    /// maps. It also uses the time to detect that its host was suspended. A simulated network overrides this
+    /// method to return its own clock.
     #[doc(alias = "wall_clock")]
     fn time_of_day(&self) -> SystemTime {
         SystemTime::now()
@@ -122,7 +122,7 @@ pub struct Host {
 pub struct Interface {
     /// The interface's name.
     pub name: String,
-    /// The address.
+    /// The IP address that is assigned to the interface.
     pub ip: IpAddr,
     /// True if the operating system reports that the interface is up and the address is usable.
     pub up: bool,
@@ -136,10 +136,11 @@ pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
     len
 }
 
-/// Returns true if an error on a shared socket concerns only one peer, so that the next call may succeed.
+/// Returns true if an error on a shared socket concerns only one peer, so that the next call on the socket
+/// may succeed.
 ///
-/// Examples are a host that refused an earlier datagram because nothing listens on the port (Windows), and a
-/// stream that was closed before it was accepted.
+/// For example, Windows reports an error when an earlier datagram was sent to a port on which nothing
+/// listens. Another example is a stream that the peer closed before it was accepted.
 pub(crate) fn is_peer_specific_error(error: &io::Error) -> bool {
     /// `WSAENETRESET`: a datagram's TTL expired. This error has no `ErrorKind`.
     const WSAENETRESET: i32 = 10052;

@@ -151,7 +151,7 @@ struct TlsConnection {
 }
 
 impl TlsConnection {
-    /// Completes the handshake.
+    /// Drives the TLS handshake to completion.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Stage::Detecting(first) = &mut self.stage {
             let Some((raw, _)) = first else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
@@ -240,8 +240,8 @@ impl AsyncWrite for TlsConnection {
     }
 }
 
-/// Sends `close_notify` if that is possible without waiting, so that the peer knows that the stream was not
-/// truncated.
+/// Sends a TLS `close_notify` alert if that is possible without waiting. The alert tells the peer that the
+/// stream was not truncated.
 impl Drop for TlsConnection {
     fn drop(&mut self) {
         if let Stage::Open(stream) = &mut self.stage {

@@ -63,7 +63,7 @@ impl Network for SystemNetwork {
     }
 }
 
-/// The sockets of one port.
+/// The UDP and TCP sockets that are bound to one port.
 struct Sockets {
     udp: Datagrams,
     tcp: TcpListener,
@@ -88,8 +88,9 @@ impl Sockets {
     }
 }
 
-/// Enlarges the receive buffer, beyond the system limit if the process has `CAP_NET_ADMIN`. A smaller buffer
-/// is not an error, but drops packets earlier during a flood.
+/// Enlarges the UDP socket's receive buffer. If the process has `CAP_NET_ADMIN`, the size may exceed the
+/// system limit. Getting a smaller buffer than requested is not an error, but packets are then dropped
+/// earlier during a flood.
 fn enlarge_receive_buffer(udp: &Socket) {
     #[cfg(target_os = "linux")]
     if nix::sys::socket::setsockopt(udp, nix::sys::socket::sockopt::RcvBufForce, &RECEIVE_BUFFER).is_ok() {
@@ -159,8 +160,8 @@ impl Endpoint for Sockets {
     }
 }
 
-/// Adapts a destination to the socket's family. An IPv6 socket can reach IPv4 addresses only in their mapped
-/// form.
+/// Converts the destination address `to` to the address family of the local socket. An IPv6 socket can reach
+/// an IPv4 address only in its IPv4-mapped form.
 fn for_socket(local: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (local, to.ip()) {
         (SocketAddr::V6(_), IpAddr::V4(ip)) => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),

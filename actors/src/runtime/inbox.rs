@@ -31,9 +31,9 @@ pub(crate) const BATCH: usize = 64;
 /// Memory limit for the queued updates of one inbox, in bytes.
 const MAX_UPDATE_BYTES: usize = 8 << 20;
 
-/// The maximum capacity, in items, that an empty queue keeps allocated. The value is small because a node in
-/// a stable cluster queues only one or two items at a time. Larger allocations left over from a burst are
-/// freed, because each node has ten such queues.
+/// The maximum capacity, in items, that an empty inbox queue keeps allocated. The value is small because a
+/// node in a stable cluster queues only one or two items at a time. Any larger allocation is freed after a
+/// burst, because each node has ten such queues and the memory adds up.
 const IDLE_CAPACITY: usize = 4;
 
 /// The channel on which an actor replies to a message. If it is dropped without a reply, the caller gets an
@@ -100,8 +100,8 @@ pub(crate) struct Traffic {
     pub(crate) dropped: AtomicU64,
     /// Items refused because the inbox was full.
     pub(crate) refused: AtomicU64,
-    /// The number of messages reporting this node as suspect or dead that were discarded because the inbox
-    /// keeps only the one with the highest incarnation.
+    /// The number of discarded messages that reported this node as suspect or dead. The inbox keeps only one
+    /// such message, the one with the highest incarnation.
     pub(crate) coalesced: AtomicU64,
 }
 
@@ -154,7 +154,8 @@ impl<T: Item> Inbox<T> {
         Ok(())
     }
 
-    /// Queues an update. Returns true if older updates were dropped to make space.
+    /// Queues a message in the low-priority update queue. Returns true if older updates were dropped to make
+    /// space.
     pub(crate) fn push_update(&self, item: T) -> bool {
         let mut queues = lock(&self.queues);
         if queues.closed {
@@ -227,7 +228,8 @@ impl<T: Item> Inbox<T> {
         item
     }
 
-    /// Takes all control messages that match `wanted`, regardless of their position in the queue.
+    /// Removes and returns all queued control messages for which `wanted` returns true, regardless of their
+    /// position in the queue.
     pub(crate) fn take_early(&self, wanted: impl Fn(&T) -> bool) -> VecDeque<T> {
         let mut queues = lock(&self.queues);
         if !queues.control.iter().any(&wanted) {
@@ -294,7 +296,7 @@ impl<T: Item> Inbox<T> {
     }
 }
 
-/// Stores a waker, and avoids the clone if the same waker is already stored.
+/// Stores a clone of `waker` in `place`, unless an equivalent waker is already stored there.
 pub(crate) fn keep_waker(place: &mut Option<Waker>, waker: &Waker) {
     match place {
         Some(known) => known.clone_from(waker),
@@ -302,7 +304,8 @@ pub(crate) fn keep_waker(place: &mut Option<Waker>, waker: &Waker) {
     }
 }
 
-/// Pops the first item, and releases the memory of a large queue that becomes empty.
+/// Removes and returns the first item of the queue. If the queue becomes empty and has a large allocation,
+/// frees that memory.
 fn next<T>(queue: &mut VecDeque<T>) -> Option<T> {
     let item = queue.pop_front()?;
     if queue.is_empty() && queue.capacity() > IDLE_CAPACITY {
@@ -319,7 +322,7 @@ fn count(counter: &AtomicU64) {
 /// `Inbox::nudge` is called, or when the actor's timer fires.
 pub(crate) struct Wakeup;
 
-/// A timer that wakes an actor without a new item.
+/// A timer that wakes an actor at a set time, even if no item has arrived in its inbox.
 #[derive(Clone, Default)]
 pub(crate) struct Timer(Rc<Cell<Option<Instant>>>);
 
@@ -334,8 +337,8 @@ impl Timer {
 /// the source is ready.
 pub(crate) type ReadyCheck = Box<dyn FnMut(&mut Context<'_>) -> bool>;
 
-/// The endless stream of wakeups for one actor. It is the only future in the actor's context, because actix
-/// polls all of a context's futures whenever it polls any.
+/// The endless stream of wakeups for one actor. This stream is the only future in the actor's context,
+/// because actix polls every future in a context whenever one of them is woken.
 pub(crate) struct Wakeups<T> {
     inbox: Arc<Inbox<T>>,
     timer: Timer,

@@ -29,8 +29,9 @@ impl ContactClock {
         Self { time_of_day, last: Mutex::default(), probed: AtomicBool::new(false) }
     }
 
-    /// Records that a peer answered a message that this node sent at `sent`. If the node had been out of
-    /// contact for so long that peers may have declared it dead, returns the length of that gap.
+    /// Records that a peer answered a message that this node sent at time `sent`. Returns how long the node
+    /// had been out of contact, but only if that time is long enough for peers to have declared the node
+    /// dead.
     pub(crate) fn answered(&self, sent: Instant, config: &Config, members: usize) -> Option<Duration> {
         let wall = (self.time_of_day)();
         let mut contact = lock(&self.last);
@@ -50,7 +51,8 @@ impl ContactClock {
         self.probed.store(true, Relaxed);
     }
 
-    /// Returns whether a ping reached the advertised address since the last call.
+    /// Returns true if a ping has reached this node at its advertised address since the previous call to this
+    /// method.
     pub(crate) fn take_probed(&self) -> bool {
         self.probed.swap(false, Relaxed)
     }
@@ -64,8 +66,8 @@ impl ContactClock {
     }
 }
 
-/// Returns the wall-clock time since the last contact, if it is long enough for peers to have declared this
-/// node dead.
+/// Returns the wall-clock time that has elapsed since the last contact with a peer. Returns `None` if that
+/// time is too short for peers to have declared this node dead.
 fn long_silence(
     since: Option<SystemTime>,
     wall: SystemTime,

@@ -37,26 +37,29 @@ use crate::supervisor::lock;
 /// The length of the rate limit's window. Most kinds of log line are written at most once per window.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of membership changes logged per interval. Only a cluster under attack reaches this limit.
+/// Maximum number of membership changes that are logged per rate-limit interval. Only a cluster under attack
+/// reaches this limit.
 const MAX_CHANGE_LINES: u32 = 10_000;
 
-/// Maximum number of key, label and encryption commands logged per rate-limit interval. The limit is high
-/// enough to log several consecutive key rotations in full.
+/// Maximum number of commands that are logged per rate-limit interval, counting commands that change keys,
+/// the cluster label or encryption. The limit is high enough to log several consecutive key rotations in
+/// full.
 const MAX_COMMAND_LINES: u32 = 20;
 
-/// Maximum length of untrusted text other than names, in characters.
+/// Maximum number of characters of untrusted text that are written to the log. This limit does not apply to
+/// node names.
 const MAX_TEXT_LEN: usize = 200;
 
-/// Defines [`LogLine`] from a table. Each row has a variant, its level, and its description in the summary of
-/// suppressed lines.
+/// Defines [`LogLine`] from a table. Each row gives a variant, its log level, and the text that describes the
+/// variant in the summary of suppressed lines.
 macro_rules! log_lines {
     ($( $line:ident $level:ident $summary:literal )*) => {
         /// A kind of log line. Each kind has its own rate limit.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum LogLine {
-            /// A packet that was dropped.
+            /// A log line about a packet that was dropped.
             Packet(WireError),
-            /// A stream that was dropped because of invalid content.
+            /// A log line about a stream that was dropped because of invalid content.
             Stream(WireError),
             /// A panic in the named actor. Actors that are not listed in [`PANICKING`] share one rate limit
             /// with background tasks.
@@ -64,7 +67,8 @@ macro_rules! log_lines {
             $( $line, )*
         }
 
-        /// The variants without a field, with their levels and summary descriptions.
+        /// The `LogLine` variants that have no fields, each with its log level and the text that describes it
+        /// in a summary of suppressed lines.
         const PLAIN: &[(LogLine, Level, &str)] = &[$( (LogLine::$line, Level::$level, $summary), )*];
     };
 }
@@ -199,7 +203,7 @@ impl From<LogLine> for LogKey {
     }
 }
 
-/// Returns the level and summary description of the line kind with this index.
+/// Returns the log level and the summary text for the kind of log line that has this index.
 fn summary(index: usize) -> (Level, String) {
     match index {
         0..STREAM => (Level::WARN, format!("packets dropped: {}", WireError::ALL[index])),
@@ -212,11 +216,11 @@ fn summary(index: usize) -> (Level, String) {
     }
 }
 
-/// The rate limit state for the current interval.
+/// The state of the log's rate limiter for the current interval.
 struct LogState {
     throttle: LogRateLimit<LINES>,
-    /// The subjects, such as peers, that each kind of log line has mentioned in this interval, keyed by the
-    /// kind's index.
+    /// For each kind of log line, the subjects (such as peers) that lines of that kind have mentioned in the
+    /// current interval. The map key is the index of the kind.
     subjects: BTreeMap<usize, Subjects>,
 }
 
@@ -233,8 +237,8 @@ pub(crate) struct Logs {
     node: Name,
     view: Follower<View>,
     state: Mutex<LogState>,
-    /// Wakes the summary task when the first line of a kind is suppressed, so that the task writes a summary
-    /// at the end of the interval.
+    /// Wakes the task that writes summaries of suppressed log lines. It is notified when the first line of a
+    /// kind is suppressed, so that the task writes a summary at the end of the interval.
     wake: Notify,
     left_out: AtomicU64,
 }
@@ -256,7 +260,7 @@ impl Logs {
         name(&self.node)
     }
 
-    /// Returns the total number of suppressed lines.
+    /// Returns the total number of log lines that the rate limit has suppressed.
     pub(crate) fn left_out(&self) -> u64 {
         self.left_out.load(Relaxed)
     }
@@ -299,7 +303,8 @@ impl Logs {
         }
     }
 
-    /// Returns the name of the member that a subject refers to, if known.
+    /// Returns the name of the member that `who`, the subject of a log line, refers to. Returns `None` if no
+    /// such member is known.
     pub(crate) fn member(&self, who: &Subject) -> Option<DisplayValue<String>> {
         who.member(&self.view.borrow()).map(|member| display(name(member.name()).to_string()))
     }
@@ -322,8 +327,8 @@ impl Logs {
         }
     }
 
-    /// Calls `next` until it returns `None`, and logs a summary for each result. A result is the index of a
-    /// kind of log line and the number of suppressed lines.
+    /// Logs summaries of suppressed lines, calling `next` for each summary until it returns `None`. `next`
+    /// returns the index of a kind of log line, and the number of suppressed lines of that kind.
     fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<LINES>) -> Option<(usize, u64)>) {
         loop {
             let mut state = lock(&self.state);
@@ -334,7 +339,7 @@ impl Logs {
         }
     }
 
-    /// Writes the pending summaries when the node stops.
+    /// Logs any outstanding summaries of suppressed lines. Called when the node stops.
     pub(crate) fn write_last_summaries(&self) {
         self.write_summaries(LogRateLimit::last_words);
     }
@@ -356,7 +361,8 @@ pub(crate) async fn summarize(logs: Arc<Logs>) {
     }
 }
 
-/// Logs an event within the rate limit of its kind. `warn[Cause]` in place of `warn` adds a [`LogCause`].
+/// Logs an event, subject to the rate limit for its kind of log line. To attach a [`LogCause`] to the event,
+/// write `warn[Cause]` instead of `warn`.
 macro_rules! log {
     ($core:expr, $line:expr, $level:ident[$cause:ident], $($what:tt)+) => {
         if $core.logs.may_write($line) {
@@ -385,7 +391,7 @@ pub(crate) fn node(id: &NodeId) -> impl Display + '_ {
 
 /// Formats the first few names of a list.
 pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
-    /// Maximum number of names per line.
+    /// Maximum number of node names that are listed in one log line.
     const MAX_NAMES: usize = 5;
     struct Names<'a>(&'a [Name]);
     impl Display for Names<'_> {
@@ -403,7 +409,8 @@ pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
     Names(names)
 }
 
-/// Describes the fields that differ between two records of a member. Metadata is described by its size.
+/// Describes, for the log, which fields differ between two versions of a member's record. For metadata, only
+/// the size is shown.
 pub(crate) fn difference(before: &Member, after: &Member) -> impl Display {
     let mut parts = Vec::new();
     if before.addr != after.addr {

@@ -11,10 +11,11 @@ use memberlist_protocol::util::text;
 use crate::runtime::{Subject, now};
 use crate::supervisor::lock;
 
-/// Maximum number of peers in the list. At the limit, the peer with the fewest refusals is evicted.
+/// Maximum number of entries in the list of refused peers. When the list is full, the peer that was refused
+/// least often is evicted.
 const MAX_PEERS: usize = 64;
 
-/// How long a peer stays in the list after its last refusal.
+/// How long a peer stays in the list of refused peers after this node last refused it.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 /// Minimum interval between updates of the recorded reason for rejecting a peer. Updates are throttled

@@ -43,7 +43,8 @@ impl Restarts {
         }
     }
 
-    /// Runs an actor until its last address is dropped. After a panic, the same instance continues with the next message.
+    /// Runs an actor until its last address is dropped. After a panic, the same actor instance continues with
+    /// the next message.
     pub(crate) async fn run_actor<A>(mut self, actor: A, mailbox: AddressReceiver<A>)
     where
         A: Actor<Context = Context<A>> + Supervised,
@@ -83,8 +84,8 @@ impl Restarts {
     }
 }
 
-/// Runs a task, and logs and counts a panic without restarting the task. Use this for tasks that cannot be
-/// restarted and that run on a thread outside the node's supervisor.
+/// Runs a task. If the task panics, logs and counts the panic but does not restart the task. Use this for
+/// tasks that cannot be restarted and that run on a thread outside the node's supervisor.
 pub(crate) async fn report_panic(core: Arc<Core>, task: &'static str, future: impl Future<Output = ()>) {
     if let Err(panic) = CatchPanic(Box::pin(future)).await {
         core.counters.drop(DropReason::Panicked);

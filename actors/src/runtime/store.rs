@@ -68,9 +68,9 @@ pub use file::FileStore;
 pub use memory::MemoryStore;
 pub(crate) use running::RunningStore;
 
-/// Storage for one small record.
+/// Persistent storage for one small record, such as a node's rejoin snapshot.
 ///
-/// The node calls the methods one at a time on a dedicated thread, so they may block.
+/// The node calls the methods one at a time on a dedicated thread, so the methods may block.
 pub trait Store: Send + 'static {
     /// Returns the most recently saved record in full, or `None` if no record has been saved.
     ///

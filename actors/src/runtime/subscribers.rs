@@ -9,12 +9,13 @@ use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use crate::public_types::Replay;
 use crate::supervisor::lock;
 
-/// The overflow policy of a queue.
+/// What a subscriber queue does when it is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Overflow {
-    /// Drop all queued items and report the loss once. The subscriber then gets a new snapshot.
+    /// Drop all queued items, and notify the subscriber once that items were lost. The subscriber then
+    /// receives a new snapshot.
     Restart,
-    /// Refuse the newest item.
+    /// Reject the new item and keep the queued items.
     Refuse,
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct SubscriberQueue<T> {
     overflow: Overflow,
 }
 
-/// The next output of a queue.
+/// What a subscriber receives next from its queue.
 pub(crate) enum Next<T> {
     Item(T),
     /// A notice that items were dropped.
@@ -110,7 +111,7 @@ impl<T> SubscriberQueue<T> {
     }
 }
 
-/// Releases the lock and then wakes the subscriber.
+/// Releases the lock on the queue's state and then wakes the subscriber.
 fn wake<T>(mut waiting: MutexGuard<'_, SubscriberQueueState<T>>) {
     let waker = waiting.waker.take();
     drop(waiting);
@@ -132,8 +133,8 @@ pub(crate) fn unsubscribe<T>(queues: &mut Subscribers<T>, number: u64) {
 /// A task that forwards events from a queue to a subscriber. It runs on the node's arbiter.
 pub(crate) type Pump = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A new subscription. `pump` is the task that drains the queue, unless the subscriber polls the queue
-/// directly.
+/// A new subscription. `pump` is the task that forwards queued events to the subscriber. There is no such
+/// task if the subscriber polls the queue directly.
 pub(crate) struct NewSubscription<T> {
     pub(crate) number: u64,
     pub(crate) queue: Option<Arc<SubscriberQueue<T>>>,
@@ -142,7 +143,8 @@ pub(crate) struct NewSubscription<T> {
 }
 
 impl<T> Drop for NewSubscription<T> {
-    /// Closes a queue that was never registered, so that its subscriber does not wait forever.
+    /// Closes the subscription's queue if the subscription was never registered, so that the subscriber does
+    /// not wait forever.
     fn drop(&mut self) {
         if let Some(queue) = &self.queue {
             queue.close();
@@ -153,8 +155,8 @@ impl<T> Drop for NewSubscription<T> {
 /// Publishes node or link events to subscribers. The subscriber list is `None` after the publisher has been
 /// closed.
 ///
-/// Every part of the node publishes these events directly, because an intermediate actor could be the actor
-/// whose failure is being reported.
+/// Every part of the node publishes these events directly instead of through an actor. An event may report
+/// that an actor has failed, and the failed actor could not forward that event.
 pub(crate) struct Publisher<T>(Mutex<Option<Subscribers<T>>>);
 
 impl<T> Default for Publisher<T> {

@@ -1,4 +1,4 @@
-//! Calls to the application's [`TraceHook`], with its panics contained.
+//! Calls the application's [`TraceHook`], and catches any panic in the hook.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ impl Core {
         self.call_hook(|hook| hook.inject()).flatten()
     }
 
-    /// Creates the span for a message that has arrived with `context`.
+    /// Creates the tracing span for an incoming message, using the trace context `context` that arrived with
+    /// the message.
     pub(crate) fn extract_trace(
         &self,
         context: TraceContext,

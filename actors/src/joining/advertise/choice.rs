@@ -14,9 +14,10 @@ enum AddressRank {
     Routed,
     /// A private address on an interface that is up.
     Private,
-    /// The interface is down, or the address is deprecated.
+    /// The address is deprecated, or belongs to a network interface that is down.
     Down,
-    /// A bridge to this host's containers or virtual machines, which other hosts cannot reach.
+    /// The address belongs to a bridge interface for local containers or virtual machines. Other hosts cannot
+    /// reach such an address.
     Bridge,
 }
 
@@ -68,7 +69,7 @@ fn is_bridge(name: &str) -> bool {
     BRIDGES.iter().any(|bridge| name.starts_with(bridge)) || name.strip_prefix("br-").is_some_and(docker)
 }
 
-/// An automatically chosen address, and the reason for the choice.
+/// The address that the node automatically chose to advertise, and the reason for the choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressChoice {
     pub(super) ip: IpAddr,
@@ -77,15 +78,16 @@ pub(crate) struct AddressChoice {
     others: Vec<String>,
 }
 
-/// Maximum number of alternative addresses in a log line.
+/// Maximum number of alternative addresses that are listed when the node logs its choice of advertised
+/// address.
 const MAX_LOGGED_ALTERNATIVES: usize = 8;
 
 impl AddressChoice {
-    /// Returns the best address for a node that is bound to the wildcard address `bind`, or `None` if peers
-    /// could not reach any address.
+    /// Returns the best address to advertise for a node that is bound to the wildcard address `bind`. Returns
+    /// `None` if peers could not reach any of the host's addresses.
     ///
-    /// The source address of the default route is preferred, then the first private address on an interface
-    /// that is up. IPv4 is preferred to IPv6.
+    /// The first choice is the source address of the default route. The second choice is the first private
+    /// address on an interface that is up. IPv4 is preferred to IPv6.
     pub(super) fn of(bind: IpAddr, host: &Host) -> Option<Self> {
         let mut all = candidates(bind, host);
         all.sort_by_key(|(ip, rank, _)| (*rank, ip.is_ipv6()));
@@ -146,7 +148,7 @@ impl fmt::Display for AddressChoice {
     }
 }
 
-/// Returns the addresses that peers might reach, each with its rank and interface.
+/// Returns the host's addresses that peers might be able to reach, each with its rank and network interface.
 fn candidates(bind: IpAddr, host: &Host) -> Vec<(IpAddr, AddressRank, Option<&Interface>)> {
     let fits = |ip: &IpAddr| bind.is_ipv6() || ip.is_ipv4();
     let routed = host.routed.iter().map(|ip| ip.to_canonical()).filter(fits);
@@ -176,8 +178,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Builds a host from the source addresses of its default routes, and from interfaces such as
-    /// `eth0 10.0.0.7` or `eth1 10.0.0.8 down`.
+    /// Builds a `Host` for a test. `routed` lists the source addresses of the default routes. `interfaces`
+    /// lists descriptions such as `eth0 10.0.0.7` or `eth1 10.0.0.8 down`.
     fn host(routed: &[&str], interfaces: &[&str]) -> Host {
         let interface = |text: &&str| {
             let mut words = text.split(' ');

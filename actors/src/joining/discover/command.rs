@@ -12,10 +12,11 @@ use tokio::time::timeout;
 use super::lines::Lines;
 use super::{Discover, Seeds};
 
-/// Maximum size of the command's output, in bytes. Enough for a thousand names of maximum length.
+/// Maximum size of the seed command's output, in bytes. This is enough for a thousand host names of maximum
+/// length.
 const MAX_BYTES: usize = 512 << 10;
 
-/// Maximum number of bytes of standard error that are quoted in an error.
+/// Maximum number of bytes of the command's standard error output that are quoted in an error message.
 const MAX_STDERR_BYTES: usize = 300;
 
 /// A seed source that runs a command and reads seeds from its standard output.
@@ -44,14 +45,14 @@ impl FromCommand {
         }
     }
 
-    /// Adds an argument.
+    /// Adds a command-line argument to pass to the program.
     pub fn arg(mut self, arg: impl Into<OsString>) -> Self {
         self.args.push(arg.into());
         self
     }
 
-    /// Sets the timeout of the command. The default is 10 s.
-    /// [`Config::join_timeout`](crate::Config::join_timeout), which limits every source, also applies.
+    /// Sets the timeout of the command. The default is 10 s. The command is also subject to
+    /// [`Config::join_timeout`](crate::Config::join_timeout), which applies to every seed source.
     #[doc(alias = "timeout")]
     pub fn within(mut self, limit: Duration) -> Self {
         self.within = limit;
@@ -89,7 +90,7 @@ impl FromCommand {
     }
 }
 
-/// Reads the whole output. Fails if the output is longer than `max` bytes.
+/// Reads an output stream of the command to its end. Fails if the output is longer than `max` bytes.
 async fn read_limited(from: Option<impl AsyncRead + Unpin>, max: usize) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     if let Some(from) = from {
@@ -102,7 +103,8 @@ async fn read_limited(from: Option<impl AsyncRead + Unpin>, max: usize) -> io::R
     }
 }
 
-/// Returns the first bytes of the output. The rest is read and discarded, so that the command does not block.
+/// Returns the first bytes of an output stream of the command. The rest of the output is read and discarded,
+/// so that the command does not block.
 async fn read_prefix(from: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     if let Some(mut from) = from {

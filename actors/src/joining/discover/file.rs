@@ -13,8 +13,9 @@ const MAX_BYTES: u64 = 1 << 20;
 
 /// A seed source that reads a file.
 ///
-/// The file lists one or more seeds per line, with comments after `#`, and is limited to 1 MiB. It is read
-/// again for each search. An invalid seed is skipped, and is logged only once while its line is unchanged.
+/// The file lists one or more seeds per line, and `#` starts a comment. The file size is limited to 1 MiB.
+/// The node rereads the file each time it searches for seeds. An invalid seed is skipped and logged. It is
+/// not logged again unless its line changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FromFile {
     path: PathBuf,

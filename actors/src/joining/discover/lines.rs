@@ -12,11 +12,13 @@ use super::MAX_SEEDS;
 /// Parses the seed list of one seed source, and remembers invalid lines so that each is logged only once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lines {
-    /// The lines that were invalid in the previous input and have therefore already been logged.
+    /// The lines that were invalid the last time the seed list was parsed. These lines have already been
+    /// logged.
     logged: BTreeSet<String>,
 }
 
-/// All parsers are equal, so that the logging state does not affect the comparison of two sources.
+/// Any two `Lines` values compare equal, so that the set of logged lines does not affect the comparison of
+/// two seed sources.
 impl PartialEq for Lines {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -26,8 +28,8 @@ impl PartialEq for Lines {
 impl Eq for Lines {}
 
 impl Lines {
-    /// Parses text that has one or more seeds per line and comments after `#`. Invalid seeds are skipped and
-    /// logged. `from` names the file or command in the log message.
+    /// Parses a seed list. Each line of `text` holds one or more seeds, and `#` starts a comment. Invalid
+    /// seeds are skipped and logged. `from` names the file or command in the log message.
     ///
     /// # Errors
     /// Fails if the text is not UTF-8, or if all of its seeds are invalid.

@@ -78,8 +78,8 @@ pub(crate) const MAX_SEEDS: usize = 1024;
 /// The future returned by [`Discover::seeds`].
 pub type Seeds<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<String>>> + Send + 'a>>;
 
-/// A source of seeds. Each string that it returns holds one or more seeds, in any format that [`Seed`]
-/// accepts.
+/// A source of seeds, which are the addresses through which a node joins a cluster. Each string that the
+/// source returns holds one or more seeds, in any format that [`Seed`] accepts.
 pub trait Discover: Send + 'static {
     /// Returns the current seeds. At most 1,024 are used.
     ///
@@ -90,11 +90,11 @@ pub trait Discover: Send + 'static {
     /// The node logs any error and queries the source again later.
     fn seeds(&mut self) -> Seeds<'_>;
 
-    /// Returns the seeds if they never change, or `None` otherwise. The node does not start a thread for a
-    /// source with fixed seeds.
+    /// Returns this source's seeds if they never change, or `None` otherwise. The node does not start a
+    /// thread for a source with fixed seeds.
     ///
-    /// The builder calls this method once, when the source is added. Host names among the seeds are still
-    /// resolved for each search.
+    /// The builder calls this method once, when the source is added. Even with fixed seeds, the node resolves
+    /// host names again each time it searches for seeds.
     fn fixed(&self) -> Option<Vec<String>> {
         None
     }
@@ -128,8 +128,8 @@ fn alone(addr: &SocketAddr) -> Vec<String> {
     vec![addr.to_string()]
 }
 
-/// Implements `Discover` for fixed sources. Each rule names a function that extracts the seeds, and the types
-/// that use it.
+/// Implements `Discover` for types that hold a fixed list of seeds. Each entry gives a function that extracts
+/// the seeds from a value, and the types to which that function applies.
 macro_rules! fixed {
     ($( $read:ident => $( [$($generics:tt)*] $source:ty ),*; )*) => { $($(
         impl<$($generics)*> Discover for $source {
@@ -164,7 +164,7 @@ fixed! {
 pub struct FromDns([String; 1]);
 
 impl FromDns {
-    /// Creates a source that resolves `name`.
+    /// Creates a seed source that resolves the DNS name `name`.
     pub fn new(name: impl Into<String>) -> Self {
         Self([name.into()])
     }

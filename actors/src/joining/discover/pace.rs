@@ -6,28 +6,29 @@ use memberlist_protocol::membership::View;
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-/// The initial backoff of a node without peers. It doubles after each search.
+/// The initial delay between seed searches while the node has no peers. The delay doubles after each search.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The maximum backoff of a node without peers.
+/// The maximum delay between seed searches while the node has no peers.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The maximum backoff after a seed has rejected this node because its name is in use. The backoff is short
-/// because peers need only a few seconds to declare the node's previous instance dead.
+/// The maximum delay between seed searches after a seed has rejected this node because the node's name is in
+/// use. The delay is short because peers need only a few seconds to declare the node's previous instance
+/// dead, which frees the name.
 const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The fraction by which each delay is randomly lengthened or shortened, so that nodes that start together do
-/// not search simultaneously.
+/// The fraction by which each delay between seed searches is randomly lengthened or shortened. This prevents
+/// nodes that start together from searching simultaneously.
 const JITTER: f64 = 0.25;
 
 /// The node's progress in joining its cluster, which determines how often it searches for seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// The node has left and must not rejoin automatically.
+    /// The node has left the cluster and must not rejoin automatically.
     Left,
     Alone,
-    /// The cluster that the seeds belong to has not admitted the node yet, although the node may see other
-    /// peers.
+    /// The seeds' cluster has not admitted this node yet. The node may still be in contact with peers outside
+    /// that cluster.
     Refused,
     /// The node has at least one live peer.
     Joined,
@@ -63,7 +64,7 @@ impl SearchPace {
         Self { interval, alone: INITIAL_BACKOFF, rng }
     }
 
-    /// Returns the delay before the next search, or `None` if no search should be scheduled.
+    /// Returns the delay before the next search for seeds, or `None` if no search should be scheduled.
     pub(crate) fn pause(&mut self, progress: Progress) -> Option<Duration> {
         let longest = if progress == Progress::Refused { MAX_REFUSED_BACKOFF } else { MAX_BACKOFF };
         let longest = cap_to_interval(longest, self.interval);

@@ -26,8 +26,8 @@ use crate::public_types::{JoinError, Joined};
 use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
 
 /// The minimum timeout of one attempt to reconnect to a lost seed. The timeout is short, so that dialling a
-/// host that is down does not delay the next attempt. A join that takes longer is left to the regular
-/// periodic search.
+/// host that is down does not delay the next attempt. If joining the seed needs more time, the regular
+/// periodic search joins it instead.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct SeedSource {
@@ -48,7 +48,8 @@ impl SeedSource {
         }
     }
 
-    /// Returns true if the source never yields a seed, as with an unset environment variable.
+    /// Returns true if this seed source never yields a seed, for example because it comes from an unset
+    /// environment variable.
     pub(crate) fn is_empty(&self) -> bool {
         self.fixed.is_empty() && self.changing.is_none()
     }
@@ -76,22 +77,22 @@ pub(crate) struct RunningSource {
     /// Overrides `Config::discover_interval` for this source.
     interval: Option<Duration>,
     seeds: SourceSeeds,
-    /// If true, the node does not log the warning that all seeds point to this node.
+    /// If true, suppresses the warning that every seed address points to this node itself.
     warned: Cell<bool>,
     watch: SeedWatch,
 }
 
 enum SourceSeeds {
     Fixed(Vec<String>),
-    /// A source that runs on its own thread. The lock prevents the periodic search and the reconnection to a
-    /// lost seed from querying the source concurrently.
+    /// A seed source that runs on its own thread. Both the periodic search and the attempts to reconnect to a
+    /// lost seed query the source. The lock prevents them from doing so concurrently.
     Thread(Mutex<SourceThread>),
     Snapshot(Vec<Peer>),
 }
 
 impl RunningSource {
-    /// Creates a source from the members in the rejoin file. These members are tried only while the node has
-    /// no peers.
+    /// Creates a seed source from the members listed in the rejoin file. The node contacts these members only
+    /// while it has no peers.
     pub(crate) fn from_snapshot(peers: Vec<Peer>, limit: Duration) -> Self {
         let (interval, seeds) = (Some(Duration::ZERO), SourceSeeds::Snapshot(peers));
         let (warned, watch) = (Cell::new(true), SeedWatch::default());
@@ -113,9 +114,9 @@ impl RunningSource {
 
 /// Returns true if a seed rejected the join because this node's name is in use.
 ///
-/// This happens after a restart, while the seed has not yet detected that the previous instance failed. This
-/// node may meanwhile see other rejected nodes, but those nodes are not the cluster that it is trying to
-/// join.
+/// This happens after a restart, until the seed detects that this node's previous instance has failed. In the
+/// meantime, this node may be in contact with other nodes that were also rejected. Those nodes are not the
+/// cluster that this node is trying to join.
 fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
     failed.iter().any(|(_, error)| *error == JoinError::Refused(Refusal::NameTaken))
 }
@@ -151,8 +152,8 @@ fn retry_timeout(node: &JoiningNode) -> Duration {
     MIN_RETRY_TIMEOUT.max(node.config.probe_timeout * 2)
 }
 
-/// Makes one attempt to reconnect to the lost seeds of a source, and returns true if a seed was reached.
-/// Failures are not logged, because the periodic search logs them.
+/// Makes one attempt to reconnect to those seeds of `source` that have left or failed. Returns true if a seed
+/// was reached. Failures are not logged here, because the periodic search logs them.
 async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.
@@ -200,8 +201,8 @@ async fn search(
     }
 }
 
-/// Queries a source once, and joins the seeds that are not yet members. Returns true if a seed refused this
-/// node because its name is taken.
+/// Queries a seed source once, and joins the seeds that are not yet members. Returns true if a seed rejected
+/// this node because the node's name is in use.
 async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
     let seeds = match seeds_of(node, source).await {

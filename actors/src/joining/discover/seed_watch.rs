@@ -19,16 +19,16 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::joining::JoiningNode;
 
-/// The interval between attempts to reconnect to a lost seed. The first three members in name order use this
-/// interval, and the other members use multiples of it.
+/// The base interval between attempts to reconnect to a lost seed. The three members whose names sort first
+/// use this interval. All other members use a multiple of it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the node makes frequent attempts to reconnect to a lost seed. Afterwards, only the regular
 /// periodic search looks for the seed.
 const RETRY_PERIOD: Duration = Duration::from_secs(600);
 
-/// Frequent reconnection attempts are disabled for a source with more than this many addresses, because each
-/// attempt dials every address.
+/// The maximum number of addresses that a seed source may have for the node to make frequent attempts to
+/// reconnect to its lost seeds. The limit exists because each attempt dials every address.
 const MAX_ADDRS: usize = 8;
 
 /// The maximum number of reconnection attempts that reach a seed but do not make it a member again. This
@@ -36,21 +36,22 @@ const MAX_ADDRS: usize = 8;
 /// each such attempt costs a full state exchange.
 const MAX_FUTILE_EXCHANGES: u32 = 10;
 
-/// How long after startup a restarted seed node reacts to a ping meant for its previous instance by joining
-/// the ping's sender.
+/// The length of the period after startup during which a restarted seed node reacts to pings meant for its
+/// previous instance. The node reacts by joining the sender of the ping.
 const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 
 /// The maximum number of joins that can be triggered by pings meant for this node's previous instance. The
 /// limit is low because the source address of a ping can be forged.
 const MAX_FORMER_PEERS: usize = 3;
 
-/// The members most recently found at the seed addresses of one source. They may include this node.
+/// The names of the members that were most recently found at the addresses of one seed source. The list may
+/// include this node.
 #[derive(Default)]
 pub(super) struct SeedWatch(RefCell<Vec<Name>>);
 
 impl SeedWatch {
-    /// Records which members a search found at the seed addresses. If the search found none, the previously
-    /// recorded members are kept.
+    /// Records which members a seed search found at the source's addresses. If the search found no members,
+    /// the previously recorded members are kept.
     pub(super) fn update(&self, view: &View, addrs: &BTreeSet<SocketAddr>, reached: &[NodeId]) {
         if addrs.len() > MAX_ADDRS {
             return self.0.borrow_mut().clear();
@@ -63,8 +64,8 @@ impl SeedWatch {
         }
     }
 
-    /// Returns true if some of the source's seeds were cluster members, and all of those members are now
-    /// suspected, dead or have left.
+    /// Returns true if every member that was found at this source's seed addresses is now suspect, dead or
+    /// has left. Returns false if no member was ever found there.
     fn are_all_missing(&self, view: &View) -> bool {
         let is_running = |name: &Name| {
             view.is_on_probation(name) || view.get(name).is_some_and(|seed| seed.state == MemberState::Alive)
@@ -73,8 +74,8 @@ impl SeedWatch {
         !names.is_empty() && !names.iter().any(is_running) && !view.local().state.is_gone()
     }
 
-    /// Returns the delay before the first retry. The delay is random, to spread the retries of different
-    /// members.
+    /// Returns the delay before the first attempt to reconnect to a lost seed. The delay is random, so that
+    /// different members do not retry at the same time.
     fn first_delay(&self, view: &View, rng: &mut Xoshiro256PlusPlus) -> Duration {
         let is_suspect = |name: &Name| view.get(name).is_some_and(|seed| seed.state == MemberState::Suspect);
         match retry_interval(view) {
@@ -84,8 +85,9 @@ impl SeedWatch {
         }
     }
 
-    /// Calls `join` with the address of each peer that pings this node's previous instance. This applies only
-    /// shortly after startup, and only if this node is one of its own seeds and knows no peers.
+    /// Calls `join` with the address of each peer that sends a ping meant for this node's previous instance.
+    /// Such pings are handled only shortly after startup, and only if this node has no peers and appears in
+    /// its own seed list.
     pub(super) async fn join_former_peers(&self, node: &JoiningNode, join: impl AsyncFn(SocketAddr)) {
         let mut former_peer = node.former_peer.subscribe();
         let joins = async {
@@ -102,7 +104,8 @@ impl SeedWatch {
         let _ = timeout(FORMER_PEER_PERIOD, joins).await;
     }
 
-    /// Calls `retry` repeatedly whenever all seeds are missing. `retry` returns true if it reached a seed.
+    /// Calls `retry` repeatedly for as long as all of the source's seeds are suspect, dead or have left.
+    /// `retry` must return true if it reached a seed.
     pub(super) async fn run(
         &self,
         node: &JoiningNode,

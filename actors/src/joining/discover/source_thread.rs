@@ -12,7 +12,7 @@ use crate::runtime::ThreadError;
 use crate::runtime::user_thread::{ResultSender, UserThread};
 use crate::supervisor::{CatchPanic, catch};
 
-/// Maximum number of threads for a source's blocking calls, such as file reads.
+/// Maximum number of threads that run a seed source's blocking calls, such as file reads.
 const MAX_BLOCKING_THREADS: usize = 4;
 
 pub(super) type SourceResult = Result<Vec<String>, ThreadError>;
@@ -71,7 +71,8 @@ async fn answer(source: &mut dyn Discover) -> SourceResult {
     Ok(answer.map_err(ThreadError::Panicked)??)
 }
 
-/// Wraps a future from the application, and catches panics in the future's destructor.
+/// A wrapper around the future that an application's seed source returned. The wrapper catches panics in the
+/// future's destructor.
 struct Guarded<'a>(Option<Seeds<'a>>);
 
 impl Future for Guarded<'_> {

@@ -20,9 +20,9 @@ use self::system::{HostsFile, Setup, options};
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::join_all;
 
-/// How long to wait for a host's IPv6 addresses after its IPv4 addresses have arrived, or vice versa. RFC
-/// 8305 recommends 50 ms for opening a single connection, but a join needs all addresses and can afford to
-/// wait longer.
+/// How long a DNS lookup waits for the second address family (IPv4 or IPv6) after the addresses of the first
+/// family have arrived. RFC 8305 recommends 50 ms for opening a single connection, but a join needs all
+/// addresses and can afford to wait longer.
 const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the system's DNS settings are cached. The time is short enough that changes to `/etc/hosts` take
@@ -128,7 +128,8 @@ impl Resolver for DnsResolver {
     }
 }
 
-/// A single lookup. It owns its sockets, and releases all resources when it completes or is dropped.
+/// The state of a single DNS lookup. The lookup owns its sockets, and releases all resources when it
+/// completes or is dropped.
 struct Resolution {
     setup: Arc<Setup>,
     servers: Servers,
@@ -233,7 +234,8 @@ fn with_port<'a>(records: impl IntoIterator<Item = &'a RData>, port: u16) -> Vec
     records.into_iter().filter_map(RData::ip_addr).map(|ip| SocketAddr::new(ip, port)).collect()
 }
 
-/// Returns all addresses that were found, or the most informative error if there are none.
+/// Merges the results of several DNS lookups. Returns all addresses that were found, or the most informative
+/// error if no lookup found an address.
 fn merge_results(found: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<SocketAddr>> {
     let (mut addrs, mut last) = (Vec::new(), no_address());
     for found in found {
@@ -245,7 +247,7 @@ fn merge_results(found: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<Sock
     if addrs.is_empty() { Err(last) } else { Ok(addrs) }
 }
 
-/// Returns the more informative of two errors. Any other error is preferred to `NotFound`, because the other
+/// Returns the more informative of two lookup errors. `NotFound` is the least informative, because any other
 /// error may indicate a temporary failure.
 fn more_informative(one: io::Error, other: io::Error) -> io::Error {
     if one.kind() == io::ErrorKind::NotFound { other } else { one }

@@ -8,8 +8,8 @@ use tokio::sync::Semaphore;
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::user_thread::on_own_thread;
 
-/// Limits concurrent lookups across all nodes in the process. Each lookup blocks a thread until the system
-/// responds, which may be long after the node has timed out.
+/// Limits the number of concurrent name lookups across all nodes in the process. Each lookup blocks a thread
+/// until the system resolver responds, which may be long after the node has stopped waiting for the result.
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
 /// A resolver that calls `getaddrinfo`.
@@ -48,8 +48,8 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// The messages with which glibc, musl, macOS and the BSDs report that a name does not exist or has no
-/// address.
+/// The error messages that glibc, musl, macOS and the BSDs use to report that a host name does not exist or
+/// has no address.
 const NO_ADDRESS: [&str; 5] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -61,8 +61,8 @@ const NO_ADDRESS: [&str; 5] = [
 /// The Windows error codes for a name without an address: `WSAHOST_NOT_FOUND` and `WSANO_DATA`.
 const NO_ADDRESS_CODES: [i32; 2] = [11001, 11004];
 
-/// Maps the error for a name without an address to `NotFound`. The standard library provides only a message
-/// or an error code.
+/// Sets the error's kind to `NotFound` if the error means that a host name has no address. This is needed
+/// because the standard library identifies that case only by a message or an OS error code.
 fn with_kind(error: io::Error) -> io::Error {
     let text = error.to_string();
     let known = NO_ADDRESS.iter().any(|known| text.contains(known))

@@ -18,7 +18,7 @@ const MAX_DELAYED: usize = 4096;
 /// The delayed datagrams of one endpoint, and the datagrams that are ready to be read.
 pub(super) struct EndpointQueue {
     pub(super) slot: Arc<Wakers>,
-    /// Delayed datagrams with the peer's address, ordered by due time.
+    /// The delayed datagrams, each with its direction and peer address, ordered by delivery time.
     late: BTreeMap<(Instant, u64), (Direction, Bytes, SocketAddr)>,
     ready: VecDeque<(Bytes, SocketAddr)>,
 }
@@ -90,8 +90,8 @@ impl FaultState {
         first
     }
 
-    /// Returns the delayed outgoing datagrams that are now due, and the time at which the next delayed
-    /// datagram is due. Incoming datagrams that are due become ready to read.
+    /// Returns the outgoing datagrams whose delay has elapsed, and the time at which the next delay will
+    /// elapse. Also makes incoming datagrams readable if their delay has elapsed.
     pub(super) fn late(&mut self, id: u64, now: Instant) -> (Vec<(Bytes, SocketAddr)>, Option<Instant>) {
         let mut out = Vec::new();
         let Some(bound) = self.endpoints.get_mut(&id) else { return (out, None) };

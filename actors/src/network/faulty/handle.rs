@@ -92,12 +92,12 @@ pub struct NoSuchPeer(pub String);
 
 memberlist_protocol::debug_as_display!(NoSuchPeer);
 
-/// A fault target that selects every peer for which no individual faults are set. It also selects accepted
-/// streams whose peer has not been identified yet.
+/// A fault target that selects every peer that has no faults of its own. It also selects inbound streams
+/// whose peer has not been identified yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Everyone;
 
-/// The target of a fault.
+/// The peer or peers to which an injected fault applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Place {
@@ -111,7 +111,7 @@ pub enum Place {
     Anywhere,
 }
 
-/// A value that identifies the target of a fault.
+/// A value that identifies the peer or peers to which an injected fault applies.
 #[doc(alias = "target")]
 pub trait Whom {
     /// Returns the target that this value identifies.
@@ -159,7 +159,8 @@ impl Faults {
         Self { shared: Arc::new(FaultTable::new(seed)), find: None }
     }
 
-    /// Returns a handle to the same faults that resolves peer names with `find`.
+    /// Returns a new handle that controls the same faults as this one, and that uses `find` to resolve peer
+    /// names.
     pub(crate) fn of(&self, find: Arc<Find>) -> Self {
         Self { shared: self.shared.clone(), find: Some(find) }
     }
@@ -259,9 +260,9 @@ impl Faults {
         self.find.as_ref()?(name)
     }
 
-    /// Returns the address of the peer with this ID. If the peer is not in the membership view, returns the
-    /// address that it had when a fault was last set for it. The fallback is needed because members are
-    /// removed from the view during a long partition.
+    /// Returns the address of the peer with this ID. If the peer is not in the membership view, falls back to
+    /// the address that was recorded when a fault was last set for the peer. The fallback is needed because
+    /// members are removed from the view during a long partition.
     fn addr_of_instance(&self, id: &NodeId) -> Option<SocketAddr> {
         let member = self.member(id.name()).filter(|member| member.id == *id);
         self.shared.with(|state| match member {
@@ -335,8 +336,8 @@ impl Way {
         self.change(|rules| rules.rate = Some(bytes))
     }
 
-    /// Removes the faults in the selected directions. For [`Everyone`] in both directions, removes all
-    /// faults, including faults of specific peers.
+    /// Removes the faults in the selected directions. If the target is [`Everyone`] and both directions are
+    /// selected, removes all faults, including those that were set for specific peers.
     pub fn mend(&self) -> &Self {
         if self.peer.is_none() && self.ways.len() == 2 {
             self.shared.change(|state| state.clear());
@@ -345,7 +346,8 @@ impl Way {
         self.change(|rules| *rules = Rules::default())
     }
 
-    /// Resets the open streams, regardless of the selected direction, and returns their number.
+    /// Resets the open streams to and from the selected peer, regardless of the selected direction. Returns
+    /// the number of streams that were reset.
     ///
     /// Local reads and writes fail with [`ConnectionReset`](std::io::ErrorKind::ConnectionReset). The peer
     /// sees either end-of-stream or a reset, depending on how the operating system closes the socket.
@@ -392,7 +394,7 @@ pub struct FaultStats {
     /// The number of delayed datagrams that were dropped, either because the delay queue was full or because
     /// sending them failed after the delay.
     pub overflowed: u64,
-    /// The number of streams whose close reached the peer even though a partition should have blocked it.
+    /// The number of times that a peer saw a stream close although a partition should have hidden the close.
     /// This happens when more than 256 closed streams are waiting for a partition to heal.
     pub forgotten: u64,
 }

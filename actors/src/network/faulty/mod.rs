@@ -120,7 +120,8 @@ impl FaultyEndpoint {
         !self.shared.active.load(Relaxed)
     }
 
-    /// Sends or delivers the delayed datagrams that are due, and registers `cx` for the next due time.
+    /// Sends or delivers the datagrams whose delay has elapsed. Arranges for the task in `cx` to be woken
+    /// when the next delay elapses.
     fn run_delayed(&self, cx: &mut Context<'_>) {
         loop {
             let now = tokio::time::Instant::now();

@@ -19,16 +19,15 @@ use super::wire::SendBuffer;
 use crate::network::link::{Link, LinkHistory};
 use crate::network::random::SeededRng;
 
-/// Maximum number of streams that are kept open after being dropped, so that their buffered bytes can still
-/// be sent.
+/// Maximum number of dropped streams that are kept open so that their buffered bytes can still be sent.
 const MAX_LINGERING: usize = 256;
 
 /// The direction of traffic, from the node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Direction {
-    /// To the peer.
+    /// Traffic from this node to the peer.
     To = 0,
-    /// From the peer.
+    /// Traffic from the peer to this node.
     From = 1,
 }
 
@@ -36,7 +35,7 @@ impl Direction {
     pub(super) const BOTH: [Self; 2] = [Self::To, Self::From];
 }
 
-/// The faults of one direction.
+/// The faults that are injected into one direction of traffic.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Rules {
     pub(super) link: Link,
@@ -68,8 +67,8 @@ impl Rules {
     }
 }
 
-/// How many more bytes a stream may transfer in one direction, and whether only that direction or the whole
-/// stream is closed when the limit is reached.
+/// A limit on how many more bytes a stream may transfer in one direction. It also specifies what is closed
+/// when the limit is reached: that direction only, or the whole stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ByteBudget {
     pub(super) left: u64,
@@ -99,7 +98,7 @@ impl Wakers {
         }
     }
 
-    /// Wakes the task that is waiting on the opposite direction.
+    /// Wakes the task that is waiting for I/O in the direction opposite to `than`.
     pub(super) fn wake_other(&self, than: Direction) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let woken = waiting[1 - than as usize].take();
@@ -144,8 +143,8 @@ pub(super) struct FaultState {
     pub(super) streams: BTreeMap<u64, OpenStream>,
     seen: BTreeMap<SocketAddr, u64>,
     pub(super) endpoints: BTreeMap<u64, EndpointQueue>,
-    /// The state kept per peer and direction for faults that depend on earlier datagrams, namely burst loss
-    /// and replay.
+    /// The datagram history for each peer and direction. Burst loss and replay need this history because they
+    /// depend on earlier datagrams.
     pub(super) histories: BTreeMap<(SocketAddr, Direction), LinkHistory>,
     lingering: VecDeque<SendBuffer>,
     pub(super) stats: FaultStats,
@@ -184,7 +183,7 @@ impl FaultTable {
         self.with(|state| state.random.between(rules.link.latency.clone()))
     }
 
-    /// Changes the faults, and wakes all tasks that are waiting on the network.
+    /// Calls `act` to modify the fault state, and then wakes all tasks that are waiting on the network.
     pub(super) fn change<R>(&self, act: impl FnOnce(&mut FaultState) -> R) -> R {
         let (result, slots, over) = self.with(|state| {
             let result = act(state);
@@ -202,7 +201,7 @@ impl FaultTable {
         result
     }
 
-    /// Waits until `free` returns true.
+    /// Waits until the predicate `free` returns true for the fault state.
     async fn until(&self, free: impl Fn(&FaultState) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -289,12 +288,13 @@ impl FaultState {
         self.numbers
     }
 
-    /// Returns the rules for a peer. `None` means that the peer is not yet identified.
+    /// Returns the fault rules for a peer, one set per direction. Pass `None` if the peer has not been
+    /// identified yet.
     pub(super) fn rules(&self, peer: Option<SocketAddr>) -> &[Rules; 2] {
         peer.and_then(|peer| self.peers.get(&peer)).unwrap_or(&self.all)
     }
 
-    /// Changes the rules for a peer, or the default rules if `peer` is `None`.
+    /// Changes the fault rules for a peer, or the default rules if `peer` is `None`.
     pub(super) fn set(
         &mut self,
         peer: Option<SocketAddr>,
@@ -363,8 +363,8 @@ impl FaultState {
         }
     }
 
-    /// Deducts `len` from the number of bytes that the stream may still transfer in this direction, if it has
-    /// such a limit.
+    /// Deducts `len` transferred bytes from the stream's remaining byte limit in `direction`. Does nothing if
+    /// the stream has no byte limit.
     pub(super) fn carried(&mut self, id: u64, direction: Direction, len: usize) {
         if let Some(open) = self.streams.get_mut(&id)
             && let Some(budget) = &mut open.budgets[direction as usize]

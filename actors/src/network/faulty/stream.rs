@@ -21,7 +21,7 @@ use super::state::{ByteBudget, CloseScope, Direction, FaultTable, StreamFaults, 
 use super::wire::{Pacer, SendBuffer, WINDOW};
 use crate::network::Connection;
 
-/// The read size for a delayed stream, in bytes.
+/// How many bytes are read from the inner stream at a time while incoming data is being delayed.
 const READ_SIZE: usize = 16 << 10;
 
 /// A stream whose traffic is subject to faults.
@@ -31,7 +31,8 @@ pub(super) struct FaultyStream {
     id: u64,
     /// The send buffer and the inner stream. This is `None` only while the stream is being dropped.
     wire: Option<SendBuffer>,
-    /// Delayed input with its due time. Each item is data, an empty buffer for end-of-stream, or an error.
+    /// Incoming items that are being delayed, each with its delivery time. An item is data, an error, or an
+    /// empty buffer that marks the end of the stream.
     incoming: VecDeque<(Instant, io::Result<Bytes>)>,
     /// The number of bytes in `incoming`.
     bytes: usize,
@@ -67,8 +68,8 @@ impl FaultyStream {
         self.wire.as_mut()?.inner.as_mut()
     }
 
-    /// Forwards an I/O call to the inner stream if no faults apply, and returns `None` otherwise. If the call
-    /// returns `Pending`, the task is also woken when a fault is set.
+    /// Forwards an I/O call to the inner stream if no faults apply, and returns `None` otherwise. If the
+    /// inner call returns `Pending`, the task is registered so that setting a fault wakes it too.
     fn pass<T>(
         &mut self,
         direction: Direction,
@@ -107,7 +108,8 @@ impl FaultyStream {
         }
     }
 
-    /// Reads input in advance, so that it can be delayed.
+    /// Reads data from the inner stream before the caller asks for it, so that delivery of the data can be
+    /// delayed.
     fn read_ahead(&mut self, faults: &StreamFaults, cx: &mut Context<'_>) {
         let is_data = |input: &io::Result<Bytes>| input.as_ref().is_ok_and(|bytes| !bytes.is_empty());
         while self.bytes < WINDOW && self.incoming.back().is_none_or(|(_, input)| is_data(input)) {
@@ -123,7 +125,7 @@ impl FaultyStream {
         }
     }
 
-    /// Reads delayed input that is due.
+    /// Reads buffered incoming data whose delay has elapsed.
     fn poll_delayed(
         &mut self,
         faults: &StreamFaults,
@@ -149,7 +151,7 @@ impl FaultyStream {
         }
     }
 
-    /// Reads input without a delay, within the rate limit.
+    /// Reads incoming data without adding a delay. The rate limit still applies.
     fn poll_now(
         &mut self,
         faults: &StreamFaults,

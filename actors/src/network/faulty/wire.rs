@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::state::{ByteBudget, CloseScope, Direction, FaultTable, Rules, StreamFaults};
 use crate::network::Connection;
 
-/// Maximum number of delayed or held-back bytes per stream direction.
+/// Maximum number of bytes that faults may delay or hold back in each direction of a stream.
 pub(super) const WINDOW: usize = 64 << 10;
 
 /// How many bursts a rate-limited stream sends per second. Each burst is an equal share of the per-second
@@ -26,7 +26,7 @@ enum Chunk {
     End,
 }
 
-/// Enforces the delays and the rate limit of one direction.
+/// Enforces the injected delays and the rate limit for one direction of a stream.
 #[derive(Default)]
 pub(super) struct Pacer {
     timer: Option<Pin<Box<Sleep>>>,
@@ -34,8 +34,8 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    /// Returns how many of `len` bytes may be transferred now. If the bytes' delivery time `due` has not been
-    /// reached, or the rate limit requires a pause, returns `Pending` and wakes the task later.
+    /// Returns how many of `len` bytes may be transferred now. Returns `Pending` if the delivery time `due`
+    /// is still in the future, or if the rate limit requires a pause. In that case, the task is woken later.
     pub(super) fn poll(
         &mut self,
         due: Option<Instant>,
@@ -72,7 +72,7 @@ impl Pacer {
 /// The send buffer of one stream, and the inner stream.
 pub(super) struct SendBuffer {
     pub(super) id: u64,
-    /// `None` after the stream has been forcibly closed.
+    /// The wrapped connection, or `None` after the stream has been forcibly closed.
     pub(super) inner: Option<Box<dyn Connection>>,
     outgoing: VecDeque<(Instant, Chunk)>,
     bytes: usize,
@@ -98,7 +98,7 @@ impl SendBuffer {
         self.inner.is_none()
     }
 
-    /// Buffers as many bytes as fit.
+    /// Copies as many bytes as fit into the send buffer.
     pub(super) fn poll_write(
         &mut self,
         shared: &FaultTable,
@@ -148,7 +148,7 @@ impl SendBuffer {
         shared.with(|state| state.faults(self.id, Direction::To))
     }
 
-    /// Sends as much as the rules allow. Returns true if any progress was made.
+    /// Sends as many buffered bytes as the fault rules allow. Returns true if any progress was made.
     pub(super) fn run(&mut self, shared: &FaultTable, cx: &mut Context<'_>) -> bool {
         let mut progress = false;
         loop {
@@ -218,8 +218,8 @@ impl SendBuffer {
         self.shut = true;
     }
 
-    /// Sends the remaining bytes of a dropped stream. Returns true when everything has been sent, including
-    /// the close.
+    /// Sends the remaining bytes of a dropped stream. Returns true once all bytes have been sent and the
+    /// stream has been closed.
     pub(super) fn poll_finished(&mut self, shared: &FaultTable, cx: &mut Context<'_>) -> bool {
         self.run(shared, cx);
         let held = self.faults(shared).rules.hold_streams();

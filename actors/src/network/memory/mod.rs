@@ -37,9 +37,9 @@ pub use tap::{Tap, TappedDatagram, TappedStream};
 /// The time that a simulated slow CPU needs to process one datagram or stream chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Work {
-    /// The fixed cost per datagram or chunk.
+    /// The fixed processing time per datagram or stream chunk.
     pub each: Duration,
-    /// The additional cost per byte.
+    /// The additional processing time per byte.
     pub byte: Duration,
 }
 
@@ -77,11 +77,12 @@ pub struct Stats {
     pub overflowed: u64,
     /// Dial attempts, whether or not they succeeded.
     pub dials: u64,
-    /// Dials refused because the address was not bound.
+    /// The number of connection attempts that were refused because no endpoint was bound to the target
+    /// address.
     pub refused: u64,
     /// Chunks written to streams.
     pub chunks: u64,
-    /// Retransmission timeouts of segments and dials.
+    /// The number of retransmission timeouts that occurred for stream segments and connection attempts.
     pub timeouts: u64,
 }
 
@@ -103,11 +104,11 @@ const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 /// The state shared by a network's clones, endpoints and streams.
 struct MemoryShared {
     begun: Instant,
-    /// How far the wall clock has been advanced beyond tokio's clock.
+    /// How far the simulated wall clock has been moved ahead of tokio's clock.
     advanced: Mutex<Duration>,
     state: Mutex<MemoryState>,
-    /// Wakes the delivery task when a new packet is due before the task's current wake-up time, or when the
-    /// network is dropped.
+    /// Wakes the delivery task in two cases: when a new packet must be delivered before the task's scheduled
+    /// wake-up, and when the network is dropped.
     earlier: Arc<Notify>,
 }
 
@@ -140,10 +141,10 @@ impl MemoryNetwork {
         *lock(&self.0.advanced) += duration;
     }
 
-    /// Records traffic in `trace`, using the bound addresses.
+    /// Records the network's traffic in `trace`. Each event identifies hosts by their bound addresses.
     ///
-    /// The event kinds are `datagram`, `lost` and `chunk` (recorded with their bytes at send time), `dial`,
-    /// and `close` (with `fin` or `reset`).
+    /// The event kinds are `datagram`, `lost`, `chunk`, `dial` and `close`. The first three are recorded at
+    /// send time and include the bytes sent. A `close` event specifies either `fin` or `reset`.
     #[must_use]
     pub fn with_trace(self, trace: Trace) -> Self {
         self.with(|state| state.trace = Some(trace));
@@ -163,7 +164,8 @@ impl MemoryNetwork {
         self.with(|state| state.send(datagram, from, to))
     }
 
-    /// Sets the default link, which applies to every pair of addresses without a more specific link.
+    /// Sets the default link conditions. They apply to every pair of addresses for which no more specific
+    /// conditions are set.
     pub fn set_default(&self, link: Link) {
         self.with(|state| {
             state.default = link;
@@ -171,8 +173,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Sets the link from `from` to `to`, in that direction only. Overrides any earlier `cut` or `mend` of
-    /// that direction.
+    /// Sets the link conditions for traffic from `from` to `to`, in that direction only. Overrides any
+    /// earlier call to `cut` or `mend` for that direction.
     pub fn set_link(&self, from: SocketAddr, to: SocketAddr, link: Link) {
         self.with(|state| {
             state.cuts.remove(&(from, to));
@@ -239,8 +241,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Heals all partitions, including unplugged hosts and links with [`Link::cut`]. Loss, latency and other
-    /// faults remain.
+    /// Heals all partitions. This also reconnects unplugged hosts, and unblocks links on which [`Link::cut`]
+    /// is set. Loss, latency and other faults remain.
     pub fn heal(&self) {
         self.with(|state| {
             state.cuts.clear();
@@ -349,8 +351,8 @@ impl MemoryNetwork {
         self.with(|state| state.hash_order = on);
     }
 
-    /// Runs `act` on the state. Wakes tasks and completes dials only after releasing the lock, because both
-    /// may call back into the network.
+    /// Runs `act` on the network's state while holding the lock. Tasks are woken and dials are completed only
+    /// after the lock is released, because both actions may call back into the network.
     fn with<R>(&self, act: impl FnOnce(&mut MemoryState) -> R) -> R {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = act(&mut state);
@@ -380,7 +382,7 @@ impl MemoryNetwork {
     }
 }
 
-/// Inserts the value for a host, or removes it if `value` is `None`.
+/// Inserts `value` into the map under the key `addr`. If `value` is `None`, removes that key instead.
 fn set<V>(of: &mut BTreeMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) {
     match value {
         Some(value) => drop(of.insert(addr, value)),

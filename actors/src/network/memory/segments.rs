@@ -41,16 +41,16 @@ const DIAL_RETRIES: u32 = 6;
 
 /// The transmission state of one direction of a stream.
 pub(super) struct Flow {
-    /// The number of chunks whose latency has elapsed but which have not been delivered yet.
+    /// The number of stream chunks that are still undelivered although their simulated latency has elapsed.
     due: u32,
-    /// The number of segments of the oldest undelivered chunk that have not arrived yet. Zero before the
-    /// transmission of that chunk starts.
+    /// The number of segments that must still arrive to complete the oldest undelivered chunk. This is zero
+    /// until the transmission of that chunk starts.
     left: u32,
     /// The send window: the number of segments that may be sent per round trip.
     window: u32,
     /// The number of segments that have arrived but are not acknowledged.
     unacknowledged: u32,
-    /// The number of consecutive timeouts.
+    /// The number of consecutive retransmission timeouts.
     tries: u32,
     /// True while the sender is waiting for a retransmission timeout or for the next round trip.
     waits: bool,
@@ -64,9 +64,9 @@ impl Default for Flow {
 
 /// The result of sending a window of segments.
 struct Flight {
-    /// The number of the chunk's segments that have not arrived.
+    /// The number of segments of the current stream chunk that have not arrived yet.
     left: u32,
-    /// True if too few acknowledgements arrived, so the sender must wait for the timeout.
+    /// True if too few acknowledgements arrived, so the sender must wait for the retransmission timeout.
     blocked: bool,
 }
 
@@ -75,8 +75,8 @@ fn timeout(first: Duration, tries: u32) -> Duration {
 }
 
 impl MemoryState {
-    /// Sends the next chunk of a stream or retransmits lost segments, and delivers the chunks that are
-    /// complete.
+    /// Sends the next chunk of a stream, or retransmits its lost segments. Then delivers each chunk whose
+    /// segments have all arrived.
     pub(super) fn transmit(&mut self, stream: u64, side: usize, again: bool) {
         let Some((pair, flow)) = self.flow(stream, side) else { return };
         if !again {

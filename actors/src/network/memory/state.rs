@@ -48,7 +48,8 @@ pub(super) struct MemoryState {
     /// have no entry in `links`.
     pub(super) outward: BTreeMap<SocketAddr, Link>,
     pub(super) inward: BTreeMap<SocketAddr, Link>,
-    /// Overrides `Link::cut` for individual pairs.
+    /// Whether traffic is blocked for individual address pairs. An entry overrides the pair's `Link::cut`
+    /// setting.
     pub(super) cuts: BTreeMap<Pair, bool>,
     /// Hosts that are isolated regardless of their link settings.
     pub(super) unplugged: BTreeSet<SocketAddr>,
@@ -56,12 +57,12 @@ pub(super) struct MemoryState {
     /// Maps each host with a slow CPU to its index in `processors`.
     pub(super) slow: BTreeMap<SocketAddr, usize>,
     pub(super) processors: Vec<Processor>,
-    /// Hosts whose processes read with a delay.
+    /// The hosts whose processes are starved of CPU and therefore read incoming traffic with a delay.
     pub(super) starved: BTreeMap<SocketAddr, LateReader>,
-    /// Hosts that cannot send.
+    /// The hosts whose sends fail, each with the kind of error to return.
     pub(super) failing: BTreeMap<SocketAddr, io::ErrorKind>,
-    /// The state kept per address pair for faults that depend on earlier datagrams, namely burst loss and
-    /// replay.
+    /// The datagram history for each address pair. Burst loss and replay need this history because they
+    /// depend on earlier datagrams.
     histories: BTreeMap<Pair, LinkHistory>,
     pub(super) hash_order: bool,
     /// How many times a node has been started on this network, keyed by the node's name and random seed.
@@ -73,8 +74,8 @@ pub(super) struct MemoryState {
     next_port: BTreeMap<IpAddr, u16>,
     pub(super) next_ephemeral: u16,
 
-    /// The packets in flight, ordered by delivery time. The flag is true if that time already includes a slow
-    /// receiver's processing delay.
+    /// The packets in flight, ordered by delivery time. The `bool` is true if the delivery time already
+    /// includes the processing delay of a slow receiver.
     schedule: BTreeMap<(Instant, u64), (Delivery, bool)>,
     sequence: u64,
     /// Packets that could not be delivered when they were due, because their link was blocked or the dialling
@@ -91,7 +92,7 @@ pub(super) struct MemoryState {
     pub(super) earlier: bool,
 }
 
-/// The queues of one bound address.
+/// The queues of incoming traffic for one bound address.
 #[derive(Default)]
 pub(super) struct BoundEndpoint {
     pub(super) id: u64,
@@ -112,9 +113,9 @@ pub(super) struct Processor {
 
 /// A simulated CPU-starved process, which reads its pending input in batches after a random delay.
 pub(super) struct LateReader {
-    /// The range of the read delay.
+    /// The range from which the random delay before each read is drawn.
     pub(super) late: Range<Duration>,
-    /// The time of the next read.
+    /// The time at which the process next reads its pending input.
     pub(super) reads: Instant,
 }
 
@@ -125,8 +126,8 @@ pub(super) enum Delivery {
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// The arrival of the next in-flight item, such as data or a close, at one side of a stream. `again` is
-    /// true for a retransmission.
+    /// The next item in flight on a stream, such as data or a close, arrives at one end of the stream.
+    /// `again` is true for a retransmission.
     Item {
         stream: u64,
         side: usize,
@@ -185,7 +186,8 @@ impl MemoryState {
         self.earlier |= self.armed.is_none_or(|armed| due < armed);
     }
 
-    /// Performs the deliveries that are due, and returns the next due time.
+    /// Delivers the packets whose delivery time has been reached. Returns the delivery time of the next
+    /// packet, if any.
     pub(super) fn deliver_due(&mut self, now: Instant) -> Option<Instant> {
         let mut due = Vec::new();
         while let Some(first) = self.schedule.first_entry()
@@ -223,7 +225,8 @@ impl MemoryState {
         self.sequence += 1;
     }
 
-    /// Returns when a slow host will process traffic that arrives now, or `None` if the host is not slow.
+    /// Returns the time at which the slow host `to` will process a packet that arrives now. Returns `None` if
+    /// the host does not have a simulated slow CPU.
     fn processing_time(&mut self, to: SocketAddr, bytes: usize) -> Option<Instant> {
         let now = Instant::now();
         if let Some(LateReader { late, reads }) = self.starved.get_mut(&to) {
@@ -281,7 +284,7 @@ impl MemoryState {
         held.push_back(delivery);
     }
 
-    /// Reschedules the packets that were held back by a partition, on every link that has since been healed.
+    /// Reschedules the packets that a partition held back, for all links that are no longer blocked.
     pub(super) fn release(&mut self) {
         for pair in self.held.keys().copied().collect::<Vec<_>>() {
             self.release_one(pair);

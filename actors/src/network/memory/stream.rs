@@ -84,13 +84,14 @@ impl AsyncWrite for MemoryStream {
     }
 }
 
-/// The state of one end of a stream, including its incoming direction.
+/// The state of one end of a stream, including the data that is travelling towards that end.
 pub(super) struct Side {
     pub(super) bound: SocketAddr,
     /// The ID of the endpoint that owns this end of the stream. Unbinding that endpoint resets the stream. On
     /// the accepting side, this is `None` until the stream has entered the accept queue.
     owner: Option<u64>,
-    /// Items in flight to this end. They arrive in this order, regardless of their latencies.
+    /// The items that are travelling towards this end of the stream. They arrive in queue order, regardless
+    /// of their individual latencies.
     in_flight: VecDeque<StreamItem>,
     flow: Flow,
     /// Data that has arrived but has not been read.
@@ -215,7 +216,8 @@ impl MemoryState {
         !matches!(next, Some(StreamItem::Open(_)))
     }
 
-    /// Returns the address pair and the transmission state of the direction towards `side`.
+    /// Returns the address pair and the transmission state for the traffic that flows towards the given
+    /// `side` of a stream.
     pub(super) fn flow(&mut self, stream: u64, side: usize) -> Option<(Pair, &mut Flow)> {
         let sides = self.streams.get_mut(&stream)?;
         Some(((sides[1 - side].bound, sides[side].bound), &mut sides[side].flow))

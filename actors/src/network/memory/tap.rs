@@ -39,7 +39,8 @@ pub struct TappedStream {
     pub from: SocketAddr,
     /// The address that was dialled.
     pub to: SocketAddr,
-    /// The chunks written to the stream, in order. The flag is true for chunks written by the dialler.
+    /// The chunks written to the stream, in order. The `bool` is true if the chunk was written by the side
+    /// that opened the stream.
     pub said: Vec<(bool, Bytes)>,
 }
 

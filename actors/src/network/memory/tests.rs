@@ -803,8 +803,8 @@ fn waker_may_call_back_into_the_network() {
     });
 }
 
-/// Runs one stream, and five hosts that forward each datagram to two other hosts until its hop count reaches
-/// zero.
+/// Generates test traffic. Five hosts forward each datagram to two other hosts until its hop count reaches
+/// zero. One stream runs alongside the datagrams.
 async fn gossip(network: MemoryNetwork) {
     let chaos = Link { loss: 0.05, duplicate: 0.05, reorder: 0.1, ..Link::default() };
     network.set_default(chaos);
@@ -1072,7 +1072,8 @@ fn host_whose_sends_fail_reports_errors_and_still_receives() {
     });
 }
 
-/// Returns the sorted durations of `count` dials, in milliseconds. A failed dial is `None`.
+/// Makes `count` connection attempts, and returns their durations in milliseconds, sorted. A failed attempt
+/// is represented by `None`.
 async fn dials(there: f64, back: f64, count: u64) -> Vec<Option<u128>> {
     let mut times = Vec::new();
     for seed in 0..count {
@@ -1239,8 +1240,8 @@ fn links_take_precedence_in_the_order_pair_sender_receiver() {
     });
 }
 
-/// Starts a process that echoes datagrams and streams. Returns the measured duration of its 100 ms timer, in
-/// milliseconds.
+/// Starts a simulated process that echoes datagrams and streams. The process also sets a 100 ms timer. The
+/// returned counter receives the time that the timer actually took, in milliseconds.
 async fn serve(network: &MemoryNetwork, addr: SocketAddr) -> Arc<AtomicUsize> {
     let (endpoint, process) = Process::start(async { (bind(network, addr).await, Process::current()) }).await;
     let timer = Arc::new(AtomicUsize::new(0));
@@ -1268,8 +1269,8 @@ async fn serve(network: &MemoryNetwork, addr: SocketAddr) -> Arc<AtomicUsize> {
     timer
 }
 
-/// Returns the milliseconds until a stream to `to` is open, and until the echo arrives. Each step times out
-/// after a minute.
+/// Opens a stream to the echo server at `to`. Returns the time until the stream opened and the time until the
+/// echo arrived, in milliseconds. Each step times out after a minute.
 async fn ask(from: &Arc<dyn Endpoint>, to: SocketAddr) -> (io::Result<u64>, Option<u64>) {
     let begin = Instant::now();
     let now = || begin.elapsed().as_millis() as u64;

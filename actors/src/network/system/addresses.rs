@@ -8,8 +8,8 @@ use ipnet::Ipv6Net;
 
 use super::super::{Host, Interface};
 
-/// Returns the addresses of this host. This takes a fraction of a millisecond, or longer with thousands of
-/// interfaces.
+/// Returns the IP addresses of this host. The call usually takes a fraction of a millisecond, but takes
+/// longer on a host with thousands of interfaces.
 pub(super) fn host() -> Host {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot list network interfaces");
@@ -73,8 +73,8 @@ impl Flags {
     }
 }
 
-/// Sorts temporary addresses last, and replaces them in `routed` with permanent addresses in the same
-/// network.
+/// Moves the host's temporary IPv6 addresses to the end of its interface list. Also replaces each temporary
+/// address in `host.routed` with a permanent address from the same network.
 fn prefer_permanent(mut host: Host, flags: &Flags) -> Host {
     for one in &mut host.interfaces {
         one.up &= !flags.has(one.ip, Flags::UNUSABLE);
@@ -97,7 +97,8 @@ fn prefer_permanent(mut host: Host, flags: &Flags) -> Host {
 mod tests {
     use super::*;
 
-    /// A host on the network 2001:db8:7::/64, which sends from its temporary address `::bad`.
+    /// Sample contents of `/proc/net/if_inet6` for a host on the network 2001:db8:7::/64. The host sends from
+    /// its temporary address `::bad`.
     const FLAGS: &str = "\
 20010db8000700000000000000000bad 02 40 00 01     eth0
 20010db8000700000000000000000001 02 40 00 00     eth0

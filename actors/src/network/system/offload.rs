@@ -31,7 +31,8 @@ pub(super) fn send(socket: &UdpSocket, datagrams: &[u8], len: usize, to: SocketA
 /// A batch of datagrams that the kernel has coalesced. They are returned one at a time.
 pub(super) struct Received {
     control: Vec<u8>,
-    /// The datagrams. The bytes from `next` onwards have not been returned yet.
+    /// The bytes of the received datagrams. The bytes from offset `next` onwards have not been returned to
+    /// the caller yet.
     bytes: Vec<u8>,
     next: usize,
     /// The length of each datagram. The last datagram may be shorter.
@@ -52,7 +53,7 @@ impl Received {
         }
     }
 
-    /// Returns true if any datagrams remain.
+    /// Returns true if the batch contains datagrams that have not been returned yet.
     pub(super) fn has_remaining(&self) -> bool {
         self.next < self.bytes.len()
     }

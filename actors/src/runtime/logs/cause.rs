@@ -2,10 +2,10 @@
 
 use tracing::Metadata;
 
-/// Identifies a logged problem that the `doctor` command also detects by other means, so that the command can
-/// avoid reporting the problem twice.
+/// Identifies the problem that a log event reports. The `doctor` command detects the same problems by other
+/// means, and uses this value to avoid reporting a problem twice.
 ///
-/// The cause is stored as the name of the `tracing` event, which the usual formatters do not print.
+/// The cause is stored as the name of the `tracing` event. The usual formatters do not print that name.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -53,7 +53,7 @@ impl LogCause {
         }
     }
 
-    /// Returns the cause of an event, if it has one.
+    /// Returns the `LogCause` that is attached to a `tracing` event, if any.
     pub fn of(event: &Metadata<'_>) -> Option<Self> {
         let named = Self::NAMED.into_iter().find(|cause| cause.event_name() == event.name());
         named.or_else(|| event.target().starts_with("actix_memberlist::joining::").then_some(Self::Joining))

@@ -9,10 +9,12 @@ use std::sync::Arc;
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::util::text::name;
 
-/// Maximum number of lines of one kind per interval, each about a different subject.
+/// Maximum number of log lines of one kind that are written per rate-limit interval. Each of these lines must
+/// be about a different subject, such as a different peer.
 pub(super) const MAX_LINES_PER_INTERVAL: u32 = 16;
 
-/// Maximum number of subjects listed in a summary. The rest appear as "others".
+/// Maximum number of subjects, such as peers, that are named in a summary of suppressed log lines. Any
+/// further subjects are shown as "others".
 const MAX_LISTED: usize = 50;
 
 /// The peer, seed source, message type or shared value that a log line is about.
@@ -32,7 +34,8 @@ pub(crate) enum Subject {
     Messages(&'static str, Name),
     /// The local handler for messages of this `KIND`.
     Kind(&'static str),
-    /// The shared value with this name and, optionally, the name of a peer that holds a replica of the value.
+    /// The shared value with the given name. The second field optionally names a peer that holds a replica of
+    /// the value.
     Map(Name, Option<Name>),
 }
 
@@ -87,7 +90,7 @@ impl Subject {
 /// The subjects, such as peers, that one kind of log line has mentioned in the current rate-limit interval.
 #[derive(Debug, Default)]
 pub(super) struct Subjects {
-    /// The subjects, each with its number of suppressed lines.
+    /// The subjects recorded so far, each with the number of log lines about it that were suppressed.
     known: Vec<(Subject, u64)>,
     /// Whether a log line was suppressed without recording its subject, because the list of subjects was
     /// full.
@@ -95,12 +98,14 @@ pub(super) struct Subjects {
 }
 
 impl Subjects {
-    /// Returns true if the subject has already been recorded, or if the list of subjects is full.
+    /// Returns true if `who` is already in the list of subjects that log lines have mentioned, or if that
+    /// list is full.
     pub(super) fn is_done(&self, who: &Subject) -> bool {
         self.known.len() == MAX_LISTED || self.known.iter().any(|(known, _)| known.is(who))
     }
 
-    /// Records a line about a subject, and whether it was written.
+    /// Records that a log line was about the subject `who`. `written` is true if the line was written, and
+    /// false if it was suppressed.
     pub(super) fn note(&mut self, who: Subject, written: bool) {
         let left_out = u64::from(!written);
         let room = self.known.len() < MAX_LISTED;

@@ -14,8 +14,8 @@ mod tests;
 
 const MAX_LEN: usize = 1 << 30;
 
-/// How many times to retry locking a file that is already locked. The retries last two seconds in total,
-/// because the previous owner may still be shutting down.
+/// How many times to retry locking a file that is already locked. The node retries because the previous
+/// holder of the lock may still be shutting down. The retries last two seconds in total.
 const LOCK_RETRIES: u32 = 100;
 const LOCK_BACKOFF: Duration = Duration::from_millis(20);
 
@@ -26,8 +26,9 @@ const LOCK_BACKOFF: Duration = Duration::from_millis(20);
 pub(super) struct LockedFile {
     path: PathBuf,
     max_len: usize,
-    /// The open lock file and the store for the data file, once the lock has been acquired. The lock file is
-    /// never deleted, because two processes could then lock different files that have the same name.
+    /// The open lock file and the store for the data file, or `None` until the lock has been acquired. The
+    /// lock file is never deleted. If it were, two processes could each lock a different file with the same
+    /// name.
     locked: Option<(File, FileStore)>,
     is_loaded: bool,
 }
@@ -46,8 +47,8 @@ impl LockedFile {
     }
 }
 
-/// Returns the absolute path of the file, following a symbolic link. All paths to the file then share one
-/// lock, and saving replaces the link's target instead of the link.
+/// Returns the absolute path of the file, following a symbolic link if there is one. This ensures that all
+/// paths to the file share one lock, and that saving replaces the link's target instead of the link.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     if !path.is_symlink() {
         // The application may change its working directory later.

@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use crate::joining::resolve::no_address;
 
-/// How long to wait for a DNS server before also querying the next server. The delay must be short enough to
-/// reach the third server within 1.5 s, which is the lookup timeout with
-/// [`Config::local`](crate::Config::local).
+/// How long to wait for a DNS server before also querying the next server. The delay must be short enough
+/// that the third server is queried within 1.5 s, because with [`Config::local`](crate::Config::local) the
+/// lookup times out after that time.
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
 /// How much longer to wait for a slow DNS server after a fallback server has reported that the name does not
@@ -30,7 +30,8 @@ const NO_SERVER: &str = "no DNS server is configured or reachable";
 /// A DNS server, with its own sockets.
 struct Server {
     dns: TokioResolver,
-    /// True if a query to this server has timed out during this lookup. Such a server is queried last.
+    /// True if a query to this DNS server has timed out during the current lookup. If so, later queries try
+    /// this server last.
     timed_out: AtomicBool,
 }
 

@@ -78,7 +78,7 @@ pub(super) struct HostsFile {
     read: Option<(Stamp, Arc<Hosts>)>,
 }
 
-/// The file metadata used to detect changes.
+/// The metadata of the hosts file that is compared to detect whether the file has changed.
 #[derive(PartialEq, Eq)]
 struct Stamp {
     len: u64,
@@ -114,7 +114,7 @@ impl Default for HostsFile {
 }
 
 impl HostsFile {
-    /// Returns the current entries. The result is empty if the file cannot be read.
+    /// Returns the current entries of the hosts file. The result is empty if the file cannot be read.
     fn read(&mut self) -> Arc<Hosts> {
         // Get the metadata first, so that the next call detects a change made during the read.
         let Ok(stamp) = fs::metadata(&self.path).map(|file| Stamp::of(&file)) else {

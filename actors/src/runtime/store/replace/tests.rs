@@ -10,7 +10,7 @@ const PATH: &str = "data/flags";
 const OLD: &[u8] = b"old record";
 const NEW: &[u8] = b"the new record";
 
-/// The contents of all files after a restart.
+/// The contents of all files on the simulated disk after a restart, by path.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
 #[derive(Clone, Default)]
@@ -51,8 +51,8 @@ struct State {
 }
 
 impl State {
-    /// Returns the directory entries that result if only some unsynced changes reach the disk. Bit `i` of
-    /// `kept` is set if change `i` does.
+    /// Returns the directory entries that remain if only some of the unsynced changes reach the disk. Bit `i`
+    /// of `kept` is set if change `i` reaches the disk.
     fn names(&self, kept: usize) -> BTreeMap<PathBuf, usize> {
         let mut names = self.durable_names.clone();
         let changes = self.unsynced_changes.iter().enumerate().filter(|(bit, _)| kept >> bit & 1 == 1);
@@ -114,7 +114,7 @@ struct SimulatedFile {
 }
 
 impl Write for SimulatedFile {
-    /// Writes only a few bytes, so that a record takes several steps.
+    /// Writes only a few bytes per call, so that saving a record requires several calls.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.disk.step(|state| state.inodes[self.inode].data.write(&bytes[..bytes.len().min(5)]))
     }
