@@ -146,8 +146,8 @@ pub struct InboxMetrics {
     pub taken: u64,
     /// Membership updates that were evicted to make room for newer updates.
     pub dropped: u64,
-    /// Suspicions or death notices about this node that were superseded by a notice with a higher
-    /// incarnation.
+    /// Notices that this node is suspect or dead that were replaced in the inbox by a notice with a higher
+    /// incarnation number.
     pub coalesced: u64,
     /// Commands that were refused because the inbox was full. They are not included in `offered`.
     pub refused: u64,

@@ -64,7 +64,8 @@ pub(crate) use self::replication::ReplicatorNode;
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct ReplicatorState {
-    /// The open maps, keyed by `Replica::number`, each with the time at which it must next be processed.
+    /// The open maps, keyed by `Replica::number`. Each map is stored with the time at which the actor must
+    /// next process it.
     maps: BTreeMap<u64, (Rc<Replication>, Option<Instant>)>,
     numbers: BTreeMap<Name, u64>,
     broadcasts: Broadcasts,
@@ -75,7 +76,8 @@ pub(crate) struct Replicator {
     node: Rc<ReplicatorNode>,
     state: Rc<RefCell<ReplicatorState>>,
     timer: Timer,
-    /// A lock that ensures that only one page of map entries is built for peers at a time.
+    /// A lock that is held while a page of map entries is built for a peer, so that only one page is built at
+    /// a time.
     pages: Rc<tokio::sync::Mutex<()>>,
 }
 
@@ -147,8 +149,8 @@ impl Replicator {
         self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
     }
 
-    /// Spawns a task for a request from a map handle, and replies with the task's report. The task is
-    /// cancelled if the caller stops waiting or the map is closed.
+    /// Spawns a task that serves a request from a map handle, such as a flush, and sends the task's
+    /// `FlushReport` to the caller. The task is cancelled if the caller stops waiting or the map is closed.
     fn report(
         &self,
         task_name: &'static str,
@@ -194,7 +196,7 @@ impl Replicator {
         });
     }
 
-    /// Broadcasts the remaining writes without waiting for the next round.
+    /// Immediately broadcasts the unsent writes of `maps`, without waiting for the next broadcast round.
     fn send_last_broadcasts(&self, maps: &[Rc<Replication>]) {
         let broadcasts = &mut self.state.borrow_mut().broadcasts;
         maps.iter().for_each(|map| broadcasts.consider(map));

@@ -1,5 +1,5 @@
-//! Tools for tests: a cluster with deploys in virtual time, an in-memory network, faults on any network, injected
-//! panics, and traces.
+//! Tools for tests. This module provides a test cluster that simulates deploys in virtual time, and an
+//! in-memory network. It also supports network faults, injected panics and event traces.
 
 mod cluster;
 

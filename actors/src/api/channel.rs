@@ -26,8 +26,8 @@ pub(super) const CAPACITY: usize = 16;
 /// value is the response.
 ///
 /// Messages are handled one at a time, in a task on the caller's runtime. The closure is cloned for each
-/// call, so keep shared state in an `Arc`. If the function panics, only the current message is lost. If a
-/// message from a peer has a [span](crate::TraceHook), the call runs inside that span.
+/// call, so keep shared state in an `Arc`. If the function panics, only the current message is lost. If the
+/// node created a [tracing span](crate::TraceHook) for a peer's message, the function runs inside that span.
 ///
 /// ```
 /// # use actix_memberlist::{Cluster, PeerMessage, Stopped, handler_fn};
@@ -104,8 +104,9 @@ where
     recipient
 }
 
-/// Calls `handler` through `FnOnce`, which consumes it. The future returned by an `AsyncFn` call is not known
-/// to be `Send`, whereas the future returned by `FnOnce` is.
+/// Calls `handler` through the `FnOnce` trait, which consumes the handler. This is needed because the
+/// compiler can prove that the future returned by `FnOnce` is `Send`, but cannot prove that for an `AsyncFn`
+/// call.
 fn call<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M) -> Fut {
     handler(msg)
 }
@@ -207,8 +208,9 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
 pub struct Responder<R: 'static>(Option<oneshot::Sender<R>>, HandlerSpan);
 
 impl<R> Responder<R> {
-    /// Returns the span that the [`TraceHook`](crate::TraceHook) created for the message, or a disabled span. A channel
-    /// cannot enter the span for you: pass it to `tracing::Instrument::instrument`.
+    /// Returns the tracing span that the [`TraceHook`](crate::TraceHook) created for the message, or a
+    /// disabled span if there is none. A channel cannot enter the span for you, so pass the span to
+    /// `tracing::Instrument::instrument`.
     pub fn span(&self) -> Span {
         self.1.to_span()
     }
@@ -246,16 +248,16 @@ struct PendingMessage<M: Message> {
 }
 
 impl<M: Message> PendingMessage<M> {
-    /// Returns whether the sender has stopped waiting or the deadline has passed. actix itself does not check
-    /// the deadline.
+    /// Returns whether the sender has stopped waiting for the response, or the request's deadline has passed.
+    /// actix itself does not check the deadline.
     fn is_abandoned(&self) -> bool {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
 }
 
-/// A placeholder actor into which an actix envelope is unpacked to extract its message. This type implements
-/// `Actor` only because a `Recipient` must be created from an actor's address. The actor is never started.
+/// A placeholder actor that is used only to extract the message from an actix envelope. The type implements
+/// `Actor` because a `Recipient` can be created only from an actor's address. The actor is never started.
 struct MessageSlot<M: Message>(Option<PendingMessage<M>>);
 
 impl<M: Message> Unpin for MessageSlot<M> {}

@@ -185,8 +185,8 @@ impl Cluster {
         self.node().join(seeds.into_iter().map(Into::into).collect()).await
     }
 
-    /// Returns whether the node has joined a cluster. If the node is alone, the state includes the error for
-    /// each seed.
+    /// Returns whether the node has joined a cluster. If the node is alone, the returned state includes the
+    /// error that occurred for each seed.
     ///
     /// Changes are also published as [`NodeEvent::Joined`](crate::NodeEvent::Joined) and
     /// [`NodeEvent::Alone`](crate::NodeEvent::Alone).
@@ -286,7 +286,8 @@ impl Cluster {
     /// `actix-memberlist-services`. Use fenced placement (`numbered`) if two concurrent runs would cause
     /// harm.
     ///
-    /// This is best-effort leader election. Call it immediately before each task, and note these limits:
+    /// This is best-effort leader election. Call this method immediately before each task that only the
+    /// leader should run, and note these limits:
     ///
     /// - Two nodes may both be the leader while membership updates propagate, and a running task is not
     ///   interrupted.
@@ -302,8 +303,9 @@ impl Cluster {
             && self.is_in_touch()
     }
 
-    /// Returns whether this node has received a response from its peers recently enough to be sure that they
-    /// have not declared it dead. Always returns `true` if there are no other members.
+    /// Returns whether this node is in contact with its peers. That is the case if a recent response from a
+    /// peer shows that this node has not been declared dead. Always returns `true` if there are no other
+    /// members.
     ///
     /// After a process pause, this returns `false` until peers respond again, because another node may have
     /// taken over this node's registered names or leases. A pause is not detected if `probe_interval` is 0,
@@ -337,8 +339,8 @@ impl Cluster {
         self.node().metrics()
     }
 
-    /// Returns the trace context that a message would carry if it were sent now. Always `None` without a
-    /// [`trace_hook`](crate::ClusterBuilder::trace_hook).
+    /// Returns the trace context that a message would carry if it were sent now. The result is always `None`
+    /// if no [`trace_hook`](crate::ClusterBuilder::trace_hook) is installed.
     pub fn trace_context(&self) -> Option<crate::TraceContext> {
         self.node().inject_trace()
     }
@@ -350,19 +352,22 @@ impl Cluster {
         self.node().trace_hook.is_some()
     }
 
-    /// Returns the metrics of the named group of keyed actors, for the services crate to update.
+    /// Returns the metrics of the keyed actors that are hosted under `name`. The services crate uses the
+    /// returned handle to update these metrics.
     #[doc(hidden)]
     pub fn keyed_metrics(&self, name: &str) -> Arc<Mutex<KeyedMetrics>> {
         self.node().counters.keyed.entry(name)
     }
 
-    /// Returns the metrics of the named job, for the services crate to update.
+    /// Returns the metrics of the job called `name`. The services crate uses the returned handle to update
+    /// these metrics.
     #[doc(hidden)]
     pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
         self.node().counters.jobs.entry(name)
     }
 
-    /// Returns the metrics of the named scheduled job, for the services crate to update.
+    /// Returns the metrics of the scheduled job called `name`. The services crate uses the returned handle to
+    /// update these metrics.
     #[doc(hidden)]
     pub fn schedule_metrics(&self, name: &str) -> Arc<Mutex<ScheduleMetrics>> {
         self.node().counters.schedules.entry(name)
@@ -374,7 +379,7 @@ impl Cluster {
     /// The future completes when this node has applied the change and started to gossip it.
     ///
     /// # Errors
-    /// Returns an [`UpdateError`] and leaves the metadata unchanged.
+    /// Returns an [`UpdateError`] if the update fails. The metadata is unchanged in that case.
     #[doc(hidden)]
     pub async fn set_meta(&self, meta: Bytes) -> Result<(), UpdateError> {
         self.node().update(None, Some(meta)).await
@@ -397,8 +402,8 @@ impl Cluster {
     /// [`set_tags`](Self::set_tags) or a [`SharedMap`](crate::SharedMap) to publish state.
     ///
     /// The payload is at most 512 bytes, and empty by default. Members receive it through
-    /// [`subscribe_pings`](Cluster::subscribe_pings). It is not sent to non-members, or to a member whose
-    /// packets come from an address other than its advertised address.
+    /// [`subscribe_pings`](Cluster::subscribe_pings). The payload is not sent to non-members. It is also
+    /// withheld from a member whose packets do not come from that member's advertised address.
     ///
     /// # Errors
     /// Returns [`UpdateError::TooLarge`] or [`UpdateError::Stopped`].
@@ -411,8 +416,8 @@ impl Cluster {
     /// member.
     ///
     /// The timeout is [`Config::probe_timeout`](crate::Config::probe_timeout). The result does not affect the
-    /// state of any member. A node with a different name does not respond. Any instance with the right name
-    /// responds, so check the view if you need to know which instance is running.
+    /// state of any member. The node at `addr` responds only if it is called `name`. Any instance of that
+    /// node responds, so check the membership view if you need to know which instance is running.
     ///
     /// # Errors
     /// - [`AskError::Timeout`] if no ack arrives in time.
@@ -433,8 +438,8 @@ impl Cluster {
         self.node().probe_stats().await
     }
 
-    /// Returns the peers whose traffic this node rejected in the last hour, each with the reason: a
-    /// mismatched encryption key, cluster label, protocol version or network.
+    /// Returns the peers whose traffic this node rejected in the last hour, each with the reason for the
+    /// rejection. The reason is a mismatched encryption key, cluster label, protocol version or network.
     ///
     /// The list has at most 64 entries, with the most frequently rejected peer first.
     pub fn refused_peers(&self) -> Vec<RefusedPeer> {
@@ -469,22 +474,23 @@ impl Cluster {
     /// [`Config::gossip_verify_outgoing`](crate::Config::gossip_verify_outgoing) and
     /// [`gossip_verify_incoming`](crate::Config::gossip_verify_incoming).
     ///
-    /// Unlike startup, this method does not check whether other hosts can reach the node. In any mode other
-    /// than [`EncryptionMode::Required`], anyone who can reach the node can join the cluster and forge
-    /// messages.
+    /// Unlike the validation at startup, this method does not check whether other hosts can reach the node.
+    /// In any mode other than [`EncryptionMode::Required`], anyone who can reach the node can join the
+    /// cluster and forge messages.
     #[doc(alias = "set_encryption_mode")]
     pub fn set_sealing(&self, sealing: EncryptionMode) {
         self.node().credentials.set_sealing(sealing);
     }
 
-    /// Returns the cluster label that this node sends, and the additional labels that it accepts.
+    /// Returns the cluster label that this node puts on outgoing traffic, and the additional labels that it
+    /// accepts on incoming traffic.
     pub fn labels(&self) -> (String, Vec<String>) {
         let labels = self.node().credentials.read().labels;
         (labels.own, labels.accepted)
     }
 
-    /// Sets the cluster label that this node sends, and the additional labels that it accepts. To change the
-    /// label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
+    /// Sets the cluster label that this node sends, and the additional labels that it accepts from peers. To
+    /// change the label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
     ///
     /// # Errors
     /// Returns a [`ConfigError`](crate::ConfigError) if there are more than 16 labels, or if a label is too
@@ -518,15 +524,15 @@ impl Cluster {
         self.node().force_leave(name.to_owned()).await
     }
 
-    /// Leaves the cluster gracefully, so that peers mark this node as left rather than dead. `within` limits
-    /// the whole operation.
+    /// Leaves the cluster gracefully, so that peers mark this node as left rather than dead. `within` is the
+    /// timeout for the whole operation.
     ///
     /// Services should use [`GracefulShutdown`](crate::GracefulShutdown), which drains requests first. A
     /// leave has these steps:
     ///
     /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors
-    ///    and jobs do this automatically. [`LeaveReport::lost_states`] counts the states that did not reach a
-    ///    successor.
+    ///    and jobs do this automatically. [`LeaveReport::lost_states`] counts the actor states that did not
+    ///    reach another node.
     /// 2. Shared maps are handed off. [`LeaveReport::lost_maps`] lists the maps that no member accepted.
     /// 3. Queued messages are delivered, as far as time allows.
     /// 4. The leave message is sent. It replaces any queued updates about this node.
@@ -569,8 +575,8 @@ impl Cluster {
         Some(Peer::new(member.id.clone(), self.node().clone()))
     }
 
-    /// Returns a [`Peer`] that refers to this node, so that code which sends messages to arbitrary members
-    /// needs no special case for the local node.
+    /// Returns a [`Peer`] that refers to this node. With this handle, the same code can send messages to both
+    /// local and remote members.
     ///
     /// Messages go to the local handlers without a network connection. Ordering, delivery results and
     /// backpressure are the same as for a remote peer.
@@ -638,7 +644,8 @@ impl Cluster {
     /// Broadcasts untyped bytes to the [`serve_bytes`](Self::serve_bytes) handlers of all other members, like
     /// a user broadcast in HashiCorp memberlist.
     ///
-    /// Prefer `Topic::publish` or [`broadcast`](Self::broadcast), which documents the delivery guarantees.
+    /// Prefer `Topic::publish` or [`broadcast`](Self::broadcast). The documentation of `broadcast` describes
+    /// the delivery guarantees.
     ///
     /// # Errors
     /// - [`SendError::TooLarge`] if the payload exceeds
@@ -654,12 +661,12 @@ impl Cluster {
     /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.
     ///
     /// The usual way to publish to many nodes is `Topic::publish` in `actix-memberlist-services`. Prefer
-    /// `broadcast` for small notifications to every node that may occasionally be lost. Broadcasts have no
-    /// responses, so the message's result type must be `()`. Use [`Cluster::ask_all`] for queries.
+    /// `broadcast` to send small notifications to every node, if an occasional loss is acceptable. Broadcasts
+    /// have no responses, so the message's result type must be `()`. Use [`Cluster::ask_all`] for queries.
     ///
     /// Each member receives the message at most once. Delivery is highly probable but not guaranteed, and it
-    /// is unordered. Local handlers do not receive the message, its [`LANE`](PeerMessage::LANE) is ignored,
-    /// and a newer message does not replace it.
+    /// is unordered. Local handlers do not receive the message. The message's [`LANE`](PeerMessage::LANE) is
+    /// ignored, and a newer broadcast never replaces an older one.
     ///
     /// A message of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
     /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of

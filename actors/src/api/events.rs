@@ -16,10 +16,10 @@ impl Cluster {
     /// Subscribes an actor to membership events. This is the usual way to follow the membership from an
     /// actor. In async code, use [`events`](Self::events).
     ///
-    /// The actor first receives the initial events selected by `replay`, and then consecutively numbered
-    /// events. If the actor falls behind by more than
+    /// The actor first receives the initial events selected by `replay`, followed by live events with
+    /// consecutive sequence numbers. If the actor falls behind by more than
     /// [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) events, it receives a
-    /// snapshot in place of the missed events.
+    /// snapshot of the membership in place of the missed events.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -68,8 +68,8 @@ impl Cluster {
     /// it can hand off its work.
     ///
     /// At that point the node is still a member and can send messages. The node waits for all registered
-    /// actors to respond, for at most three quarters of the leave timeout. The registration lasts until the
-    /// actor stops.
+    /// actors to respond, but uses at most three quarters of the leave timeout for this wait. The
+    /// registration lasts until the actor stops.
     pub fn before_leave(&self, to: Recipient<BeforeLeave>) {
         let mut all = lock(&self.node().before_leave);
         all.retain(Recipient::connected);

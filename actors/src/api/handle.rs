@@ -19,12 +19,14 @@ use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
 use crate::supervisor::lock;
 
-/// The state of a running node, plus the additional state that only the application's handles need.
+/// The state behind the application's `Cluster` handles. It consists of the running node's shared state and
+/// of fields that only the handles use.
 pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
-    /// The number of application states registered for exchange during push/pull.
+    /// The number of actors that the application has registered to exchange their state with peers during
+    /// push/pull.
     pub(crate) shares: Arc<AtomicUsize>,
     /// The per-member states (such as dead or flapping) that were reported in the previous metrics snapshot.
     pub(super) member_states: Mutex<MemberStates>,
@@ -44,7 +46,7 @@ pub(crate) struct HandleNode {
     pub(super) own_thread: bool,
     /// Signals the node to stop.
     pub(crate) stop: Notify,
-    /// Whether the node has stopped completely.
+    /// A watchable flag that becomes true once the node has stopped completely.
     pub(crate) done: Latest<bool>,
 }
 
@@ -82,7 +84,7 @@ impl HandleNode {
     }
 
     /// Passes the address of the `Replicator` actor to `connect` the first time this method is called. Later
-    /// calls return `None`, and concurrent callers block until `connect` has returned.
+    /// calls return `None`. A concurrent call blocks until `connect` has returned.
     pub(super) fn take_replicator<R>(&self, connect: impl FnOnce(Addr<Replicator>) -> R) -> Option<R> {
         lock(&self.replicator).take().map(connect)
     }

@@ -38,10 +38,10 @@ impl Cluster {
     /// `memberlist_dropped{reason="handler_busy"}`.
     ///
     /// # Replacing a handler
-    /// Each [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,
+    /// Each message [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,
     /// [`serve_from`](Cluster::serve_from) or [`serve_requests`](Cluster::serve_requests). A new handler
     /// replaces the old handler, which still receives the messages already queued for it. When the new
-    /// subscription ends, the old handler is not restored.
+    /// handler's subscription ends, the old handler is not restored.
     ///
     /// If the new handler's type has the same `KIND` but different fields, the old handler stays in place.
     /// The new handler receives no messages, and the node logs both types.
@@ -124,8 +124,9 @@ impl Cluster {
     /// Registers a function as a [numbered handler](Cluster::serve_at) that runs on the node's thread. Prefer
     /// [`serve`](Cluster::serve) with [`handler_fn`](crate::handler_fn).
     ///
-    /// This avoids a queue and a mailbox, and is intended for libraries that only forward messages. The
-    /// function must not block. If the message has a span, the function runs inside that span.
+    /// Messages reach the function without passing through a queue or a mailbox. This method is intended for
+    /// libraries that only forward messages. The function must not block. If the message has a span, the
+    /// function runs inside that span.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -139,9 +140,9 @@ impl Cluster {
         self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
     }
 
-    /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. `kind`
-    /// names the type of the messages inside the envelopes. The handler's tracing spans are linked to the
-    /// publisher's span.
+    /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. An
+    /// envelope is a message that wraps an encoded application message, and `kind` names the type of that
+    /// inner message. The handler's tracing spans are linked to the publisher's span.
     #[doc(hidden)]
     pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
         &self,
@@ -200,8 +201,8 @@ impl Cluster {
     /// Exchanges an actor's state during push/pull, like `LocalState` and `MergeRemoteState` in HashiCorp
     /// memberlist. Prefer a [`SharedMap`](crate::SharedMap), or a [`Shared`] value for a custom CRDT.
     ///
-    /// Each key has one actor, and a new registration replaces the previous actor. At most 1,024 received
-    /// states or 4 MiB are queued for merging.
+    /// Only one actor can be registered for each `SharedState::KEY`, and a new registration replaces the
+    /// previous actor. At most 1,024 received states or 4 MiB are queued for merging.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -211,7 +212,7 @@ impl Cluster {
     }
 
     /// Replicates a custom CRDT to all nodes until this node stops, and immediately requests the peers'
-    /// copies.
+    /// copies of the value.
     ///
     /// Prefer [`shared_map_with`](Self::shared_map_with) unless you need your own merge function.
     ///

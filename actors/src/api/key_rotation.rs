@@ -13,24 +13,25 @@ use crate::api::rotation::Rollout;
 use crate::runtime::now;
 use crate::security::Keyring;
 
-/// How long after leaving a member is still expected to rejoin. Most members leave in order to restart, and
-/// five minutes is enough even for a host reboot.
+/// How long this node expects a member to rejoin after that member has left the cluster. Most members leave
+/// in order to restart, and five minutes is enough even for a host reboot.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 impl Keyring {
     /// Rotates the encryption key of a running cluster without downtime.
     ///
     /// The rotation has three steps: all nodes install the new key, all nodes start to encrypt with it, and
-    /// all nodes remove their other keys. Each step begins only after every member has confirmed the previous
-    /// step. `within` is the timeout for the whole rotation. If it expires, the rotation stops without
-    /// disconnecting any node, and you can retry it. The old key is accepted until the last step completes.
+    /// all nodes remove every key except the new key. Each step begins only after every member has confirmed
+    /// the previous step. `within` is the timeout for the whole rotation. If it expires, the rotation stops
+    /// without disconnecting any node, and you can retry it. The old key is accepted until the last step
+    /// completes.
     ///
     /// # Compromised keys
     /// The new key is encrypted with the old key, and sent to members that lack it. While both keys are
     /// accepted, it is also sent to nodes that join with the old key.
     ///
     /// If the old key is compromised, first [`install`](Self::install) the new key manually on every node.
-    /// This node never sends a key that was installed manually, and the rotation stops if a member lacks that
+    /// This node never sends a key that was installed manually, so the rotation stops if a member lacks that
     /// key.
     ///
     /// # Absent members
@@ -94,8 +95,9 @@ impl Cluster {
 
     /// Changes the label of a running, encrypted cluster.
     ///
-    /// All nodes first accept the new label, then send it, and finally stop accepting other labels. The steps
-    /// are coordinated as in [`Keyring::rotate_cluster`].
+    /// The change has three steps: all nodes accept the new label, all nodes start to send it, and all nodes
+    /// stop accepting any label except the new label. The steps are coordinated as in
+    /// [`Keyring::rotate_cluster`].
     ///
     /// # Errors
     /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it, and the reasons.

@@ -1,5 +1,5 @@
-//! Per-member metrics intended for alerting. They report the state of the local node, and which members are
-//! dead, flapping, or having their traffic rejected by this node.
+//! Per-member metrics intended for alerting. They report the state of the local node. They also report which
+//! members are dead or flapping, and whose traffic this node is rejecting.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,11 +11,12 @@ use crate::api::handle::HandleNode;
 use crate::public_types::JoinState;
 use crate::supervisor::lock;
 
-/// Maximum number of members that the metrics list for each state. The members that entered the state most
-/// recently are listed.
+/// Maximum number of members that the metrics list for each member state, such as dead or flapping. If more
+/// members are in a state, the metrics list those that entered it most recently.
 const MAX_REPORTED_NAMES: usize = 32;
 
-/// Maximum number of names retained per state, including members that are no longer in that state.
+/// Maximum number of member names whose gauges are kept for each member state, such as dead or flapping. This
+/// includes members that are no longer in that state.
 const MAX_RETAINED_NAMES: usize = 256;
 
 /// The maximum interval between two member deaths that are considered related. A series of at least
@@ -31,9 +32,9 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// sender could create an unlimited number of time series.
 const NON_MEMBER_LABEL: &str = "a stranger";
 
-/// For each state, a gauge value per member name. The value is 1 while the member is in that state.
-/// Afterwards the entry is set to 0 rather than removed, because a metrics exporter would keep reporting the
-/// last value.
+/// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
+/// is 1 while the member is in that state. Afterwards the gauge is set to 0 rather than removed, because a
+/// metrics exporter would keep reporting the last value.
 pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
 impl HandleNode {
@@ -79,8 +80,8 @@ impl HandleNode {
         states.clone()
     }
 
-    /// Returns whether this node has joined, and whether it is isolated. Both are false if the node has left
-    /// or is still trying its seeds.
+    /// Returns two flags: whether this node has joined a cluster, and whether this node is isolated. Both
+    /// flags are false if the node has left or is still trying to reach its seeds.
     fn own_state(&self, view: &View) -> (bool, bool) {
         match self.attempts.state(view) {
             JoinState::Joined => (true, false),

@@ -39,8 +39,8 @@ use crate::user_messages::requests::{Outcome, Response, lost};
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
-    /// Selects which of the peer's handlers for a message type receives the messages. 0 is the default
-    /// handler.
+    /// The handler number to which messages are addressed. A peer can register several handlers for one
+    /// message type under different numbers, and 0 selects the default handler.
     number: u64,
     datagrams: bool,
     trace: TraceSource,
@@ -68,9 +68,9 @@ impl Peer {
     /// Returns a handle that sends to the member's [numbered handler](crate::Cluster::serve_at). Prefer
     /// `Services::find`, which addresses actors by name.
     ///
-    /// Number 0 is the handler registered with [`Cluster::serve`](crate::Cluster::serve). All messages from
-    /// the returned handle use the link, never datagrams. Upload handlers are numbered separately; see
-    /// [`upload_at`](Self::upload_at).
+    /// The number 0 selects the handler that was registered with [`Cluster::serve`](crate::Cluster::serve).
+    /// All messages from the returned handle use the link, never datagrams. Upload handlers are numbered
+    /// separately; see [`upload_at`](Self::upload_at).
     #[must_use]
     #[doc(hidden)]
     pub fn at(&self, number: u64) -> Self {
@@ -93,7 +93,7 @@ impl Peer {
         }
     }
 
-    /// Returns the name of the destination handler for `kind`.
+    /// Returns the name that identifies the peer's handler for messages of the given `kind`.
     fn handler(&self, kind: &'static str) -> HandlerName<'static> {
         // Handlers of untyped bytes are not numbered.
         HandlerName { kind, number: if kind.is_empty() { 0 } else { self.number } }
@@ -201,7 +201,8 @@ impl Peer {
     /// Sends a message that was encoded with [`to_bytes`](crate::to_bytes), so that several peers can share
     /// the bytes. Prefer [`Cluster::send_all`](crate::Cluster::send_all), which also encodes only once.
     ///
-    /// The bytes must encode an `M`, because the peer checks `M` against the type that it serves.
+    /// The bytes must be an encoded `M`, because the peer compares `M` with the message type that its handler
+    /// expects.
     ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send).
@@ -256,9 +257,10 @@ impl Peer {
     /// [`concurrent_handler_fn`](crate::concurrent_handler_fn) and [`channel`](crate::channel) check the
     /// deadline immediately before each call.
     ///
-    /// Actors are called by actix, so a timer cancels their expired requests instead. After a process pause,
-    /// an actor can wake up before that timer and start a request late. If that matters, register the actor
-    /// with [`serve_requests`](crate::Cluster::serve_requests), and check
+    /// This check is not possible for an actor, because actix calls the actor's handler. A timer cancels an
+    /// actor's expired requests instead. After a process pause, an actor can wake up before that timer and
+    /// start a request late. If that matters, register the actor with
+    /// [`serve_requests`](crate::Cluster::serve_requests), and check
     /// [`Request::deadline`](crate::Request::deadline) at the start of the handler.
     ///
     /// # Errors
@@ -413,9 +415,9 @@ impl Peer {
     /// Returns the maximum size, in bytes, of a message that is delivered in order within its [`Lane`]. A
     /// larger message uses a separate connection, and later messages may overtake it.
     ///
-    /// The result is the smaller of the two nodes'
-    /// [`Config::max_ordered_size`](crate::Config::max_ordered_size) settings, or the local setting until the
-    /// peer's limit is known. Applications should rely on that setting rather than call this method.
+    /// The result is the smaller of this node's and the peer's
+    /// [`Config::max_ordered_size`](crate::Config::max_ordered_size). Until the peer's setting is known, the
+    /// local setting is returned. Applications should rely on that setting rather than call this method.
     #[doc(hidden)]
     pub fn max_ordered(&self) -> usize {
         let own = Limits::of(&self.node.config).over(Carrier::Main);

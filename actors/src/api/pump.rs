@@ -17,12 +17,13 @@ use crate::runtime::{Core, Follower, SubscriberQueue};
 pub(crate) struct Events {
     queue: Arc<SubscriberQueue<MemberEvent>>,
     view: Follower<View>,
-    /// The revision number of the last event that is already reflected in the latest snapshot.
+    /// The sequence number of the last membership event that is already reflected in the subscriber's latest
+    /// snapshot.
     known: u64,
 }
 
 impl Events {
-    /// Creates the stream for a new subscriber, and the queue that feeds it.
+    /// Creates the event stream for a new subscriber, and the queue from which the stream reads its events.
     pub(crate) fn new(core: &Core) -> (Self, Arc<SubscriberQueue<MemberEvent>>) {
         let queue = SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Restart);
         (Self { queue: queue.clone(), view: core.view.follow(), known: 0 }, queue)

@@ -27,8 +27,8 @@ const MAX_PENDING_MERGES: usize = 1024;
 /// Maximum size of a queue of received states or of ping events, in bytes.
 const MAX_BYTES: usize = 4 << 20;
 
-/// A function that takes a registration number and builds the message that registers an application actor
-/// with the `Delegates` actor.
+/// A function that builds the message for registering one of the application's actors with the `Delegates`
+/// actor. The `u64` argument is the number that identifies the registration.
 type MessageConstructor = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
 
 /// A pending registration of an actor for events or messages.
@@ -72,7 +72,8 @@ impl Registration {
         Self { serves, ..handler }
     }
 
-    /// Returns two different types that are registered with the same `KIND`, if any.
+    /// Finds two registrations whose message types differ but have the same `KIND`, and returns those two
+    /// types.
     pub(crate) fn conflict(all: &[Self]) -> Option<(&MessageType, &MessageType)> {
         let served = || all.iter().filter_map(|registration| registration.serves.as_ref());
         let is_other = |(a, of): &(MessageType, bool), (b, other): &(MessageType, bool)| {
@@ -83,8 +84,8 @@ impl Registration {
         })
     }
 
-    /// Returns a description of what the actor was registered for if the actor has stopped, or `None` if it
-    /// is still running.
+    /// Returns `None` if the registered actor is still running. If the actor has stopped, returns a
+    /// description of the messages or events for which it was registered.
     pub(crate) fn gone(&self) -> Option<&str> {
         (!(self.connected)()).then_some(&self.purpose)
     }
@@ -127,8 +128,9 @@ impl Registration {
         })
     }
 
-    /// Creates a registration for a handler of messages of type `M`. `at` is the handler number that senders
-    /// address, where 0 is the default handler. `name` identifies the handler in logs.
+    /// Creates a registration for a handler of messages of type `M`. `at` is the handler number, which
+    /// senders use to select this handler. The default handler has number 0. `name` identifies the handler in
+    /// logs.
     pub(crate) fn messages<M: PeerMessage>(at: u64, name: Option<Arc<str>>, to: Recipient<M>) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::typed(number, at, name, to))
     }
@@ -172,8 +174,9 @@ impl Registration {
         Self::share_as(to, None)
     }
 
-    /// Creates a registration for an actor whose state is shared with peers. If `of` is given, that type is
-    /// compared with the sender's type before each merge.
+    /// Creates a registration for an actor whose state is shared with peers. `of` optionally describes the
+    /// type of that state. If it is given, it is compared with the peer's type before a received state is
+    /// merged.
     pub(crate) fn share_as<S: SharedState>(to: Addr<S>, of: Option<MessageType>) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
         let (export, merge) = (to.clone().recipient(), to.recipient());

@@ -1,5 +1,5 @@
-//! Requests from the handle to the node's actors. They can be made from any thread, and always end with a
-//! response or an error.
+//! Requests that the `Cluster` handle sends to the node's internal actors. A request can be made from any
+//! thread, and always ends with a response or an error.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,13 +43,14 @@ pub struct LeaveReport {
     /// logged.
     pub lost_states: u64,
     /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
-    /// stops, because no remaining member has confirmed that it has a copy and the entries are not stored in
-    /// a file.
+    /// stops. A value is listed if it is not stored in a file and no remaining member has confirmed having a
+    /// copy.
     ///
     /// A member accepts a handoff only for the shared values that it has opened, so open shared values at
     /// startup.
     pub lost_maps: Vec<String>,
-    /// True if a graceful shutdown stopped waiting for the server's open requests. Always false for a plain leave.
+    /// True if a graceful shutdown gave up waiting for the server to finish its open requests. Always false
+    /// in the result of `Cluster::leave`.
     pub requests_abandoned: bool,
 }
 

@@ -4,8 +4,8 @@
 //! keys. No node is disconnected as long as every node applies a step before the next step begins. A step
 //! that fails on any member therefore ends the rotation, and the report names that member.
 //!
-//! Dead members must be able to rejoin. The first step removes nothing, and fails while any member knows of a
-//! dead member.
+//! Dead members must be able to rejoin. The first step, which removes nothing, therefore fails as long as any
+//! member knows of a dead member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -27,10 +27,10 @@ use crate::send_queues::answers::{PendingAnswer, poll_first};
 
 pub(crate) mod dead;
 
-/// Maximum number of commands in flight.
+/// Maximum number of rotation commands that may be awaiting a response at the same time.
 const MAX_CONCURRENT_COMMANDS: usize = 64;
 
-/// The delay before a command is resent to a member that has not applied it.
+/// The delay before a rotation command is resent to a member that has not applied it.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of a key rotation or another cluster-wide change.
@@ -46,10 +46,12 @@ pub struct Rollout {
     ///   plaintext).
     /// - `"nothing"` if the change could not be started.
     pub step: &'static str,
-    /// The number of nodes that must apply the step: this node, and all members that have not left.
+    /// The number of nodes that must apply the reported step. This includes this node and all members that
+    /// have not left.
     ///
-    /// Dead members are included because they may rejoin, even if only other members know of them. Use
-    /// [`Cluster::force_leave`](crate::Cluster::force_leave) for members that will not return.
+    /// Dead members are included because they may rejoin. This also applies to dead members that are known
+    /// only to this node's peers. Use [`Cluster::force_leave`](crate::Cluster::force_leave) for members that
+    /// will not return.
     pub members: usize,
     /// The number of nodes that have applied the step.
     pub acknowledged: usize,
@@ -58,7 +60,7 @@ pub struct Rollout {
 }
 
 impl Rollout {
-    /// Returns the result of a change that this node could not start.
+    /// Returns the report for a cluster-wide change that this node could not start. `why` is the reason.
     pub(crate) fn impossible(local: NodeId, why: &str) -> Self {
         Self { step: "nothing", members: 1, acknowledged: 0, failed: [(local, why.to_owned())].into() }
     }
@@ -95,7 +97,8 @@ pub(crate) fn to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
     key.into_iter().chain(steps).collect()
 }
 
-/// Applies `steps` to the whole cluster in order, within the timeout.
+/// Applies the rotation commands in `steps` to the whole cluster, one after another. Fails if the timeout
+/// expires first.
 pub(crate) async fn rotate(
     node: Arc<NodeShared>,
     steps: Vec<RotationCommand>,
@@ -115,8 +118,8 @@ pub(crate) async fn rotate(
     Ok(report)
 }
 
-/// One step of a rotation. The command is retried on each member until all members have applied it or the
-/// deadline passes. An unresponsive member does not delay the rest.
+/// One step of a cluster-wide key or label rotation. The step's command is resent until all members have
+/// applied it or the deadline passes. An unresponsive member does not delay the commands to other members.
 struct Step<'a> {
     node: &'a Arc<NodeShared>,
     command: &'a RotationCommand,
@@ -127,7 +130,8 @@ struct Step<'a> {
     /// Whether the step is in its verification pass, which queries every member's status again. This pass is
     /// needed because a member may have restarted since it applied the command.
     verifying: bool,
-    /// Whether the step has already paused once, so that gossip about recently joined nodes could arrive.
+    /// Whether this rotation step has already waited for gossip about recently joined nodes to arrive. The
+    /// step waits only once.
     settled: bool,
     pending: Vec<PendingAnswer<'a, Answer<RotationStatus>>>,
     /// For each member that has not applied the command, the earliest time at which to retry.
@@ -195,7 +199,8 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// Sends the command, or a status request, to each member whose retry delay has expired.
+    /// Sends this step's command to each member in `missing` whose retry delay has expired. During the
+    /// verification pass, sends a status request instead.
     fn ask(&mut self, missing: &[&Arc<Member>], now: Instant) {
         for member in missing {
             let waits = self.retry_at.get(&member.id).is_some_and(|then| *then > now);
@@ -230,7 +235,8 @@ impl<'a> Step<'a> {
         self.report.failed.insert(id, why);
     }
 
-    /// Completes a step that all other members have applied, and returns the report.
+    /// Completes a rotation step after all other members have applied its command, and returns the step's
+    /// report.
     async fn finish(mut self, local: NodeId) -> Rollout {
         self.report.failed.clear();
         match if self.removes() { self.node.credentials.apply(self.command).await } else { Ok(()) } {

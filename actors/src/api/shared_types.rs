@@ -32,8 +32,8 @@ impl Cluster {
     /// Every node that opens the map is a *holder*, and keeps a full copy. Open maps at startup, because a
     /// node accepts handoffs only for maps that it has open.
     ///
-    /// This method waits for up to ten seconds until the node has joined and received the entries of the
-    /// other holders. After that timeout, the map opens with the entries received so far, and
+    /// This method waits until the node has joined the cluster and has received the entries of the other
+    /// holders. If that takes more than ten seconds, the map opens with the entries received so far, and
     /// [`sync_state`](SharedMap::sync_state) is `Unsynced`. A [graceful shutdown](crate::GracefulShutdown)
     /// shortens the wait to one second.
     ///
@@ -113,8 +113,8 @@ impl Cluster {
     /// its existing options.
     ///
     /// Prefer [`shared_map_with`](Self::shared_map_with). Values opened without options share one size limit,
-    /// [`Config::max_shared_state`](crate::Config::max_shared_state), and holders with incompatible types
-    /// cause only a warning.
+    /// [`Config::max_shared_state`](crate::Config::max_shared_state). If another node has such a value open
+    /// with incompatible types, this node only logs a warning.
     ///
     /// # Errors
     /// - [`ShareError::Name`] if the name is empty or too long.

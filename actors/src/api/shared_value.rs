@@ -27,7 +27,8 @@ use crate::supervisor::{catch, lock};
 
 /// A custom CRDT (conflict-free replicated data type) that can be replicated with [`Shared`].
 ///
-/// Prefer [`SharedMap`](crate::SharedMap) and its relatives unless you need your own merge function.
+/// Prefer a [`SharedMap`](crate::SharedMap), or a shared set, cell or counter, unless you need your own merge
+/// function.
 ///
 /// A change is a value of the same type, such as a map that contains only the new entry. Changes may arrive
 /// more than once and in any order, so [`merge`](Self::merge) must be commutative, associative and
@@ -57,9 +58,9 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name that identifies the value on the wire, 1 to 64 bytes long. The name must be the same on all
     /// nodes, and must differ from the [`KIND`](PeerMessage::KIND) of every message.
     ///
-    /// A node rejects a peer's value if the fields of the two types are incompatible, so choose a new name
-    /// when you change the type. To be able to add fields without changing the name, wrap the data in a
-    /// [`Json`](crate::Json).
+    /// A node rejects a peer's value if the fields of the peer's type are incompatible with the local type,
+    /// so choose a new name when you change the type. To be able to add fields without changing the name,
+    /// wrap the data in a [`Json`](crate::Json).
     const KEY: &'static str;
 
     /// Merges a peer's copy, or a single change, into this value.
@@ -68,7 +69,8 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
 
 /// A handle to a replicated custom CRDT; see [`SharedValue`]. Clones refer to the same value.
 ///
-/// Prefer [`SharedMap`](crate::SharedMap) and its relatives unless you need your own merge function.
+/// Prefer a [`SharedMap`](crate::SharedMap), or a shared set, cell or counter, unless you need your own merge
+/// function.
 ///
 /// To start replication, pass the handle to
 /// [`ClusterBuilder::share_value`](crate::ClusterBuilder::share_value) or
@@ -219,9 +221,10 @@ impl<T: SharedValue> Shared<T> {
         Ok(())
     }
 
-    /// Checks that the encoded value stays within `max` bytes after a change of `more` bytes is merged.
-    /// Merging grows the value by at most the size of the change, so a running estimate is checked first. The
-    /// value is encoded and measured only if the estimate exceeds the limit.
+    /// Checks that the encoded value will stay within `max` bytes if a change of `more` bytes is merged.
+    ///
+    /// Merging grows the value by at most the size of the change, so a running size estimate is checked
+    /// first. The value is encoded and measured only if that estimate exceeds `max`.
     fn check_capacity(&self, more: usize, max: usize) -> Result<(), ShareError> {
         let size = *lock(&self.0.size);
         let fits = |bytes: usize| bytes.saturating_add(more) <= max;
@@ -247,8 +250,8 @@ impl<T: SharedValue> Shared<T> {
         Ok(bytes.into())
     }
 
-    /// Attaches the value to a node, and returns two registrations for the value's actor. Replication starts
-    /// once the caller has registered both with the node.
+    /// Attaches this shared value to a node. Returns two registrations for the actor that replicates the
+    /// value. Replication starts once the caller has added both registrations to the node.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
         let value = self.export()?;
         readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
@@ -323,8 +326,8 @@ impl<T: SharedValue> SharedValueActor<T> {
     /// Merges a value received from a peer. If the application's `merge` panics, only the received value is
     /// lost.
     ///
-    /// The result may be up to twice the size limit, because concurrent changes on several nodes can exceed
-    /// the limit in total.
+    /// The merged value is allowed to reach twice the size limit, because concurrent changes on several nodes
+    /// can together exceed the limit.
     fn merge_in(&self, other: T, len: usize) {
         let max = self.node.max_share(T::KEY).saturating_mul(2);
         if !matches!(catch(|| self.shared.check_capacity(len, max)), Ok(Ok(()))) {

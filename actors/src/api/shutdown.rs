@@ -15,8 +15,8 @@ use crate::api::signals::{Signal, Signals};
 use crate::public_types::Stopped;
 use crate::runtime::{Latest, now, thread};
 
-/// The default time limit for a graceful shutdown. It leaves a margin of 5 s, because Kubernetes and most
-/// other platforms kill a process 30 s after SIGTERM.
+/// The default time limit for a graceful shutdown. Kubernetes and most other platforms kill a process 30 s
+/// after SIGTERM, so this default leaves a margin of 5 s.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(25);
 
 const DEFAULT_DRAIN_DELAY: Duration = Duration::from_secs(3);
@@ -28,12 +28,12 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The timeout for leaving the cluster if the user presses Ctrl-C during a graceful shutdown.
 const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The minimum time that the server is given to stop, which is enough for an idle server. The shutdown waits
-/// this long even after Ctrl-C or after the deadline has passed.
+/// The minimum time that a graceful shutdown waits for the application's server to stop. This time is enough
+/// for an idle server. The minimum applies even after Ctrl-C or after the shutdown deadline has passed.
 const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Shuts a service down without failing client requests or losing state during a rolling deploy. It works
-/// with any server that can stop on a future, such as actix-web and axum.
+/// with any server that accepts a future as its shutdown signal, such as actix-web and axum.
 ///
 /// 1. [`Cluster::readiness`] reports "shutting down".
 /// 2. The server keeps serving for the [drain delay](Self::drain_delay), so that the load balancer can remove
@@ -42,9 +42,9 @@ const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 /// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and keyed actors and
 ///    shared maps are handed off.
 ///
-/// One [deadline](Self::deadline) covers all steps. The library never exits the process, so the deadline
-/// cannot interrupt your own code before or after [`run`](Self::run). In particular, tokio keeps `main` from
-/// returning while a `spawn_blocking` task is still running.
+/// One [deadline](Self::deadline) covers all steps. The library never exits the process, so the deadline does
+/// not limit any code that your application runs before or after [`run`](Self::run). In particular, tokio
+/// keeps `main` from returning while a `spawn_blocking` task is still running.
 ///
 /// ```no_run
 /// use actix_memberlist::{ClusterBuilder, GracefulShutdown};
@@ -114,8 +114,8 @@ impl GracefulShutdown {
     /// After this call, those signals no longer terminate the process. Call it right after the node has
     /// started, so that a signal during the rest of startup also leads to a graceful leave.
     ///
-    /// Ctrl-C during the shutdown skips the waits, and the node leaves in about a second. A repeated SIGTERM
-    /// has no effect, because some process managers send it twice.
+    /// Pressing Ctrl-C during the shutdown skips the remaining waiting periods, and the node leaves in about
+    /// a second. A repeated SIGTERM has no effect, because some process managers send it twice.
     ///
     /// # Errors
     /// Returns [`ShutdownError::Signals`] if the signal handlers cannot be installed.
@@ -151,7 +151,7 @@ impl GracefulShutdown {
         }
     }
 
-    /// Sets the maximum time from the signal until the node has stopped. The default is 25 s.
+    /// Sets the maximum time from the termination signal until the node has stopped. The default is 25 s.
     ///
     /// Keep the deadline a few seconds below the platform's kill timeout, such as
     /// `terminationGracePeriodSeconds`.
@@ -159,10 +159,10 @@ impl GracefulShutdown {
         Self { deadline: deadline.min(MAX_DEADLINE), ..self }
     }
 
-    /// Sets how long the server keeps serving after the signal. The default is 3 s.
+    /// Sets how long the server keeps serving after the termination signal. The default is 3 s.
     ///
-    /// The delay must be longer than the load balancer needs to remove the replica. A delay above half of the
-    /// deadline is reduced to that limit, with a warning.
+    /// The delay must be longer than the load balancer needs to remove the replica. If the delay exceeds half
+    /// of the shutdown deadline, it is reduced to half of the deadline and a warning is logged.
     pub fn drain_delay(self, drain_delay: Duration) -> Self {
         Self { drain_delay, ..self }
     }
@@ -204,8 +204,8 @@ impl GracefulShutdown {
         report.map(|report| LeaveReport { requests_abandoned, ..report }).map_err(|_| ShutdownError::Stopped)
     }
 
-    /// Runs the server through the drain delay and until it stops. Returns the server's result, or `None` if
-    /// its open requests did not finish in time.
+    /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
+    /// result, or `None` if the server's open requests did not finish in time.
     async fn serve(
         &self,
         mut server: Pin<&mut impl Future<Output = io::Result<()>>>,

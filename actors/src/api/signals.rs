@@ -59,8 +59,9 @@ impl Signals {
     }
 }
 
-/// Waits for a termination signal, and reports it through the `signal` channel. Then waits until the
-/// `requests` timeout expires or a second signal arrives, and notifies the caller by dropping `end`.
+/// Waits for a termination signal, and reports it through the `signal` channel. After that, gives open
+/// requests the time `requests` to finish. When that time has passed or a second signal arrives, notifies the
+/// caller by dropping `end`.
 async fn watch(
     mut signal: oneshot::Sender<io::Result<()>>,
     mut end: oneshot::Sender<()>,

@@ -9,7 +9,7 @@ use crate::runtime::Inbox;
 /// [detached](Subscription::detach).
 ///
 /// The node holds the actor's address while the subscription exists, so an actor that stores its own
-/// subscription keeps itself alive. Detach the subscription, or store it elsewhere.
+/// subscription keeps itself alive. To avoid that, detach the subscription or store it outside the actor.
 #[must_use = "a subscription is cancelled when it is dropped, including by `let _ =`; keep it in a variable, or \
     call `.detach()`"]
 pub struct Subscription {

@@ -1,7 +1,8 @@
 //! Provides an additional mailbox for an actor, so that each message is handled inside its own tracing span.
 //!
-//! actix has no hook between its mailbox and a handler, and a `Recipient` hides the type of its actor. A
-//! future in the actor's context therefore drains the additional mailbox, and calls the handlers directly.
+//! The ordinary mailbox cannot do this, because actix has no hook between a mailbox and a handler, and a
+//! `Recipient` hides the type of its actor. Instead, a future in the actor's context drains the additional
+//! mailbox and calls the handlers directly.
 
 use std::fmt;
 use std::pin::Pin;
@@ -157,8 +158,8 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Attached<A> {
 /// A closure that passes one message to the actor's handler.
 type Call<A> = Box<dyn FnOnce(&mut A, &mut Context<A>) + Send>;
 
-/// A placeholder that serves as the actor type of the `Addr` inside a `TracedAddr`, so that this module
-/// controls how messages are packed into envelopes. This actor is never started.
+/// A placeholder actor type for the `Addr` inside a `TracedAddr`. Using a separate type lets this module
+/// control how messages are packed into actix envelopes. This actor is never started.
 struct Proxy<A: Actor<Context = Context<A>>>(Option<Call<A>>);
 
 impl<A: Actor<Context = Context<A>>> Actor for Proxy<A> {

@@ -9,8 +9,8 @@ use actix::fut::wrap_future;
 use actix::{Actor, ActorFuture, Handler, Message, ResponseActFuture, ResponseFuture};
 use tracing::{Instrument, Span};
 
-/// Makes `span` current whenever a `ResponseFuture` or a `ResponseActFuture` is polled. Other responses are unchanged,
-/// because actix does not expose their futures.
+/// Makes `span` the current span whenever `response` is polled, if `response` is a `ResponseFuture` or a
+/// `ResponseActFuture`. Other response types are left unchanged, because actix does not expose their futures.
 #[doc(hidden)]
 pub fn instrument_response<A, M>(response: &mut A::Result, span: &Span)
 where

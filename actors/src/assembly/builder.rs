@@ -123,12 +123,13 @@ impl ClusterBuilder {
     /// `("0.0.0.0", 7946)`; see [`BindAddr`]. The default port is 7946. Port 0 selects a port that is free
     /// for both protocols. An invalid address makes [`start`](Self::start) fail.
     ///
-    /// A host name is resolved immediately, which blocks the calling thread. Its first IPv4 address is used,
-    /// or its first address if there is no IPv4 address.
+    /// A host name is resolved immediately, which blocks the calling thread. The node uses the first IPv4
+    /// address of the host name. If there is no IPv4 address, the node uses the first address.
     ///
     /// If the node binds to `0.0.0.0` or `::` without an [`advertise_addr`](Self::advertise_addr), it
-    /// advertises the address of the host's default route, or failing that, the host's first private address.
-    /// Startup fails if neither exists. The advertised address is updated when the host's addresses change.
+    /// advertises the address of the host's default route. If there is no default route, it advertises the
+    /// host's first private address. Startup fails if neither exists. The advertised address is updated when
+    /// the host's addresses change.
     pub fn bind_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
         if let Some(addr) = self.address("bind", a.try_into(), DEFAULT_PORT) {
             self.plan.bind = addr;
@@ -147,8 +148,8 @@ impl ClusterBuilder {
     /// Sets the address at which peers reach this node, if it differs from the bind address, for example
     /// behind NAT.
     ///
-    /// Accepts the same forms as [`bind_addr`](Self::bind_addr). A missing port or port 0 means the bound
-    /// port. The address stays fixed while the node runs.
+    /// Accepts the same forms as [`bind_addr`](Self::bind_addr). If the port is missing or 0, the node
+    /// advertises the port to which it is bound. The address stays fixed while the node runs.
     ///
     /// Startup fails if no peer could use the address:
     ///
@@ -157,8 +158,8 @@ impl ClusterBuilder {
     /// - an IPv6 link-local address, which requires an interface.
     ///
     /// The node logs a warning if only some peers could use the address. That applies to IPv4 link-local
-    /// addresses, to addresses reserved for documentation, and to loopback if the node is bound to all
-    /// addresses.
+    /// addresses and to addresses reserved for documentation. It also applies to a loopback address if the
+    /// node is bound to all addresses.
     pub fn advertise_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
         self.plan.advertise = self.address("advertise", a.try_into(), 0).or(self.plan.advertise);
         self
@@ -199,7 +200,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets up to 16 additional labels that the node accepts. The empty string matches nodes without a label.
+    /// Sets up to 16 cluster labels that the node accepts in addition to its own label. The empty string
+    /// matches nodes without a label.
     ///
     /// Use this to change the label in a rolling deploy: all nodes first accept the new label, then send it,
     /// and finally stop accepting the old label.
@@ -232,13 +234,13 @@ impl ClusterBuilder {
     /// The file is written before any change to the keys takes effect, whether the change is manual or part
     /// of a rotation. If the write fails, the change returns an error and the keys stay unchanged.
     ///
-    /// If the node is alone because peers refuse the file's key, it falls back to the configured key,
-    /// provided that the peers have it. This covers a corrected configuration and a missed rotation. The node
-    /// never falls back to a key that it has replaced. The ids of replaced keys are kept in a second file,
-    /// with the suffix `.replaced`.
+    /// If the node cannot join because peers refuse the key from the file, the node tries the configured key,
+    /// and switches to it if the peers have that key. This helps after an operator has corrected the
+    /// configuration, or after the node has missed a rotation. The node never falls back to a key that it has
+    /// replaced. The ids of replaced keys are kept in a second file, with the suffix `.replaced`.
     ///
-    /// The file is a JSON array of base64 keys with the primary key first, as in Serf and Consul. Only its
-    /// owner may read it. A file with one base64 or hexadecimal key per line is also accepted.
+    /// The file is a JSON array of base64 keys with the primary key first, as in Serf and Consul. The file is
+    /// readable only by its owner. A file with one base64 or hexadecimal key per line is also accepted.
     ///
     /// If the file cannot be read, startup fails with [`StartError::KeyringFile`], because the configured key
     /// may have been compromised.
@@ -291,7 +293,8 @@ impl ClusterBuilder {
     /// Enables distributed tracing, so that messages carry the sender's trace context and their handlers get
     /// a span. Tracing is off by default.
     ///
-    /// Peers without a hook, including releases up to 0.1.2, handle the same messages without a span.
+    /// A peer without a trace hook still handles these messages, but creates no span. Releases up to 0.1.2
+    /// have no trace hook.
     pub fn trace_hook(mut self, hook: impl TraceHook) -> Self {
         self.plan.trace_hook = Some(Box::new(hook));
         self
@@ -440,8 +443,8 @@ impl ClusterBuilder {
     /// Seeds the random number generator, for deterministic tests. By default, the operating system provides
     /// the seed.
     ///
-    /// **Never set this in a cluster that relies on encryption.** Two starts with the same seed reuse
-    /// encryption state, which lets an eavesdropper read and forge messages.
+    /// **Never set this in a cluster that relies on encryption.** A node that is started twice with the same
+    /// seed reuses encryption state, which lets an eavesdropper read and forge messages.
     ///
     /// A node that restarts on the same `MemoryNetwork` with the same seed becomes a new instance, whose id
     /// is the same in every test run. Other networks may not track restarts (see
@@ -452,8 +455,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Seeds the random number generator. Prefer [`rng_seed`](Self::rng_seed), because this name is easily
-    /// confused with [`seeds`](Self::seeds).
+    /// Seeds the random number generator. Prefer [`rng_seed`](Self::rng_seed), because the name `seed` is
+    /// easily confused with [`seeds`](Self::seeds).
     #[doc(hidden)]
     pub fn seed(self, s: u64) -> Self {
         self.rng_seed(s)

@@ -21,7 +21,7 @@ use crate::{delegates, node_state};
 const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends this node's leave message directly to a few members. The internal actors are bypassed, because the
-/// node may be stopping due to their failure.
+/// node may be stopping after those actors have failed.
 pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
     let Ok(state) = state.try_borrow() else { return };
     let mut buf = vec![0; node.config.udp_buffer_size];

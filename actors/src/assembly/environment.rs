@@ -34,8 +34,9 @@ const HOSTNAME: &str = "HOSTNAME";
 
 const PREFIX: &str = "MEMBERLIST_";
 
-/// The suffixes of `MEMBERLIST_` variables that this module ignores without a warning, because they are read
-/// elsewhere. These are the CLI's connection settings and the random seed for tests.
+/// The `MEMBERLIST_` environment variables (without that prefix) that are read outside this module, and that
+/// therefore cause no "unknown variable" warning. They hold the CLI's connection settings and the random seed
+/// for tests.
 const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
 
 /// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes, and the limit protects
@@ -49,7 +50,7 @@ impl ClusterBuilder {
     /// service.
     ///
     /// The variables have the same names and formats as for the `memberlist agent` command. Later builder
-    /// calls override the variables, except that `seeds` adds to the configured seeds.
+    /// calls override the variables. The exception is `seeds`, which adds to the seeds from the environment.
     ///
     /// | variable | value | default |
     /// |---|---|---|
@@ -79,8 +80,8 @@ impl ClusterBuilder {
     ///
     /// # Errors
     /// Returns an [`EnvError`] that lists every missing or invalid variable. Problems that depend on later
-    /// builder calls, such as a missing key, are reported by [`start`](Self::start), whose error also names
-    /// the variable.
+    /// builder calls, such as a missing key, are reported by [`start`](Self::start) instead. That error also
+    /// names the relevant variable.
     pub fn from_env() -> Result<Self, EnvError> {
         Variables::new(std::env::vars_os()).into_builder()
     }

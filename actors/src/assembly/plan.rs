@@ -1,5 +1,5 @@
-//! The settings and components that the builder has collected, and their validation before any socket is
-//! bound.
+//! The settings and components that the builder has collected. This module validates them before any socket
+//! is bound.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
 
-/// Attaches a `Shared` value to the node once the node exists.
+/// A function that attaches a `Shared` value to the node. It is called once the node exists.
 pub(super) type Attach = Box<dyn FnOnce(Arc<HandleNode>) -> Result<[Registration; 2], ShareError> + Send>;
 
 /// Everything that is needed to start a node.
@@ -175,8 +175,8 @@ impl StartPlan {
         self
     }
 
-    /// Returns text to append to the error about a missing key, explaining that TLS does not replace the key.
-    /// The text is empty if TLS is not configured.
+    /// Returns a hint for the "missing encryption key" error, which explains that TLS is no substitute for a
+    /// key. The hint is empty if TLS is not configured.
     fn tls_hint(&self) -> &'static str {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {
@@ -187,8 +187,8 @@ impl StartPlan {
 
     /// Creates the node's random number generator, from the operating system or from the configured seed.
     ///
-    /// With a seed, the first start depends only on that seed, and each restart on the same network gets a
-    /// different generator.
+    /// If a seed is configured, the generator for the node's first start depends only on that seed. Each
+    /// restart of the node on the same network gets a different generator.
     pub(crate) fn rng(&self) -> Result<Xoshiro256PlusPlus, StartError> {
         let Some(seed) = self.seed else {
             return Xoshiro256PlusPlus::try_from_rng(&mut rand::rngs::SysRng)

@@ -56,8 +56,8 @@ impl Drop for StartedNode {
     }
 }
 
-/// Runs a node on its dedicated thread until the node stops. The startup result is sent to `starter`, and
-/// startup is cancelled if the receiver is dropped.
+/// Runs a node on its dedicated thread until the node stops. The startup result is sent through the `starter`
+/// channel. Startup is cancelled if that channel's receiver is dropped.
 pub(crate) async fn run(
     plan: StartPlan,
     advertised: Advertised,
@@ -213,8 +213,8 @@ fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     addr
 }
 
-/// Creates this node's own member record. If a snapshot was restored, the record's incarnation number is
-/// higher than the one that the node used before it restarted.
+/// Creates this node's own member record. If the node has restored its saved state, the record gets a higher
+/// incarnation number than the node used before the restart.
 fn local_member(
     plan: &mut StartPlan,
     addr: SocketAddr,

@@ -47,8 +47,8 @@ pub(super) struct ActorStates {
     pub(super) last_run: Option<u64>,
 }
 
-/// Starts the node's actors under a supervisor. The supervisor uses the same order when it restarts all
-/// actors, and stops them in reverse order.
+/// Starts the node's actors under a supervisor. When the supervisor restarts all actors, it follows the order
+/// in which they were started here. It stops them in reverse order.
 pub(super) fn start_actors(
     node: &Rc<NodeLocal>,
     ActorStates { handle, membership, delegates, detector, handlers, last_run }: ActorStates,

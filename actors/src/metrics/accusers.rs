@@ -10,14 +10,15 @@ use memberlist_protocol::membership::{Accusation, Evidence, Name};
 
 use super::{LabelledCounters, up};
 
-/// Maximum number of nodes whose suspicions are counted under their own name. Suspicions raised by any
-/// further nodes share one counter.
+/// Maximum number of nodes that get their own counter for the suspicions that they raise. Suspicions raised
+/// by any further nodes are added to one shared counter.
 const NAMES: usize = 32;
 
-/// The label value of the shared counter.
+/// The metric label value for suspicions raised by nodes that have no counter of their own.
 pub(super) const OTHER: &str = "other";
 
-/// The kinds of evidence. The last entry covers kinds that a later version may add.
+/// The names of the kinds of evidence on which a suspicion can be based. The last name covers any kinds that
+/// a later version may add.
 const KINDS: [&str; 8] =
     ["no_answer", "refused", "push_pull", "hearsay", "force_leave", "announced", "replaced", "other"];
 
@@ -34,8 +35,8 @@ pub(crate) struct Accusers {
 }
 
 impl Accusers {
-    /// Counts a suspicion. `own` is true if this node raised it, and `member` is true if the node that raised
-    /// it is a cluster member. Only members get a counter under their own name.
+    /// Counts a suspicion. `own` is true if this node raised the suspicion. `member` is true if the raising
+    /// node is a cluster member, which it must be to get a counter under its own name.
     pub(crate) fn count(&self, why: &Accusation, own: bool, member: bool) {
         let by_kind = if own { &self.own } else { &self.heard };
         up(&by_kind[kind(why.evidence)]);
@@ -49,8 +50,8 @@ impl Accusers {
         }
     }
 
-    /// Returns the counts by evidence: first for suspicions that this node raised, then for suspicions that
-    /// peers raised.
+    /// Returns the number of suspicions for each kind of evidence. The first map counts suspicions that this
+    /// node raised, and the second counts suspicions that peers raised.
     pub(super) fn by_evidence(&self) -> [BTreeMap<&'static str, u64>; 2] {
         [&self.own, &self.heard].map(|counters| KINDS.into_iter().zip(super::values(counters)).collect())
     }

@@ -19,15 +19,16 @@ impl Metrics {
     /// `labels` must not clash with a metric's own label keys.
     ///
     /// A histogram is exported as `.._bucket` counters with the label `le`, a `.._count` counter and a
-    /// `.._sum` gauge. The sum is a gauge because the facade's counters are integers. This needs no exporter
-    /// configuration, but the exporter treats the series as unrelated. An exporter that renames counters,
-    /// such as the Prometheus exporter with recommended naming, therefore breaks the histogram. Use a
-    /// [`Reporter`](super::Reporter) to record real histograms.
+    /// `.._sum` gauge. The sum is a gauge because the facade's counters are integers. This format needs no
+    /// exporter configuration, but the exporter does not know that these series form one histogram. An
+    /// exporter that renames counters, such as the Prometheus exporter with recommended naming, therefore
+    /// breaks the histogram. Use a [`Reporter`](super::Reporter) to record real histograms.
     pub fn record(&self, labels: &[(&str, &str)]) {
         self.record_in(&self::labels(labels), buckets);
     }
 
-    /// Records counters and gauges, and passes each histogram to `histogram`.
+    /// Writes all counters and gauges to the metrics recorder. Histograms are passed to the `histogram`
+    /// callback instead.
     pub(super) fn record_in(
         &self,
         common: &[Label],

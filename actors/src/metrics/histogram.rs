@@ -6,20 +6,20 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// The bounds of a histogram, in nanoseconds or bytes.
+/// Defines the upper bounds of a histogram's buckets, in nanoseconds or bytes.
 pub(crate) trait Scale {
     const BOUNDS: [u64; BOUNDS];
     /// The divisor that converts a value to the exported unit (seconds or bytes).
     const UNIT: f64;
 }
 
-/// The number of bounds per histogram. An extra bucket holds values above the last bound.
+/// The number of bucket bounds in each histogram. An extra bucket holds values above the last bound.
 const BOUNDS: usize = 16;
 
 /// Nanoseconds in a second.
 const SECOND: f64 = 1e9;
 
-/// Converts bounds to nanoseconds. `unit` is the number of nanoseconds per input unit.
+/// Converts histogram bucket bounds to nanoseconds, by multiplying each bound by `unit`.
 const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
     let mut i = 0;
     while i < BOUNDS {
@@ -29,7 +29,7 @@ const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
     bounds
 }
 
-/// The scale from 100 µs to 10 s, for single network exchanges.
+/// Histogram buckets from 100 µs to 10 s, for timing a single network exchange.
 #[derive(Debug, Default)]
 pub(crate) struct ShortTimes;
 
@@ -44,7 +44,7 @@ impl Scale for ShortTimes {
     const UNIT: f64 = SECOND;
 }
 
-/// The scale from 50 ms to 5 minutes, for processes that span several gossip or probe rounds.
+/// Histogram buckets from 50 ms to 5 minutes, for timing processes that span several gossip or probe rounds.
 #[derive(Debug, Default)]
 pub(crate) struct LongTimes;
 
@@ -59,7 +59,7 @@ impl Scale for LongTimes {
     const UNIT: f64 = SECOND;
 }
 
-/// The scale from 64 bytes to 64 MiB.
+/// Histogram buckets for sizes from 64 bytes to 64 MiB.
 #[derive(Debug, Default)]
 pub(crate) struct ByteSizes;
 

@@ -54,9 +54,9 @@ impl LaneCounters {
 
 /// Message counters for one lane (priority class), summed over all links.
 ///
-/// Every queued message is delivered, undelivered or still pending. A message that is too large for its lane
-/// is sent in the bulk lane. Such a message increments `queued` of its original lane and `delivered` of the
-/// bulk lane.
+/// Every queued message is either still pending, or counted in `delivered` or `undelivered`. A message that
+/// is too large for its lane is sent in the bulk lane. Such a message increments `queued` of its original
+/// lane and `delivered` of the bulk lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LaneMetrics {

@@ -12,8 +12,9 @@ pub struct MapMetrics {
     pub tombstones: u64,
     /// The size of the entries and tombstones, in bytes.
     pub bytes: u64,
-    /// The limit for `budget_used`, in bytes. It is the map's own `max_bytes`, or
-    /// [`Config::max_shared_state`](crate::Config::max_shared_state) for maps that were opened without options.
+    /// The size limit that applies to `budget_used`, in bytes. This is the map's own `max_bytes` option. If
+    /// the map was opened without options, it is
+    /// [`Config::max_shared_state`](crate::Config::max_shared_state).
     pub budget: u64,
     /// The number of bytes of `budget` that are in use. This equals `bytes` if the map has its own budget.
     /// Otherwise it is the total size of all maps that share `max_shared_state`.
@@ -25,9 +26,9 @@ pub struct MapMetrics {
     /// The members whose copy of the map has differed from this node's copy for more than a minute. Possible
     /// causes are rejected or deferred writes, failures to fetch entries, and incompatible types.
     pub differing_holders: Vec<Name>,
-    /// The members that opened the map without a TTL although another member opened it with a TTL. Entries
-    /// never expire on the listed members. The list may include this node. Nodes that run version 0.1.2 never
-    /// have a TTL.
+    /// The members on which the map has no TTL, although it has a TTL on some other member. Entries never
+    /// expire on the listed members. The list may include this node. Version 0.1.2 does not support TTLs, so
+    /// a map never has a TTL on nodes that run that version.
     pub holders_without_ttl: Vec<Name>,
     /// The number of failed attempts to save the map to its file.
     pub save_failures: u64,
@@ -36,7 +37,7 @@ pub struct MapMetrics {
 }
 
 impl MapMetrics {
-    /// Returns the exported values, in the order of their rows in the metrics table.
+    /// Returns the map's metric values for export, in the order in which the metrics table lists them.
     pub(super) fn values(&self) -> [u64; 11] {
         [
             self.entries,

@@ -1,16 +1,20 @@
-//! The table of drop reasons. Each reason has a counter, a `reason` label and a `queue` label.
+//! The table of reasons for which a node drops a packet, a message or an event. Each reason has a counter
+//! with two metric labels, `reason` and `queue`.
 //!
-//! To add a reason, add a row here. The protocol crate's reasons come from that crate's own lists.
+//! To add a reason, add a row here. Reasons that are defined in the protocol crate are listed in that crate
+//! instead.
 
 use memberlist_protocol::detector::probe::Unheard;
 use memberlist_protocol::membership::table::UpdateDropReason;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::state::Refusal;
 
-/// Defines [`DropReason`] from rows of a variant, its `queue` label and its `reason` label.
+/// Defines the [`DropReason`] enum from a table. Each row has a variant name, the value of its `queue` metric
+/// label, and the value of its `reason` metric label.
 macro_rules! drop_reasons {
     ($( $(#[$doc:meta])+ $reason:ident $queue:literal $name:literal )*) => {
-        /// Why the node dropped something. The protocol crate defines further reasons.
+        /// The reason why the node dropped a packet, a stream, a message or an event. The protocol crate
+        /// defines further reasons.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum DropReason {
             $( $(#[$doc])+ $reason, )*
@@ -40,7 +44,8 @@ drop_reasons! {
     TooManyStreams "streams" "too_many_streams"
     /// A stream was closed because its source address had too many pending streams.
     TooManyStreamsOfSource "streams" "too_many_streams_of_source"
-    /// A push/pull was not answered because too many other responses were being sent.
+    /// A peer's push/pull request was not answered, because this node was already sending too many push/pull
+    /// responses.
     TooManyStates "streams" "too_many_states"
     /// A stream timed out.
     StreamTimeout "streams" "stream_timeout"
@@ -86,20 +91,21 @@ drop_reasons! {
     Undelivered "outbox" "undelivered"
     /// An application message was addressed to another node.
     NotForUs "users" "not_for_us"
-    /// An application message was for an address that did not respond.
+    /// An application message was dropped because no node responded at its destination address.
     NobodyThere "outbox" "nobody_there"
-    /// The application did not answer a request in time.
+    /// The application did not respond in time to a request from the node, such as an admission check.
     QuestionLate "questions" "question_late"
     /// An application actor had stopped, or panicked while handling a request.
     QuestionFailed "questions" "question_failed"
-    /// Shared state exceeded its budget, or this node does not share that state.
+    /// A shared state was dropped because it exceeded its size limit, or because this node does not share
+    /// that state.
     Unshared "users" "unshared"
     /// A peer's write to a shared map had a timestamp more than an hour in the future.
     DeferredWrite "users" "deferred_write"
-    /// A pushed write to a shared map had already expired on this node.
+    /// A write to a shared map was received from a peer, but its TTL had already expired on this node.
     ExpiredWrite "users" "expired_write"
-    /// A shared map that had entries and no file was lost, because no other member had a copy when the map
-    /// was closed or this node left.
+    /// The entries of a shared map were lost when the map was closed or this node left. The map was not
+    /// stored in a file, and no other member had a copy.
     LostMap "users" "lost_map"
     /// A joining node rejected this node at the end of the join handshake.
     JoinRefused "exchanges" "join_refused"
@@ -121,7 +127,7 @@ drop_reasons! {
     RefusedOther "exchanges" "refused_other"
     /// A seed source returned more seed addresses than the limit allows.
     TooManySeeds "seeds" "too_many_seeds"
-    /// A host name resolved to more addresses than the limit.
+    /// A host name resolved to more addresses than this node will try.
     TooManyAddrs "seeds" "too_many_addresses"
 }
 
@@ -137,8 +143,8 @@ impl DropReason {
     }
 }
 
-/// The index of a drop counter. It covers decoding errors, ignored updates, ignored probe messages and
-/// [`DropReason`].
+/// The index of a drop counter. There is a counter for each [`DropReason`], and for each kind of decoding
+/// error, ignored membership update and ignored probe message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reason(pub(super) usize);
 

@@ -10,9 +10,11 @@ use metrics::{Label, gauge, histogram};
 use super::samples::LabelValue;
 use super::{Histogram, Kind, Metrics, TABLE, facade};
 
-/// Maximum number of values that one call passes to the recorder for each bucket. Later calls pass the rest.
-/// The limit bounds memory use: a recorder stores each value until the exporter reads it, and millions of
-/// values can accumulate in a week without a call.
+/// Maximum number of values per histogram bucket that one call to `record` passes to the metrics recorder.
+/// Later calls pass the remaining values.
+///
+/// The limit bounds memory use, because a recorder stores each value until the exporter reads it. Millions of
+/// values can accumulate if `record` is not called for a week.
 const MAX_VALUES_PER_CALL: u64 = 100_000;
 
 /// Exports the metrics of one node to the `metrics` facade, with real histograms.
@@ -31,7 +33,7 @@ pub struct Reporter {
     reported: Mutex<BTreeMap<(&'static str, Vec<Label>), Reported>>,
     /// The shared maps that were open at the previous call to `record`.
     open_maps: Mutex<Vec<Name>>,
-    /// The scheduled jobs that had an upcoming occurrence at the previous call to `record`.
+    /// The scheduled jobs that had an upcoming run when `record` was last called.
     pending_jobs: Mutex<Vec<Name>>,
 }
 
@@ -50,8 +52,8 @@ impl Reporter {
     /// periodically if the exporter pushes.
     ///
     /// The facade cannot remove a series, so the gauges of a closed shared map are set to NaN once. An
-    /// exporter with an idle timeout then drops the gauges. The next-occurrence gauge of a scheduled job is
-    /// likewise set to NaN when no occurrence remains.
+    /// exporter with an idle timeout then drops the gauges. Likewise, the gauge for a scheduled job's next
+    /// run is set to NaN when the job has no further runs.
     pub fn record(&self, metrics: &Metrics) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         metrics.record_in(&self.labels, |name, labels, now| {
@@ -83,7 +85,7 @@ impl Reporter {
     }
 }
 
-/// The part of a histogram that has already been recorded.
+/// The state of a histogram that has already been passed to the metrics recorder.
 #[derive(Debug, Default)]
 struct Reported {
     counts: Vec<u64>,
@@ -91,12 +93,12 @@ struct Reported {
 }
 
 impl Reported {
-    /// Returns the values to pass to the recorder, as one substitute value and a repeat count for each bucket
-    /// that has grown since the last call.
+    /// Returns the new histogram values to pass to the metrics recorder. The real values are not stored, so
+    /// each bucket that has grown since the last call yields one substitute value and a repeat count.
     ///
     /// Together, the substitutes have the same count and sum as the real values. All substitutes lie at the
-    /// same relative position in their buckets. If no position produces the right sum, the substitute in the
-    /// overflow bucket is adjusted to make up the difference.
+    /// same relative position between their bucket's bounds. If no such position produces the right sum, the
+    /// substitute in the overflow bucket is adjusted to make up the difference.
     fn new_values(&mut self, now: &Histogram) -> Vec<(f64, usize)> {
         self.counts.resize(now.counts.len(), 0);
         let counts = now.counts.iter().zip(&self.counts);
@@ -136,7 +138,8 @@ mod tests {
     use super::*;
     use crate::metrics::histogram::{Buckets, ShortTimes};
 
-    /// Returns the number of values in each bucket of `like`.
+    /// Sorts `values` into buckets that have the same bounds as the histogram `like`, and returns the count
+    /// for each bucket.
     fn counted(values: &[(f64, usize)], like: &Histogram) -> Vec<u64> {
         let mut counts = vec![0; like.counts.len()];
         for (value, n) in values {

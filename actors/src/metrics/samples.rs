@@ -84,7 +84,7 @@ pub struct Sample {
     pub value: Value,
 }
 
-/// A value that can be exported as samples of the metrics in one table row.
+/// A value that can be converted to exported samples for one row of the metrics table.
 pub(super) trait ToSamples {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>);
 }
@@ -136,7 +136,8 @@ impl ToSamples for Histogram {
     }
 }
 
-/// Exports each element as the metric at the same position in the row.
+/// Exports each array element as a separate metric. The first element belongs to the first metric in the
+/// table row, and so on.
 impl<const N: usize> ToSamples for [u64; N] {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         row.chunks(1).zip(self).for_each(|(metric, value)| value.export(metric, labels, samples));
@@ -174,7 +175,7 @@ impl<K: LabelValue, V: ToSamples> ToSamples for Vec<(K, V)> {
     }
 }
 
-/// Exports both values in order.
+/// Exports the samples of the tuple's first element, followed by those of its second element.
 impl<A: ToSamples, B: ToSamples> ToSamples for (A, B) {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         self.0.export(row, labels, samples);
@@ -188,7 +189,7 @@ impl<T: ToSamples> ToSamples for &T {
     }
 }
 
-/// The value of a label.
+/// A type that can be used as the value of a metric label.
 pub(super) trait LabelValue {
     fn text(&self) -> Cow<'static, str>;
 }

@@ -23,12 +23,12 @@ pub struct KeyedMetrics {
     pub requests: u64,
     /// The number of actor states that would be lost if this node crashed.
     pub states: u64,
-    /// The number of starts, moves, panics and other events, by kind.
+    /// Counters of keyed-actor events, such as starts, moves and panics, by kind of event.
     pub events: BTreeMap<&'static str, u64>,
     /// The number of lost actor states, by reason.
     pub lost_states: BTreeMap<&'static str, u64>,
-    /// The number of actor states that this node handed off but that the new owner could not deserialize. The
-    /// new owner reports these states as lost.
+    /// The number of actor states that this node handed off to another node, but that the receiving node
+    /// could not deserialize. The receiving node reports these states as lost.
     pub refused_states: u64,
 }
 
@@ -51,7 +51,7 @@ pub struct ScheduleMetrics {
     pub last_success: Option<SystemTime>,
     /// The duration of the last successful run.
     pub last_duration: Duration,
-    /// The next scheduled time for which the job has been neither started nor skipped.
+    /// The job's next scheduled run time, excluding runs that have already been started or skipped.
     pub next_occurrence: Option<SystemTime>,
     /// The time at which the job becomes overdue, unless a run succeeds first.
     pub overdue_at: Option<SystemTime>,
@@ -100,7 +100,8 @@ impl ByName<ScheduleMetrics> {
 }
 
 impl ByName<KeyedMetrics> {
-    /// Returns the number of states lost so far, and the number of states that this node still holds.
+    /// Returns two counts for keyed actors: the number of actor states lost so far, and the number of actor
+    /// states that this node still holds.
     pub(crate) fn lost_and_held_states(&self) -> (u64, u64) {
         self.read().values().fold((0, 0), |(lost, held), keyed| {
             (lost + keyed.refused_states + keyed.lost_states.values().sum::<u64>(), held + keyed.states)
@@ -108,7 +109,8 @@ impl ByName<KeyedMetrics> {
     }
 }
 
-/// Applies `select` to the metrics of each name, for export.
+/// Extracts one value from each entry of `all` by calling `select`, and returns each value with the entry's
+/// name.
 pub(super) fn part<'m, T, V>(all: &'m BTreeMap<Name, T>, select: impl Fn(&'m T) -> V) -> Vec<(Name, V)> {
     all.iter().map(|(name, metrics)| (name.clone(), select(metrics))).collect()
 }

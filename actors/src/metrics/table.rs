@@ -46,8 +46,8 @@ impl Read for AtomicU64 {
 /// field of Metrics: type = field of Counters: type { kind "exported name" "unit" ["labels"] "help" }
 /// ```
 ///
-/// A field without a counter is set by [`Counters::read`] or its caller. A row without a field exports an
-/// expression.
+/// If a row declares a field but no counter, [`Counters::read`] or its caller sets the field. If a row
+/// declares no field, the metric's value comes from an expression in the row.
 macro_rules! metrics_table {
     (
         counters { $($counters:tt)* }
@@ -83,9 +83,9 @@ macro_rules! metrics_table {
         #[non_exhaustive]
         pub struct Metrics {
             $($( $(#[$doc])+ pub $field: $type, )?)*
-            /// The keyed actors that this node hosts or has hosted, by name. The lease of a fenced
-            /// (`numbered`) job appears under `job/NAME`. After the first 256 names, further names share one
-            /// entry.
+            /// The metrics of the keyed actors that this node hosts or has hosted, by name. The lease of a
+            /// job with fenced placement (`numbered`) appears under `job/NAME`. After the first 256 names,
+            /// further names share one entry.
             pub keyed: BTreeMap<Name, KeyedMetrics>,
             /// The jobs that this node is or was eligible to run, by name.
             pub jobs: BTreeMap<Name, JobMetrics>,
@@ -136,10 +136,10 @@ metrics_table! {
     }
     |metrics|
 
-    /// Accepted alive messages about members that joined, returned or changed. Includes this node's
-    /// refutations of alive messages about itself.
+    /// The number of accepted "alive" messages, which report that a member has joined, returned or changed.
+    /// This also counts the times that this node refuted an "alive" message about itself.
     alive_messages: u64 = msg_alive { Counter "memberlist_msg_alive" "" [] "alive messages accepted" }
-    /// Suspicions started.
+    /// The number of times that a member became suspect.
     suspect_messages: u64 = msg_suspect { Counter "memberlist_msg_suspect" "" [] "suspicions started" }
     /// Members that were declared dead or left, including this node.
     dead_messages: u64 = msg_dead { Counter "memberlist_msg_dead" "" [] "members that were declared dead or left" }
@@ -189,8 +189,8 @@ metrics_table! {
     members: BTreeMap<&'static str, u64> {
         Gauge "memberlist_node_instances" "" ["node_state"] "members by state"
     }
-    /// Per-member gauges, by state and member name. A gauge is 1 while the member is in that state, and 0
-    /// afterwards.
+    /// Gauges that report which members are in a state such as dead or flapping, keyed by state and member
+    /// name. A gauge is 1 while the member is in that state, and 0 afterwards.
     member_states: BTreeMap<&'static str, BTreeMap<Name, u64>> {
         Gauge "memberlist_member_state" "" ["state", "member"] "1 while the member is in the given state"
     }
@@ -279,16 +279,17 @@ metrics_table! {
     messages_received: BTreeMap<&'static str, u64> {
         Counter "memberlist_messages_received" "" ["kind"] "messages received in datagrams"
     }
-    /// Suspicions raised by this node, by evidence.
+    /// Suspicions raised by this node, by kind of evidence.
     suspicions_own: BTreeMap<&'static str, u64> {}
-    /// Suspicions raised by peers, by evidence.
+    /// Suspicions raised by peers, by kind of evidence.
     suspicions_heard: BTreeMap<&'static str, u64> {}
     { Counter "memberlist_suspicions" "" ["accuser", "evidence"] "suspicions by evidence" }
         = vec![("self", &metrics.suspicions_own), ("others", &metrics.suspicions_heard)];
-    /// Suspicions by the name of the node that first raised them, which may be this node. Holds at most 32
-    /// names.
+    /// The number of suspicions that each node was the first to raise, by node name. The map may include this
+    /// node, and holds at most 32 names.
     accusers: BTreeMap<Name, u64> {}
-    /// Suspicions raised by non-members, or by members that are not listed in `accusers` because it is full.
+    /// Suspicions that are not counted in `accusers`, because a non-member raised them or because `accusers`
+    /// is full.
     other_accusers: u64 {}
     { Counter "memberlist_accusations" "" ["accuser"] "suspicions by the node that first raised them" }
         = (&metrics.accusers, vec![(OTHER, metrics.other_accusers)]);
@@ -317,7 +318,7 @@ metrics_table! {
     suspicion_time: BTreeMap<&'static str, Histogram> {
         Histogram "memberlist_suspicion_seconds" "seconds" ["outcome"] "duration of a suspicion"
     }
-    /// Time from queueing a broadcast until this node's last transmission of it, by kind: `news` for
+    /// Time from queueing a broadcast until this node transmits it for the last time. The key is `news` for
     /// membership updates, and `user` for application broadcasts.
     spread_time: BTreeMap<&'static str, Histogram> {
         Histogram "memberlist_spread_seconds" "seconds" ["kind"] "time from queueing a broadcast to its last transmission"
@@ -349,13 +350,14 @@ metrics_table! {
     discoveries_failed: u64 = discoveries_failed {
         Counter "memberlist_discoveries_failed" "" [] "queries of seed sources that failed, panicked or timed out"
     }
-    /// Attempts to reach a dead member, or a seed that is not a member.
+    /// Attempts to reconnect to a dead member, or to a seed that is not currently a member.
     heal_attempts: u64 = heal_attempts {
         Counter "memberlist_heal_attempts" "" [] "attempts to reach a dead member or a missing seed"
     }
-    /// Attempts to reach a dead member or a missing seed that succeeded and led to a push/pull.
+    /// Successful attempts to reconnect to a dead member or a missing seed. Each led to a push/pull.
     heals: u64 = heals { Counter "memberlist_heals" "" [] "heal attempts that resulted in a push/pull" }
-    /// Push/pulls started because a member's view still differed from this node's long after the last change.
+    /// Push/pulls started because a peer's membership view still differed from this node's view long after
+    /// the last membership change.
     settlings: u64 = settlings {
         Counter "memberlist_settlings" "" [] "push/pulls started because a member's view differed"
     }
@@ -385,8 +387,8 @@ metrics_table! {
     }
     /// Times that one of the node's internal handlers stalled.
     stalls: u64 = stalls { Counter "memberlist_stalls" "" [] "stalls of the node's internal handlers" }
-    /// When this node's certificate expires. `None` without TLS, or with
-    /// [`Tls::with_configs`](crate::Tls::with_configs).
+    /// The time at which this node's TLS certificate expires. `None` if TLS is not used, or if it was
+    /// configured with [`Tls::with_configs`](crate::Tls::with_configs).
     certificate_expiry: Option<SystemTime> {
         Gauge "memberlist_certificate_expiry_timestamp_seconds" "seconds" []
             "Unix time at which this node's certificate expires"

@@ -125,7 +125,8 @@ impl Display for JoinState {
     }
 }
 
-/// Formats the reason why this node is unreachable: the members that declared it dead, and the evidence.
+/// Formats an explanation of why this node is unreachable. The text names the members that declared this node
+/// dead, and their evidence.
 pub(crate) struct Unreachable<'a>(pub(crate) &'a Accusation);
 
 impl Display for Unreachable<'_> {

@@ -22,7 +22,7 @@ pub enum StartError {
     KeyringFile {
         /// The path of the file.
         file: String,
-        /// The cause and the suggested fix. It never contains a key.
+        /// A description of why the file cannot be used, and a suggested fix. It never contains a key.
         why: String,
     },
     /// The address could not be bound.
@@ -35,8 +35,8 @@ pub enum StartError {
     /// A [`Shared`](crate::Shared) value cannot be replicated. Contains the value's key and the cause.
     #[error("cannot share {0:?}: {1}")]
     Share(&'static str, #[source] ShareError),
-    /// An actor registered on the builder has stopped. Contains a description of the messages or events that
-    /// it was registered for.
+    /// An actor that was registered on the builder has stopped. Contains a description of the messages or
+    /// events that the actor was meant to receive.
     #[error(
         "the actor for {0} has stopped; start it in an actix system that keeps running, for example with #[actix::main]"
     )]
@@ -302,7 +302,7 @@ pub enum ShareError {
         name: String,
         /// A member that has the incompatible types.
         holder: String,
-        /// The first difference between the types.
+        /// A description of the first difference between that member's types and this node's types.
         why: String,
     },
     /// The map's [file](crate::MapOptions::persist) is damaged, locked or not writable, or does not belong to
@@ -311,7 +311,7 @@ pub enum ShareError {
     File {
         /// The path of the file.
         path: String,
-        /// The cause.
+        /// The reason why the file cannot be used.
         why: String,
     },
     /// The [options](crate::MapOptions) are invalid. Contains the reason.
@@ -346,8 +346,8 @@ pub enum AskError {
     /// The request was queued, but delivery failed or could not be confirmed.
     #[error(transparent)]
     NotSent(NotSent),
-    /// No response arrived in time. The handler may have run, or may still be running: a handler is not
-    /// started after the deadline, but a running handler is not cancelled.
+    /// No response arrived in time. The handler may have run, or may still be running. A handler never starts
+    /// after the deadline, but a handler that has already started is not cancelled.
     #[error("the request timed out; the peer may have handled it")]
     Timeout,
     /// The peer's handler stopped or panicked before it responded.
@@ -425,9 +425,9 @@ pub enum Cause {
     Busy,
     /// The peer has no handler for this message type.
     ///
-    /// This is also reported if the handler needs the sender's identity
-    /// ([`Cluster::serve_from`](crate::Cluster::serve_from)), and the peer has not yet verified that the
-    /// message's source address belongs to this node.
+    /// A handler that needs the sender's identity ([`Cluster::serve_from`](crate::Cluster::serve_from)) can
+    /// also cause this error. That happens if the peer has not yet verified that the message's source address
+    /// belongs to this node.
     #[error("the peer has no handler for the message, or none that accepts it from this address")]
     NoHandler,
     /// The peer's handler uses an incompatible type, and cannot decode the message.

@@ -24,7 +24,8 @@ pub enum MemberEvent {
     /// The complete current membership.
     ///
     /// A snapshot is the first event if the subscriber requested [`Replay::Snapshot`]. It also replaces the
-    /// missed events when a subscriber falls behind. Numbering continues from the view's revision.
+    /// missed events when a subscriber falls behind. The sequence numbers of later events continue from the
+    /// view's revision.
     Snapshot(View),
     /// A member has joined or rejoined.
     Joined {
@@ -54,8 +55,8 @@ pub enum MemberEvent {
         /// The node that raised the suspicion, and the evidence.
         why: Accusation,
     },
-    /// A suspected member is unreachable: its host has not responded to pings or connection attempts from any
-    /// of the members that tried to reach it.
+    /// A suspected member is unreachable. Other members have tried to ping it or connect to it, and none of
+    /// them received a response from its host.
     ///
     /// This is detected within about a second. Route requests to other members until
     /// [`Refuted`](Self::Refuted) or [`Dead`](Self::Dead) follows; see [`View::is_unreachable`].
@@ -223,7 +224,8 @@ pub enum NodeEvent {
     /// Peers repeatedly declare this node dead, and no member has reached it recently. Check the advertised
     /// address, and that the network allows inbound UDP and TCP.
     Unreachable {
-        /// The peer that declared this node dead, and the address that it tried.
+        /// The peer that declared this node dead, and the address at which that peer tried to reach this
+        /// node.
         why: Accusation,
     },
     /// A member has reached this node again.
@@ -285,7 +287,7 @@ pub enum LinkEvent {
     Down {
         /// The peer.
         peer: NodeId,
-        /// The reason.
+        /// The reason why the link disconnected.
         cause: Cause,
     },
     /// Queued messages were not delivered, or their delivery could not be confirmed.
@@ -298,7 +300,7 @@ pub enum LinkEvent {
         count: u64,
         /// The total size of the messages, in bytes.
         bytes: u64,
-        /// The reason.
+        /// The reason why delivery failed or could not be confirmed.
         cause: Cause,
     },
     /// A connection was refused, either by the peer or by this node.
@@ -307,7 +309,7 @@ pub enum LinkEvent {
         peer: NodeId,
         /// The peer's address.
         remote: SocketAddr,
-        /// The reason.
+        /// The reason why the connection was refused.
         why: Refusal,
     },
     /// A peer reports that this node has left or was forced to leave. Other members ignore this node.
@@ -371,8 +373,8 @@ pub enum Sender {
     /// checks that the message came from that member's host. Without encryption, anyone who can send packets
     /// from that host can impersonate the member.
     Member(NodeId),
-    /// A node that is not in this node's member list, identified by the name given in the message. The
-    /// message is a broadcast that members have relayed.
+    /// A sender that is not in this node's member list, identified by the name given in the message. This
+    /// occurs for broadcasts that other members have relayed to this node.
     Stranger(NodeId),
     /// A sender that is known only by its address.
     Address(SocketAddr),
@@ -393,8 +395,8 @@ impl Sender {
 pub enum Replay {
     /// Start with one [`MemberEvent::Snapshot`] of the current membership.
     Snapshot,
-    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. These initial events all share
-    /// one sequence number, which is that of the last event before the subscription.
+    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. These initial events all have
+    /// the sequence number of the last event that occurred before the subscription.
     Events,
     /// Receive only future events.
     None,

@@ -1,7 +1,7 @@
 //! Passes the span of a received message to the handler's mailbox.
 //!
-//! `Recipient::send` has no parameter for a span. It packs the envelope on the calling thread, so the
-//! library's own mailboxes read the span from a thread-local.
+//! `Recipient::send` has no parameter for a span. However, that method packs the message into an envelope on
+//! the calling thread, so this library's mailboxes can read the span from a thread-local variable.
 
 use std::cell::RefCell;
 use std::fmt;

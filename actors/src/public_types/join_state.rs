@@ -13,12 +13,12 @@ use crate::public_types::errors::JoinError;
 pub enum JoinState {
     /// The first attempt to reach the [seeds](crate::ClusterBuilder::seeds) is still in progress.
     Joining,
-    /// The node sees other members, and has either reached a seed or has no seeds.
+    /// The node sees other members. If seeds are configured, the node has also reached at least one of them.
     Joined,
     /// The node sees no other member, or it sees other members but has not reached any of its own seeds.
     Alone {
-        /// The seeds tried in the most recent join attempt, each with its error. Empty if the node has no
-        /// seeds other than itself, in which case it is the first node of the cluster.
+        /// The seeds tried in the most recent join attempt, each with its error. The list is empty if the
+        /// node has no seeds other than itself. Such a node is the first node of the cluster.
         failed: Vec<(String, JoinError)>,
         /// Whether the node has seen other members before. If so, the node is either the last remaining
         /// member or cut off by a network partition.
@@ -30,7 +30,8 @@ pub enum JoinState {
     /// The node sees other members, but they repeatedly declare it dead because they cannot reach it. The
     /// state clears as soon as a member reaches the node.
     Unreachable {
-        /// The peer that declared this node dead, and the address that it tried.
+        /// The peer that declared this node dead, and the address at which that peer tried to reach this
+        /// node.
         why: Accusation,
     },
     /// The node has left.
@@ -39,7 +40,8 @@ pub enum JoinState {
 
 impl JoinState {
     /// Returns whether the membership state allows the node to serve requests. That is the case if the node
-    /// has joined and is reachable, or is the first or the last remaining node.
+    /// has joined and is reachable. It is also the case for the first node of a cluster, and for the last
+    /// remaining node.
     pub fn is_ready(&self) -> bool {
         match self {
             Self::Joined => true,
@@ -67,7 +69,7 @@ pub enum Until {
     Members(usize),
     /// The membership has not changed for the given duration.
     Settled {
-        /// The required duration without changes.
+        /// How long the membership must have remained unchanged.
         quiet: Duration,
     },
 }

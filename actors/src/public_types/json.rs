@@ -22,12 +22,13 @@ mod tests;
 /// A value that is encoded as JSON, with the names of its fields. Use it for data that outlives a deploy.
 ///
 /// The default encoding, bincode, is positional, so nodes refuse a type whose fields were added, removed or
-/// reordered. Inside `Json`, those changes follow serde's rules: `#[serde(default)]`, `alias`, `flatten`, `tag`,
-/// `untagged`, `skip_serializing_if` and `serde_json::Value` all work.
+/// reordered. Inside `Json`, those changes follow serde's rules: `#[serde(default)]`, `alias`, `flatten`,
+/// `tag`, `untagged`, `skip_serializing_if` and `serde_json::Value` all work.
 ///
 /// `Json<T>` can be a field of a message, a result, or a value of a [`SharedMap`](crate::SharedMap) or a
-/// [`SharedCell`](crate::SharedCell). If `T` is a [`PeerMessage`](trait@PeerMessage), then `Json<T>` is a message with
-/// the same `KIND`, lane and result. The result is JSON only if its own type is a `Json`.
+/// [`SharedCell`](crate::SharedCell). If `T` is a [`PeerMessage`](trait@PeerMessage), then `Json<T>` is a
+/// message with the same `KIND`, lane and result. The message's result is encoded as JSON only if the result
+/// type is itself a `Json`.
 ///
 /// ```
 /// use actix::Message;
@@ -58,11 +59,12 @@ mod tests;
 ///
 /// # Changing the type
 ///
-/// - A reader ignores fields that it does not know. If an older release reads a value and writes it again, those
-///   fields are lost, unless the type keeps them in a `#[serde(flatten)]` map.
-/// - A value that the reader cannot decode, for example because a required field is missing, is refused. The error
-///   names the cause and never quotes the value.
-/// - `T` and `Json<T>` are different types on the wire. Switching between them requires a new `KIND` or map name.
+/// - A reader ignores fields that it does not know. If an older release reads a value and writes it again,
+///   those fields are lost, unless the type keeps them in a `#[serde(flatten)]` map.
+/// - A value that the reader cannot decode, for example because a required field is missing, is refused. The
+///   error explains why decoding failed, and never quotes the value.
+/// - `T` and `Json<T>` are different types on the wire. Switching between them requires a new `KIND` or map
+///   name.
 ///
 /// # Limits
 ///
@@ -71,12 +73,12 @@ mod tests;
 /// - a float that is NaN or infinite (finite floats and 128-bit integers are read back exactly);
 /// - a map key that is not a string, a number, a `bool` or a unit variant;
 /// - more than 127 levels of arrays and objects;
-/// - a type that cannot read its own output, such as a `u128` inside `flatten` or `untagged`. The sender detects this
-///   by decoding its first value of each type, and a sample of the later ones.
+/// - a type that cannot read its own output, such as a `u128` inside `flatten` or `untagged`. The sender
+///   detects this by decoding the first value of each type that it sends, and a sample of later values.
 ///
-/// As in any JSON, `Some(None)` and `Some(())` are read back as `None`, and bytes become an array of numbers. Keep
-/// large binary fields outside the wrapper. Do not use `Json` for map keys or set elements, because keys are compared
-/// by their bytes, which change when a field is added.
+/// As in any JSON, `Some(None)` and `Some(())` are read back as `None`, and bytes become an array of numbers.
+/// Keep large binary fields outside the wrapper. Do not use `Json` for map keys or set elements, because keys
+/// are compared by their bytes, which change when a field is added.
 ///
 /// In a human-readable format, including another `Json`, the wrapper is transparent: it is written as `T`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -128,9 +130,9 @@ impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for 
     }
 }
 
-/// A marker that is written before the JSON text in binary formats. Without the marker, `Json<T>` would have
-/// the same schema as a `T` with a single string field. Since both types also have the same `KIND`, a handler
-/// for `T` would receive the JSON text in that field.
+/// A marker that is written before the JSON text in binary formats. It distinguishes the schema of `Json<T>`
+/// from the schema of a `T` that has a single string field. Both types have the same `KIND`, so without the
+/// marker a handler for `T` would receive the JSON text in its string field.
 const MARKER: char = 'J';
 
 const FIELDS: &[&str] = &["json_marker", "json_text"];

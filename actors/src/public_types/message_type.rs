@@ -115,8 +115,8 @@ impl MessageType {
         self.0.kind
     }
 
-    /// Returns the reason why a node whose handler expects the type `served` would reject messages of this
-    /// type, or `None` if the types are compatible.
+    /// Checks whether a handler for the type `served` can receive messages of this type. Returns `None` if
+    /// the types are compatible, and otherwise the reason why the receiving node would reject the messages.
     ///
     /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
@@ -139,7 +139,8 @@ impl MessageType {
     /// come from an earlier or a later release.
     ///
     /// # Errors
-    /// Returns the first difference that would produce a wrong value, with the name of the field.
+    /// Returns a description of the first difference between the types that would cause a value to be decoded
+    /// incorrectly. The description names the affected field.
     pub fn check_written_as(&self, description: &[u8]) -> Result<(), String> {
         if description == self.description() {
             return Ok(());
@@ -182,7 +183,8 @@ impl fmt::Debug for MessageType {
     }
 }
 
-/// Returns the schema of the payloads of an [envelope](PeerMessage::IS_ENVELOPE).
+/// Returns the schema of the payloads that an [envelope](PeerMessage::IS_ENVELOPE) message and its result
+/// wrap.
 fn payloads(envelope: &Schema) -> Option<Schema> {
     let payload = |shape: &Shape| match shape {
         Shape::Fields(fields) => match fields.last()? {

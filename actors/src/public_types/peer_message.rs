@@ -18,8 +18,8 @@ use crate::public_types::message_type::MessageType;
 use crate::public_types::{SendError, readable};
 use crate::supervisor::catch;
 
-/// An actix message that can be sent to other nodes. The type must be serializable, and have a name on the
-/// wire.
+/// An actix message that can be sent to other nodes. The type must be serializable, and must have a name
+/// (`KIND`) that identifies it in network messages.
 ///
 /// Use the [derive macro](macro@crate::PeerMessage), or implement the trait manually:
 ///
@@ -39,10 +39,10 @@ use crate::supervisor::catch;
 ///
 /// # Changing a type
 /// Messages are encoded with bincode, which is compact and fast but not self-describing. If the fields
-/// change, give the type a new [`KIND`](Self::KIND), such as `"cache.lookup/2"`, and serve both versions
-/// during the rolling deploy. A peer [refuses](crate::Cause::Undecodable) messages that it would misread.
-/// Alternatively, wrap a field or the whole message in [`Json`](crate::Json), which lets you add fields
-/// without a new `KIND`.
+/// change, give the type a new [`KIND`](Self::KIND), such as `"cache.lookup/2"`, and register handlers for
+/// both versions during the rolling deploy. A peer [refuses](crate::Cause::Undecodable) messages that it
+/// would misread. Alternatively, wrap a field or the whole message in [`Json`](crate::Json), which lets you
+/// add fields without a new `KIND`.
 ///
 /// # Encoding limits
 /// bincode cannot decode `serde_json::Value`, types that use serde's `tag`, `untagged` or `flatten`, or
@@ -50,8 +50,8 @@ use crate::supervisor::catch;
 /// [`SendError::Encode`](crate::SendError::Encode), which names the cause. Wrap the type in `Json` to use
 /// these features.
 ///
-/// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. Encoding
-/// 64 KiB takes less than 1 µs that way, compared with 76 µs for a `Vec<u8>`.
+/// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. With
+/// either option, encoding 64 KiB takes less than 1 µs, compared with 76 µs for a `Vec<u8>`.
 ///
 /// Messages are decoded, and responses are encoded, on the node's thread. `Serialize` and `Deserialize` must
 /// therefore only convert the value, and must not block. If either panics, only the affected message is lost.
@@ -64,10 +64,12 @@ pub trait PeerMessage:
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
     const LANE: Lane = Lane::Ordered;
 
-    /// Whether this type is an envelope, meaning that the message and its result only wrap payloads that are
-    /// already encoded. In an envelope, the last field of both the message and the result is an `Option` that
-    /// is always `None` and exists only to declare the payload's type. Peers check the payload types for
-    /// compatibility as if the payloads were sent directly.
+    /// Whether this type is an envelope. An envelope is a message that only wraps an already encoded payload,
+    /// as does its result.
+    ///
+    /// The last field of an envelope, and of its result, is an `Option` that is always `None`. That field
+    /// exists only to declare the payload's type. Peers check the payload types for compatibility as if the
+    /// payloads were sent directly.
     #[doc(hidden)]
     const IS_ENVELOPE: bool = false;
 }
@@ -113,7 +115,8 @@ pub struct Request<M> {
 }
 
 impl<M> Request<M> {
-    /// Returns the span that the [`TraceHook`](crate::TraceHook) created for this message, or a disabled span.
+    /// Returns the tracing span that the [`TraceHook`](crate::TraceHook) created for this message, or a
+    /// disabled span if there is none.
     pub fn span(&self) -> tracing::Span {
         self.span.to_span()
     }
@@ -154,7 +157,8 @@ pub(crate) const fn check<M: PeerMessage>() {
     const { assert!(!M::KIND.is_empty() && M::KIND.len() <= MAX_KIND, "KIND must be 1 to 64 bytes long") };
 }
 
-/// Checks at compile time that the `KIND` is short enough for a handler number to be added to it.
+/// Checks at compile time that the message's `KIND` is short enough for use with a numbered handler, whose
+/// number is added to the `KIND`.
 pub(crate) const fn check_numbered<M: PeerMessage>() {
     const {
         assert!(

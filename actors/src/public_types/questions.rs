@@ -33,7 +33,7 @@ pub enum Admit {
     Merge {
         /// The address of the other node.
         from: SocketAddr,
-        /// All members that the other node knows, starting with that node.
+        /// All members that the other node knows. The first element is the other node itself.
         members: Vec<Arc<Member>>,
     },
 }
@@ -100,6 +100,7 @@ pub trait SharedState: Actor<Context = Context<Self>> + Handler<Export> + Handle
     /// The name of the state on the wire. It must be 1 to 255 bytes long, which is checked at compile time,
     /// and the same on all nodes.
     ///
-    /// At most 64 keys are exchanged. Further states are dropped and counted.
+    /// A node exchanges at most 64 shared states, each under its own key. Further states are dropped and
+    /// counted.
     const KEY: &'static str;
 }

@@ -3,8 +3,8 @@
 //! bincode can encode some types that it cannot decode, namely types whose `Deserialize` requires a
 //! self-describing format. The receiver could report such a failure only as a type mismatch. The sender
 //! therefore decodes a sample of its own messages. Messages of each type are grouped into *sample classes* by
-//! their first byte and their length, which tends to separate enum variants, and the first message in each
-//! class is decoded.
+//! their first byte and their length. This tends to put different enum variants into different classes. The
+//! first message in each class is decoded.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -24,12 +24,13 @@ use crate::supervisor::catch;
 /// test-decodes the first message in each class, and tracks each class with one bit of a `u64`.
 const SAMPLE_CLASSES: usize = u64::BITS as usize;
 
-/// Maximum size, in bytes, of a message that the sender test-decodes after the first message of its type has
-/// passed the check. Larger messages are slow to decode, and reveal no more problems than small messages.
+/// Maximum size, in bytes, of a message that the sender decodes as a test before sending it. The limit
+/// applies only after one message of the same type has passed the test. Larger messages are slow to decode,
+/// and reveal no more problems than small messages.
 const MAX_SAMPLE_BYTES: usize = 4096;
 
-/// A pass-through hasher for `TypeId`, which is already a hash. With this hasher a lookup takes 3 ns, whereas
-/// a lookup in a tree or with a general-purpose hasher takes as long as encoding a short message.
+/// A pass-through hasher for `TypeId`, which is already a hash. With this hasher, a lookup takes 3 ns. With a
+/// general-purpose hasher or a tree, a lookup would take as long as encoding a short message.
 #[derive(Default)]
 struct TypeIdHasher(u64);
 
@@ -48,14 +49,14 @@ impl Hasher for TypeIdHasher {
 }
 
 thread_local! {
-    /// For each type, a bitmask of the sample classes from which this thread has already test-decoded a
-    /// message.
+    /// Records which kinds of messages this thread has already decoded as a test. Each message type has a
+    /// bitmask, with one bit for each of the `SAMPLE_CLASSES` groups of similar messages.
     static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> = RefCell::default();
 }
 
-/// Checks that an encoded message can be decoded, unless this thread has already checked a similar message
-/// (one of the same type and sample class). Returns whether this is the first check of the type on this
-/// thread.
+/// Checks that an encoded message can be decoded. The check is skipped if this thread has already checked a
+/// message of the same type with a similar first byte and length. Returns true if this thread had not checked
+/// any message of this type before.
 ///
 /// # Errors
 /// Returns the reason why no node could decode the message.
@@ -98,8 +99,8 @@ pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, As
     })
 }
 
-/// Returns an explanation of why `bytes` cannot be decoded as `T`, if bincode does not support the type or a
-/// [`Json`](crate::Json) value failed to decode. Returns `None` for other causes.
+/// Explains why `bytes` cannot be decoded as `T`. An explanation is available if bincode does not support the
+/// type, or if a [`Json`](crate::Json) value failed to decode. Returns `None` for any other decoding failure.
 pub(crate) fn why_not<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
     match catch(|| codec::diagnose::<T>(bytes)).ok()? {
         // Other failures may simply mean that the bytes encode a different type.

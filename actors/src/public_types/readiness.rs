@@ -14,7 +14,8 @@ pub enum Readiness {
     Ready,
     /// The node has not joined its cluster, is unreachable, or has left.
     NotJoined(JoinState),
-    /// The [checks](ReadinessCheck) with these descriptions have not passed yet.
+    /// Some [readiness checks](ReadinessCheck) have not passed yet. Contains the descriptions of those
+    /// checks.
     Waiting(Vec<String>),
     /// A graceful shutdown or a leave has begun.
     ShuttingDown,
@@ -53,8 +54,8 @@ pub struct ReadinessCheck {
 }
 
 impl ReadinessCheck {
-    /// Creates a check. The description follows the words "waiting for" in the probe's output, as in "waiting
-    /// for the database".
+    /// Creates a readiness check. In the output of a readiness probe, `description` appears after the words
+    /// "waiting for", as in "waiting for the database".
     ///
     /// Each probe calls `condition` until it returns true, so the closure must not block. The node owns the
     /// check, so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.

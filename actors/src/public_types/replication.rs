@@ -10,23 +10,24 @@ use serde::{Deserialize, Serialize};
 pub enum SyncState {
     /// The local copy has received all entries from another node whose copy was already synced.
     Synced,
-    /// This node has asked all current members, and none of them had a synced copy. Either the value is new,
-    /// or this node has restored it from a file.
+    /// This node has asked all current members for the shared value, and none of them had a synced copy.
+    /// Either the value is new, or this node has restored it from a file.
     First,
-    /// Entries may be missing, because the node has not joined its cluster, a member has not responded, or
-    /// some received entries were rejected. The node keeps trying to sync.
+    /// The local copy may be missing entries. This happens if the node has not joined its cluster, a member
+    /// has not responded, or some received entries were rejected. The node keeps trying to sync.
     Unsynced,
 }
 
 impl SyncState {
-    /// Returns true unless the state is [`Unsynced`](Self::Unsynced). Check this before you write a default value.
+    /// Returns true unless the state is [`Unsynced`](Self::Unsynced). Check this before you write a default
+    /// for a missing entry, because an unsynced copy may not have received that entry yet.
     pub fn is_synced(self) -> bool {
         self != Self::Unsynced
     }
 }
 
-/// The result of [`flush`](crate::SharedMap::flush) or [`close`](crate::SharedMap::close). A holder is another member
-/// that has the value open.
+/// The result of [`flush`](crate::SharedMap::flush) or [`close`](crate::SharedMap::close). It reports which
+/// other nodes have received this node's writes to a shared value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FlushReport {
@@ -57,9 +58,9 @@ impl FlushReport {
         }
     }
 
-    /// Returns true if the local copy is synced, and the writes have reached every reachable replica and the
-    /// value's file, if any. The result can be true even if no other node has a replica, so check
-    /// [`confirmed`](Self::confirmed) if you need a second copy.
+    /// Returns true if the local copy is synced and the writes have reached every reachable replica. If the
+    /// value is persisted, the writes must also have been saved to its file. The result can be true even if
+    /// no other node has a replica, so check [`confirmed`](Self::confirmed) if you need a second copy.
     pub fn is_complete(&self) -> bool {
         self.missing.is_empty() && self.save_error.is_none() && self.sync_state.is_synced()
     }

@@ -5,22 +5,25 @@ use memberlist_protocol::trace_context::TraceContext;
 use tracing::Span;
 
 /// Converts between `tracing` spans and the [`TraceContext`] that messages carry. Install it with
-/// [`ClusterBuilder::trace_hook`](crate::ClusterBuilder::trace_hook). The manual's page `docs/tracing.md` has an
-/// implementation for OpenTelemetry.
+/// [`ClusterBuilder::trace_hook`](crate::ClusterBuilder::trace_hook). The manual's page `docs/tracing.md` has
+/// an implementation for OpenTelemetry.
 ///
-/// Functions from [`handler_fn`](crate::handler_fn) and keyed actors run inside the span. An ordinary actor needs a
-/// [`TracedAddr`](crate::TracedAddr) for that.
+/// Keyed actors and handlers created with [`handler_fn`](crate::handler_fn) run inside the span of the
+/// message that they handle. An ordinary actor does so only if it is addressed through a
+/// [`TracedAddr`](crate::TracedAddr).
 ///
-/// Neither method may block. If a method panics, the node logs the panic and delivers the message without a trace.
+/// Neither method may block. If a method panics, the node logs the panic and delivers the message without a
+/// trace.
 #[doc(alias = "propagator", alias = "opentelemetry")]
 pub trait TraceHook: Send + Sync + 'static {
     /// Returns the context of the current span, or `None` outside of a trace. Called by the sender of each message.
     fn inject(&self) -> Option<TraceContext>;
 
-    /// Creates the span in which a message is handled. Called on the node's thread for each message that has a context.
+    /// Creates the span in which a message is handled. Called on the node's thread for each message that
+    /// carries a trace context.
     ///
-    /// Create the span with `parent: None`, so that it does not inherit a span of that thread.
-    /// The span includes the time that the message waits for its handler.
+    /// Create the span with `parent: None`, so that it does not inherit a span that is current on the node's
+    /// thread. The span includes the time that the message waits for its handler.
     fn extract(&self, trace: &IncomingTrace<'_>) -> Span;
 }
 
@@ -49,8 +52,8 @@ pub struct IncomingTrace<'a> {
 pub enum SpanRelation {
     /// The span continues the sender's trace.
     Child,
-    /// The span starts a new trace, and has a link to the sender's span. This is used for topic messages
-    /// whose trace is sampled. Topic messages whose trace is not sampled use `Child` instead, because
-    /// starting a new trace would discard the sampling decision.
+    /// The handler's span starts a new trace, and has a link to the sender's span. This is used for topic
+    /// messages if the sender's trace is sampled. If that trace is not sampled, `Child` is used instead,
+    /// because starting a new trace would discard the sampling decision.
     Link,
 }

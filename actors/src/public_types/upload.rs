@@ -15,8 +15,9 @@ use crate::public_types::peer_message::PeerMessage;
 /// Maximum number of chunks buffered between the stream and the application.
 pub(crate) const MAX_BUFFERED_CHUNKS: usize = 4;
 
-/// Maximum size of a chunk of an upload body, in bytes. Larger chunks are split to limit the delay for small
-/// messages, which may have to wait for one chunk to be processed on both the sending and the receiving node.
+/// Maximum size of a chunk of an upload body, in bytes. A small message may have to wait while one chunk is
+/// processed on the sending node, and again on the receiving node. Larger chunks are split to keep that delay
+/// short.
 pub(crate) const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
 /// An incoming upload, as received by a [`Cluster::serve_upload`](crate::Cluster::serve_upload) handler.

@@ -1,6 +1,6 @@
 //! Broadcasts this node's writes to a shared map, instead of sending them to each replica. Broadcasts are
-//! used if many members have the map open, or if any member runs version 0.1.2, which does not announce the
-//! maps that it has open.
+//! used if many members have the map open. They are also used if any member runs version 0.1.2, because that
+//! version does not announce which maps it has open.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -17,7 +17,7 @@ use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{Cause, NotSent};
 use crate::user_messages::own_broadcasts::{Broadcast, Spread};
 
-/// Maximum number of broadcasts in one round.
+/// Maximum number of broadcasts that are sent together in one batch (a round) of map writes.
 const MAX_ROUND: usize = 16;
 
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(10);
@@ -29,13 +29,14 @@ const OVERHEAD: usize = 12;
 pub(super) struct Broadcasts {
     /// The maps that have writes to broadcast, keyed by `Replica::number`.
     due: BTreeMap<u64, Weak<Replication>>,
-    /// The broadcasts sent in the last round, each with the maps whose writes it contains.
+    /// The broadcasts that were sent in the last round. Each broadcast is stored with the maps whose writes
+    /// it contains.
     sent: Vec<(Spread, Vec<Weak<Replication>>)>,
     next_round: Option<Instant>,
 }
 
 impl Broadcasts {
-    /// Queues the map's new writes if they need a broadcast.
+    /// Adds `map` to the next broadcast round if it has new writes that must be broadcast.
     pub(super) fn consider(&mut self, map: &Rc<Replication>) {
         let log_end = map.log_end();
         if map.broadcast.get() == log_end {
@@ -48,7 +49,8 @@ impl Broadcasts {
         }
     }
 
-    /// Sends the first write immediately, and batches later writes into rounds.
+    /// Broadcasts pending map writes when they are due. The first write is sent immediately, and writes that
+    /// follow it are batched into rounds.
     pub(super) fn advance(&mut self, node: &NodeShared, turn: &mut Turn) {
         if self.due.is_empty() && self.sent.is_empty()
             || self.next_round.is_some_and(|next| !turn.has_reached(next))
@@ -96,8 +98,8 @@ impl Broadcasts {
         total
     }
 
-    /// Removes as many pending writes as fit into one broadcast. Returns the message and the maps that the
-    /// writes belong to.
+    /// Takes as many pending map writes as fit into one broadcast. Returns the broadcast message, and the
+    /// maps to which those writes belong.
     fn take_changes(&mut self) -> (Changes, Vec<Weak<Replication>>) {
         let (mut changes, mut maps, mut size) = (Vec::new(), Vec::new(), 0);
         while let Some(entry) = self.due.first_entry() {

@@ -28,9 +28,9 @@ impl Replica {
         self.account(contents, |contents| contents.apply(write, room))
     }
 
-    /// Returns the map size, in bytes, up to which writes from `writer` are accepted. The limit is higher for
-    /// writes from peers, because concurrent writers can exceed the budget together and their copies must
-    /// still converge.
+    /// Returns the maximum size, in bytes, to which a write from `writer` may grow the map. The limit is
+    /// higher for writes from peers than for local writes. Several nodes that write concurrently can together
+    /// exceed the budget, and their copies must still converge.
     pub(super) fn limit(&self, writer: Writer) -> usize {
         match (writer, self.options.budget) {
             (Writer::ThisNode, _) => self.budget(),
@@ -53,8 +53,8 @@ impl Replica {
         }
     }
 
-    /// Runs `change`. If the map uses the shared `max_shared_state` budget, also updates the node-wide byte
-    /// and tombstone totals.
+    /// Runs `change` on the map's contents. If the map shares the `max_shared_state` budget with other maps,
+    /// also updates the total byte and tombstone counts of those maps.
     pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
         let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
         let result = change(contents);

@@ -9,7 +9,7 @@ use crate::runtime::store::RunningStore;
 pub(super) struct FileState {
     pub(super) store: RunningStore,
     pub(super) job: RefCell<Job>,
-    /// The saved revision, and whether the copy was synced when it was saved.
+    /// The revision of the map that was last saved to the file, and whether the map was synced at that time.
     pub(super) saved: Cell<(u64, bool)>,
     pub(super) saved_at: Cell<Instant>,
     /// The last time at which the copy in the file was known to be in sync with peers, in microseconds since

@@ -16,19 +16,19 @@ use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
 use crate::runtime::{LogLine, after, log, now};
 
-/// Maximum number of members that are asked concurrently to take over a map. Several are asked because some
-/// may be unresponsive.
+/// Maximum number of members that are asked concurrently to take over a map. Several members are asked,
+/// because some of them may be unresponsive.
 const MAX_HANDOFF_CANDIDATES: usize = 3;
 
 /// The delay before a handoff request is retried after it has timed out.
 const HANDOFF_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// How often a leaving node queries all members for one that can take over the map. Polling is needed because
-/// members that run version 0.1.2 do not announce their maps.
+/// How often a leaving node asks all members whether they can take over a map. Polling is needed because
+/// members that run version 0.1.2 do not announce which maps they have open.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait for the other replicas to acknowledge the last writes, after one replica has taken over
-/// the map.
+/// How long a handoff waits for the remaining replicas to acknowledge this node's last writes. The wait
+/// begins once one replica has taken over the map.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a map is being handed off. The reason determines how long this node waits for another
@@ -43,8 +43,8 @@ pub(super) enum Ending {
 }
 
 impl Replication {
-    /// Waits until all of this node's writes so far have been acknowledged by every reachable replica and
-    /// saved to the map's file, or until `deadline`.
+    /// Waits until every reachable replica has acknowledged this node's earlier writes, and those writes have
+    /// been saved to the map's file. Stops waiting at `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
         let (_flushing, start) = (self.flushes.clone(), now());
         let (position, revision) = {
@@ -78,9 +78,10 @@ impl Replication {
         report
     }
 
-    /// Flushes the map, and waits until a member that is staying in the cluster has all of this node's
-    /// entries. Returns the flush report, and a flag that is true if dropping this node's copy would lose
-    /// entries. The caller must already have disabled local writes.
+    /// Hands the map off to another member. This flushes the map, and then waits until a member that is not
+    /// leaving has all of this node's entries. The caller must already have disabled local writes.
+    ///
+    /// Returns the flush report and a flag. The flag is true if dropping this node's copy would lose entries.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
         let (deadline, flushing) = (after(within), self.flushes.clone());
         self.retry_now();
@@ -184,7 +185,8 @@ impl Replication {
 }
 
 impl Holder {
-    /// Returns true if a flush of the writes before log position `position` can stop waiting for this peer.
+    /// Returns true if a flush no longer needs to wait for this peer. The flush covers the writes before
+    /// `position` in this node's write log.
     fn is_settled(&self, position: u64) -> bool {
         let has_refused = self.failure.is_some() && self.pushed >= position && !self.confirm.is_running();
         // Otherwise one stalled holder would make every flush last until its deadline.

@@ -7,22 +7,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Describes the periods for which a copy of a map has seen all removals. Times are microseconds since 1970.
+/// Records the periods during which a copy of a map may have missed key removals. Times are microseconds
+/// since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// The creation time of the oldest copy from which this copy has received its entries. This copy has no
-    /// record of removals before that time.
+    /// The time at which this copy's history begins, which is the creation time of the oldest copy that it
+    /// has synced from. This copy has no record of removals before that time.
     pub(super) origin: u64,
     pub(super) gap: Option<Gap>,
 }
 
-/// A period during which a copy of a map was offline and missed all writes. Only periods longer than the
-/// tombstone retention are recorded.
+/// A period during which a copy of a map was offline and missed all writes. Such a period is recorded only if
+/// it is longer than the time for which tombstones are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Gap {
     pub(super) last_sync: u64,
-    /// Writes older than this time are provisional, because peers may have removed their keys while this copy
-    /// was offline.
+    /// Writes older than this time must be verified against a more recent copy of the map, because peers may
+    /// have removed their keys while this copy was offline.
     pub(super) provisional_before: u64,
 }
 
@@ -37,8 +38,9 @@ impl History {
         }
     }
 
-    /// Checks whether `other` has seen removals that this copy has missed. If so, returns a cutoff time:
-    /// writes older than the cutoff may be kept only if the other copy also has their keys.
+    /// Checks whether the copy with the history `other` has seen key removals that this copy has missed. If
+    /// so, returns a cutoff time. This copy may keep a write that is older than the cutoff only if the other
+    /// copy also has that key.
     pub(super) fn yields_to(&self, other: &Self, retention: u64) -> Option<u64> {
         let gap = self.gap?;
         // A copy that started empty during the gap never had the entries, so their absence proves nothing.
@@ -48,8 +50,9 @@ impl History {
         (has_seen_entries && has_seen_removals).then_some(gap.provisional_before)
     }
 
-    /// Clears the record of the offline period once a full tombstone retention period has passed since the
-    /// restore. A peer that has been unreachable for that long would not have more recent data either.
+    /// Forgets that this copy was offline, once a full tombstone retention period has passed since the copy
+    /// was restored from its file. Further waiting is pointless, because a peer that has been unreachable for
+    /// that long has no more recent data either.
     pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
         self.gap.take_if(|gap| now > gap.provisional_before.saturating_add(retention.saturating_mul(2)));
     }

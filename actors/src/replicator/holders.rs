@@ -1,5 +1,5 @@
-//! Tracks the *holders* of a map, which are the other members that have it open, and which of this node's
-//! writes each of them has received.
+//! Tracks the *holders* of a map, which are the other members that have the map open. For each holder, this
+//! module records which of this node's writes the holder has received.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -15,24 +15,25 @@ use crate::runtime::now;
 use crate::supervisor::lock;
 
 /// Maximum number of peers to which a map's writes are sent directly. If more peers have the map open, writes
-/// are broadcast instead, because linking every writer to every replica would need too many connections.
+/// are broadcast instead, because a connection from every writing node to every replica would be too costly.
 pub(super) const MAX_DIRECT: usize = 32;
 
-/// How long to keep tracking a peer that has the map open but has not yet appeared in this node's member
-/// list.
+/// How long this node waits for a peer to appear in the member list after learning that the peer has the map
+/// open. After this time, the peer is forgotten.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of peers that are tracked for a map in addition to the number of live members. This bounds
-/// the memory used for peers that are not in the member list.
+/// Limits the memory used for peers that have a map open but are not in the member list. Each map tracks at
+/// most this many peers more than there are live members.
 const MAX_UNKNOWN: usize = 1024;
 
-/// Maximum number of cached type comparisons.
+/// Maximum number of cached results of comparing a peer's key and value types with this node's types.
 const MAX_COMPARED: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Holders {
     pub(super) all: BTreeMap<NodeId, Holder>,
-    /// Fingerprints of other nodes' types, and whether they are compatible.
+    /// A cache of type comparisons. Each entry has the fingerprint of a peer's key and value types, and
+    /// whether those types are compatible with this node's types.
     compared: VecDeque<(u32, bool)>,
     /// The revision of the membership view from which each peer's `presence` was last computed.
     view_rev: Option<u64>,
@@ -46,13 +47,15 @@ pub(super) enum Presence {
     Unreachable,
 }
 
-/// The replication state of one peer that has the map open. Positions refer to this node's write log.
+/// The replication state of one peer that has the map open. The log positions in this struct refer to this
+/// node's write log.
 pub(super) struct Holder {
     pub(super) presence: Presence,
     /// Whether the peer runs version 0.1.2.
     pub(super) is_legacy: bool,
     pub(super) has_other_types: bool,
-    /// Whether the peer's copy has a TTL, or `None` if the peer has not sent its `Profile` yet.
+    /// Whether the peer's copy of the map has a TTL, or `None` if the peer has not yet described its copy in
+    /// a `Profile`.
     pub(super) has_ttl: Option<bool>,
     pub(super) max_message: usize,
     opening: Option<u64>,
@@ -60,8 +63,9 @@ pub(super) struct Holder {
     pub(super) pushed: u64,
     /// The peer has acknowledged every write before this log position.
     pub(super) confirmed: u64,
-    /// Some writes before this log position were never sent to the peer, or were rejected by it. The peer can
-    /// obtain them only by pulling from this node.
+    /// The end of the range of this node's write log in which the peer may be missing writes. Some writes
+    /// before this position were never sent to the peer, or were rejected by it. The peer can obtain those
+    /// writes only by pulling from this node.
     pub(super) gap_end: u64,
     /// Why the last attempt to replicate writes to the peer failed.
     pub(super) failure: Option<MissingReason>,
@@ -69,8 +73,9 @@ pub(super) struct Holder {
     /// is the time since which fetching the peer's writes has failed.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
-    /// The last time that the peer discarded writes from this node because they had already expired there.
-    /// This is recorded separately because pulls ignore expired writes, and so cannot detect the loss.
+    /// The last time that the peer discarded writes from this node because their TTL had already expired on
+    /// the peer. This is recorded separately because a pull ignores expired writes, and therefore cannot
+    /// detect that they were discarded.
     pub(super) dropped_expired_at: Option<Instant>,
     pub(super) is_pull_due: bool,
     pub(super) push: Job,
@@ -118,8 +123,8 @@ impl Holder {
         self.opening = Some(opening);
     }
 
-    /// Stops sending the peer the writes before log position `position`. The peer must pull those writes
-    /// instead.
+    /// Skips the writes before `position` in this node's write log, so that they are not sent to the peer.
+    /// The peer must pull those writes instead.
     pub(super) fn skip_to(&mut self, position: u64) {
         if self.pushed < position {
             (self.pushed, self.gap_end) = (position, position);
@@ -185,8 +190,8 @@ impl Holders {
         self.all.len() > MAX_DIRECT
     }
 
-    /// Decides at random whether this node should react to an event. About `count` of the nodes that have the
-    /// map open get `true`, so that they do not all react at once.
+    /// Decides at random whether this node should react to an event, so that not all nodes that have the map
+    /// open react at once. On average, the result is `true` on `count` of those nodes.
     pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
         self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
     }
@@ -197,8 +202,8 @@ impl Holders {
         reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&node.shared_rng)).cloned()
     }
 
-    /// Returns whether the types with this fingerprint are compatible, or `None` if they have not been
-    /// compared.
+    /// Returns whether a peer's key and value types, identified by `fingerprint`, are compatible with this
+    /// node's types. Returns `None` if the types have not been compared yet.
     pub(super) fn are_types_compatible(&self, fingerprint: u32) -> Option<bool> {
         self.compared.iter().find(|(known, _)| *known == fingerprint).map(|(_, is_compatible)| *is_compatible)
     }

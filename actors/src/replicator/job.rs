@@ -7,8 +7,8 @@ use crate::runtime::now;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The context of one scheduling pass: the current time, and the earliest time at which another pass is
-/// needed.
+/// The context of one scheduling pass, in which Replicator starts the work that is due for a map. It holds
+/// the current time, and the earliest time at which another pass is needed.
 pub(super) struct Turn {
     pub(super) now: Instant,
     pub(super) next: Option<Instant>,
@@ -58,7 +58,7 @@ impl Job {
         Some(Attempt(attempt))
     }
 
-    /// Allows the next attempt immediately.
+    /// Resets the retry backoff, so that the operation can be retried immediately.
     pub(super) fn reset_backoff(&mut self) {
         (self.backoff, self.not_before) = (Duration::ZERO, None);
     }

@@ -1,5 +1,5 @@
-//! The replication messages of version 0.1.2, which does not track the members that have a map open and does
-//! not support TTLs. The layout of these messages must not change.
+//! The replication messages of version 0.1.2. That version does not support TTLs, and does not track which
+//! members have a map open. The layout of these messages must not change.
 
 use actix::Message;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::public_types::peer_message::{Lane, PeerMessage};
 
-/// A broadcast of one node's writes to shared maps. Besides reaching nodes that run version 0.1.2, it is used
-/// for maps that many members have open.
+/// A broadcast of one node's writes to shared maps. This message is used to reach nodes that run version
+/// 0.1.2. It is also used for maps that many members have open.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 pub(crate) struct Changes(pub(super) Vec<MapChanges>);
@@ -20,17 +20,18 @@ impl PeerMessage for Changes {
 #[derive(Serialize, Deserialize)]
 pub(super) struct MapChanges {
     pub(super) name: String,
-    /// The fingerprint of the writer's types.
+    /// The fingerprint of the map's key and value types on the writing node.
     pub(super) fingerprint: u32,
     pub(super) writes: Vec<Write>,
 }
 
-/// Requests one page of the writes in which the responder's copy of a map differs from the requester's copy.
+/// Requests the writes that differ between the responder's and the requester's copy of a map. Each request
+/// returns one page of those writes.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Pulled")]
 pub(crate) struct Pull {
     pub(super) name: String,
-    /// The requester's types, as an encoded `Schema`.
+    /// The requester's key and value types, as an encoded `Schema`.
     pub(super) types: Vec<u8>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,
@@ -41,18 +42,21 @@ impl PeerMessage for Pull {
     const LANE: Lane = Lane::Bulk;
 }
 
-/// The response to a [`Pull`]. The `u32` is the fingerprint of the responder's types.
+/// The response to a [`Pull`]. The `u32` in a variant is the fingerprint of the responder's key and value
+/// types.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Pulled {
     Page(u32, Page),
     /// The node has no such map, or is still syncing it.
     Unknown,
-    /// The types are incompatible, for the given reason.
+    /// The two nodes have incompatible key or value types. The string describes the difference.
     OtherTypes(u32, String),
 }
 
-/// Asks a member to take over the sender's maps, given as names with checksums. The member pulls each map
-/// whose checksum differs from its own, and responds with the names of the maps that it then has in full.
+/// Asks a member to take over the sender's maps. Each map is identified by its name and its checksum.
+///
+/// The member pulls a map if the checksum differs from the checksum of its own copy. It then responds with
+/// the names of the maps of which it has a complete copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Vec<String>")]
 pub(crate) struct HandOver(pub(super) Vec<(String, u64)>);

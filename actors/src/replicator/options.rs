@@ -10,13 +10,13 @@ use crate::runtime::store::StorePlace;
 
 const MIN_TTL: Duration = Duration::from_millis(1);
 
-/// The default memory budget of a map, in bytes. It is large enough for any map that fits into the default
-/// `max_shared_state`, even with the smallest possible entries, so opening a map with options never reduces
-/// its capacity.
+/// The default memory budget of a map, in bytes. Any map that fits into the default `max_shared_state` also
+/// fits into this budget, even if its entries are as small as possible. Opening a map with options therefore
+/// never reduces the map's capacity.
 const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
-/// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and counters. They
-/// apply to this node's copy, so a deploy can change them.
+/// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and
+/// counters. The options apply only to this node's copy, so they can be changed in a rolling deploy.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -51,7 +51,8 @@ pub(super) enum File {
 }
 
 impl MapOptions {
-    /// Returns the defaults: no TTL, a budget of 80 MiB, no file, and an error for incompatible types.
+    /// Returns the default options: no TTL, a memory budget of 80 MiB, and no file. With these options,
+    /// opening the map fails if other members use incompatible types.
     pub fn new() -> Self {
         Self {
             ttl: None,
@@ -67,8 +68,8 @@ impl MapOptions {
         Self { budget: Budget::Pooled, allows_other_types: true, ..Self::new() }
     }
 
-    /// Sets the time to live: an entry expires this long after its last write. Reading and replication do not extend
-    /// it. The minimum is one millisecond. Counters cannot have a TTL.
+    /// Sets the time to live: an entry expires this long after its last write. Reading or replicating an
+    /// entry does not extend its lifetime. The minimum TTL is one millisecond. Counters cannot have a TTL.
     #[doc(alias = "expire")]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }
@@ -98,15 +99,15 @@ impl MapOptions {
         Self { file: Some(File::Memory(store)), ..self }
     }
 
-    /// Opens the map even if other members have it open with incompatible key or value types. This node then
-    /// does not receive their entries, which are lost when the last of those members stops.
+    /// Opens the map even if other members have it open with incompatible key or value types. This node does
+    /// not receive the entries of those members, so those entries are lost when the last such member stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
     }
 
     /// Accepts writes whose timestamps are far in the future, instead of deferring them. The services crate
-    /// uses this option for values that it merges by content, because those values must be visible even on a
-    /// node whose clock is behind.
+    /// uses this option for values whose conflicts it resolves by content rather than by timestamp. Those
+    /// values must be visible even on a node whose clock is behind.
     #[doc(hidden)]
     pub fn accept_future_writes(self) -> Self {
         Self { accepts_future_writes: true, ..self }

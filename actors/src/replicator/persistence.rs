@@ -17,22 +17,23 @@ use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, now};
 use crate::supervisor::lock;
 
-/// The timeout for reading the file, and for the first save.
+/// The timeout for reading a map's file when the map is opened, and for saving the file for the first time.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The minimum time between two saves, unless a flush is waiting.
+/// The minimum time between two saves of a map to its file. The minimum does not apply while a flush is
+/// waiting for the save.
 const SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 const MAX_SAVE_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The lower bound of the interval at which an unchanged map is saved. Such saves keep the sync time in the
-/// file current. The interval is one eighth of the tombstone retention, clamped between this value and
-/// `MAX_REFRESH_INTERVAL`.
+/// The minimum interval between periodic saves of an unchanged map. These saves update the time of the last
+/// sync, which is stored in the file. The actual interval is one eighth of the tombstone retention period,
+/// clamped between this value and `MAX_REFRESH_INTERVAL`.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Replication {
-    /// Restores the copy from its file, and checks that the file can be written.
+    /// Restores this node's copy of the map from its file, and checks that the file can be written.
     pub(super) async fn load(&self) -> Result<(), ShareError> {
         let Some(file) = self.replica.options.file.as_ref().filter(|_| !self.is_loaded()) else {
             return Ok(());
@@ -66,8 +67,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Restores the copy from `file`. Returns the time of the file's last sync, or the reason why the file is
-    /// unusable.
+    /// Restores this node's copy of the map from `file`. Returns the time at which the saved copy was last in
+    /// sync with peers, or the reason why the file is unusable.
     fn restore(&self, file: MapFile) -> Result<u64, String> {
         let replica = &self.replica;
         if *file.name != *replica.name {

@@ -51,7 +51,7 @@ impl Replication {
         }
     }
 
-    /// Schedules a pull from a member that is known to hold the map.
+    /// Schedules a fetch of missing writes from member `id`, which is known to have the map open.
     pub(super) fn pull_later(&self, id: &NodeId) {
         if let Some(mut holder) = self.learn(id) {
             holder.is_pull_due = true;
@@ -59,7 +59,8 @@ impl Replication {
         }
     }
 
-    /// Merges every write that a member has and this copy lacks. Returns true if the member's copy is synced.
+    /// Fetches and merges every write that is in the copy of member `from` but not in this node's copy.
+    /// Returns true if that member's copy is synced.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<bool, PullError> {
         let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
         let opening = || self.holder(from).map(|holder| holder.opening());
@@ -193,8 +194,9 @@ impl Replication {
         Some(permits)
     }
 
-    /// Returns whether the peer's clock is within tolerance of this node's clock. If it is not and either
-    /// copy has a TTL, returns an error instead. `sent` is the local time at which the request was sent.
+    /// Returns whether the difference between the peer's clock and this node's clock is within tolerance. If
+    /// the difference is too large and the map has a TTL on either node, returns an error instead of `false`.
+    /// `sent` is the local time at which this node sent its request to the peer.
     fn check_clock(&self, from: &NodeId, peer: &Profile, sent: u64) -> Result<bool, PullError> {
         let (ahead, behind) =
             (peer.clock.saturating_sub(self.replica.now()), sent.saturating_sub(peer.clock));

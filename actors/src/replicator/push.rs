@@ -22,12 +22,13 @@ const MAX_PUSH_BACKOFF: Duration = Duration::from_secs(2);
 /// responds.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maximum delay between retries of a `Confirm` request. It is long because each request makes the peer
-/// compare the whole map.
+/// The maximum delay between retries of a `Confirm` request. The delay is long because each request makes the
+/// peer compare its whole copy of the map with this node's copy.
 const MAX_CONFIRM_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The number of writes that are kept in the log after they have been broadcast. A flush can then resend
-/// these writes directly, instead of making each peer compare the whole map.
+/// The number of writes that are kept in the write log after they have been broadcast. A flush can resend
+/// these writes directly to a peer. Without them, the peer would have to compare its whole copy of the map
+/// with this node's copy.
 const KEPT_FOR_FLUSH: u64 = 256;
 
 /// An encoded [`Push`] request. It is reused for all peers that are at the same position in the write log.

@@ -14,8 +14,8 @@ use super::transfer::PullError;
 use crate::public_types::{FlushReport, MissingReason};
 
 impl Replication {
-    /// Fetches missing writes from all reachable members that have, or may have, the map open. The report
-    /// lists a member as confirmed if this node then has all of that member's writes.
+    /// Fetches missing writes from all reachable members that have, or may have, the map open. The returned
+    /// report lists a member as confirmed if this node has received all of that member's writes.
     pub(super) async fn refresh(&self, deadline: Instant) -> FlushReport {
         let mut sources: BTreeMap<NodeId, Result<(), MissingReason>> = BTreeMap::new();
         let mut report = FlushReport::empty(self.replica.sync_state());

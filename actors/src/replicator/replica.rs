@@ -1,4 +1,5 @@
-//! This node's copy of one map. The application's threads read and write it directly, and Replicator merges into it.
+//! This node's copy of one shared map. The application's threads read and write the copy directly, and the
+//! Replicator actor merges writes from peers into it.
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -27,19 +28,20 @@ use crate::supervisor::lock;
 /// indicates a wrong clock.
 pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 
-/// The clock difference between nodes that is always tolerated, even if the map's TTL is shorter, in
-/// microseconds.
+/// The minimum tolerance for the difference between two nodes' clocks, in microseconds. It applies even if
+/// the map's TTL is shorter.
 pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
 
-/// The sampling rate for checking the encoding of inserted keys. The first `KEY_SAMPLE` keys are all checked,
-/// and after that one in every `KEY_SAMPLE`.
+/// Controls how many inserted keys are checked for a stable encoding. The first `KEY_SAMPLE` keys are all
+/// checked. After that, one in every `KEY_SAMPLE` keys is checked.
 const KEY_SAMPLE: usize = 64;
 
 /// The state that is shared by all maps that are open on one node.
 pub(super) struct Common {
     pub(super) node: Arc<NodeShared>,
     pub(super) clock: Arc<dyn Network>,
-    /// The bytes and tombstones of the maps that share `max_shared_state`.
+    /// The total size, in bytes, of the maps that share the `max_shared_state` budget. `pooled_tombstones`
+    /// counts their tombstones.
     pub(super) pooled_bytes: AtomicUsize,
     pub(super) pooled_tombstones: AtomicUsize,
     /// The number of in-progress calls to leave the cluster. Local writes are rejected while this is not
@@ -62,7 +64,8 @@ pub(crate) struct Replica {
     pub(super) number: u64,
     pub(crate) name: Name,
     pub(crate) options: MapOptions,
-    /// The key and value types. The schema's message describes the keys, and its result describes the values.
+    /// The map's key and value types. A `Schema` normally describes a message and its result. Here, the
+    /// message part describes the keys, and the result part describes the values.
     pub(crate) types: Schema,
     pub(super) fingerprint: u32,
     pub(crate) status: Latest<Status>,
@@ -70,14 +73,16 @@ pub(crate) struct Replica {
     pub(super) health: Mutex<MapMetrics>,
     /// When the copy was created, in microseconds since 1970.
     pub(super) created: u64,
-    /// Distinguishes this copy from every other copy, including earlier copies on this node.
+    /// An id that distinguishes this copy of the map from every other copy, including earlier copies on this
+    /// node.
     pub(crate) writer_id: u64,
-    /// The number of keys that were inserted, for sampling.
+    /// The number of keys inserted so far. It determines which keys are checked for a stable encoding.
     inserted_keys: AtomicUsize,
     pub(super) common: Arc<Common>,
     contents: RwLock<Contents>,
     changed: Latest<()>,
-    /// Whether an `Advance` for this map is in Replicator's inbox.
+    /// Whether Replicator's inbox already contains an `Advance` message, which asks Replicator to process
+    /// this map.
     is_scheduled: AtomicBool,
 }
 
@@ -124,7 +129,7 @@ impl Replica {
         self.options.ttl.map(microseconds)
     }
 
-    /// Returns the tombstone lifetime of a map without a TTL, in microseconds.
+    /// Returns how long tombstones are kept if the map has no TTL, in microseconds.
     pub(super) fn retention(&self) -> u64 {
         microseconds(self.node().config.dead_retention)
     }
@@ -230,7 +235,7 @@ impl Replica {
         }
     }
 
-    /// Frees the contents, and stops watchers and tasks.
+    /// Frees the map's contents, and stops the map's watchers and background tasks.
     pub(super) fn free(&self) {
         self.update(|contents, _| self.account(contents, Contents::close));
         self.status.modify(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
@@ -251,7 +256,8 @@ impl Replica {
         self.is_scheduled.store(false, SeqCst);
     }
 
-    /// Returns a description of the mismatch if the encoded `types` are incompatible with this copy's types.
+    /// Compares a peer's key and value types, encoded in `types`, with this copy's types. Returns a
+    /// description of the mismatch if they are incompatible.
     pub(super) fn mismatch(&self, types: &[u8]) -> Option<String> {
         let Ok(other) = Schema::read(types) else {
             return Some("the type description is malformed".to_owned());

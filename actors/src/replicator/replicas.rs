@@ -120,8 +120,8 @@ impl Replicas {
         lock(&self.by_name).values().cloned().collect()
     }
 
-    /// Shortens the timeout for opening maps, so that the application's startup does not use up the shutdown
-    /// deadline.
+    /// Shortens the timeout for opening maps, because a graceful shutdown has begun. Otherwise an application
+    /// that is still starting could spend the whole shutdown period waiting for a map to open.
     pub(crate) fn begin_shutdown(&self) {
         self.common.is_shutting_down.store(true, SeqCst);
         self.all().iter().for_each(|replica| replica.schedule());

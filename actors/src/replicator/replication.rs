@@ -25,8 +25,8 @@ use crate::runtime::{after, now};
 /// Maximum number of concurrent transfers into one map.
 pub(super) const MAX_PULLS: u32 = 3;
 
-/// Maximum size of the entries in one message, in bytes. Merging a page blocks the node for a millisecond or
-/// two.
+/// Maximum size of a page, which is the batch of map entries in one message, in bytes. Merging a page blocks
+/// the node for a millisecond or two.
 const MAX_PAGE_BYTES: usize = 256 << 10;
 
 /// The minimum interval between background sweeps for expired entries. Reads never return expired entries,
@@ -37,8 +37,9 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// noticed.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 
-/// Throttles the scheduling passes of a map that many peers have open, because each pass visits every peer.
-/// The minimum interval between passes is this duration multiplied by the number of peers.
+/// Throttles the processing of a map that many peers have open, because Replicator visits every peer each
+/// time that it processes the map. Replicator waits for at least this duration per peer before it processes
+/// the map again.
 const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 
 /// The parts of the node that Replicator uses.
@@ -63,7 +64,8 @@ pub(super) struct Replication {
     /// The time of the next anti-entropy comparison with a random peer that has the map open. A push/pull
     /// with such a peer postpones the comparison.
     pub(super) next_repair: Cell<Instant>,
-    /// The write log position before which every write either has been broadcast or needs no broadcast.
+    /// The position in the write log up to which broadcasting is complete. Every earlier write has been
+    /// broadcast, or needs no broadcast.
     pub(super) broadcast: Cell<u64>,
     /// Writes before this log position must be sent directly to each peer, because broadcasting them failed.
     pub(super) send_directly_before: Cell<u64>,
@@ -80,10 +82,10 @@ pub(super) struct Replication {
 pub(super) struct Search {
     pub(super) job: Job,
     pub(super) searches: u32,
-    /// The time at which opening the map began to wait for entries from peers.
+    /// The time at which this node, while opening the map, began to wait for entries from peers.
     pub(super) began: Option<Instant>,
-    /// Members that may have the map open and have not responded yet. A member that runs version 0.1.2 is
-    /// queried repeatedly until the time stored with it.
+    /// The members that may have the map open and have not yet responded to this node's query. A member that
+    /// runs version 0.1.2 is queried repeatedly until the `Instant` in its entry.
     pub(super) unasked: BTreeMap<NodeId, Instant>,
     pub(super) greetings: Job,
 }
@@ -240,7 +242,8 @@ impl Replication {
         self.replica.contents().log.end()
     }
 
-    /// Returns the page size, in bytes, for a peer whose `max_message_size` is `max_message`.
+    /// Returns the maximum size, in bytes, of the map entries in one message to a peer. `max_message` is the
+    /// peer's `max_message_size`.
     pub(super) fn page_size(&self, max_message: usize) -> usize {
         MAX_PAGE_BYTES.min(self.node.max_message().min(max_message) / 4)
     }

@@ -1,5 +1,5 @@
-//! Opens a map: reads its file, finds the members that have the map open, and fetches their entries.
-//! Afterwards, asks each member that joins whether it has the map open.
+//! Opens a map: reads its file, finds the members that have the map open, and fetches their entries. Once the
+//! map is open, this module asks each newly joined member whether it also has the map open.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,31 +26,32 @@ use crate::runtime::{after, join_all, logs, now};
 use crate::supervisor::lock;
 use crate::user_messages::own_broadcasts::Broadcast;
 
-/// The maximum time that opening a map waits for entries from peers.
+/// The maximum time to wait for entries from peers when a map is opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout that replaces `OPEN_TIMEOUT` during a graceful shutdown. It is not zero, because the
 /// application may still open a map to serve a request while the node is draining.
 const SHUTDOWN_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long opening a map waits for the node to join.
+/// The maximum time to wait for the node to join its cluster when a map is opened.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time allowed after startup for peers to reconnect to a restarted node whose only seed is its own
-/// address. After this time, the node assumes that it is alone.
+/// How long a node whose only seed is its own address waits for peers to reconnect after it has restarted.
+/// After this time, the node assumes that it is alone.
 const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The number of members that are queried concurrently.
+/// Maximum number of members that are asked concurrently whether they have the map open.
 const MAX_CONCURRENT: usize = MAX_DIRECT;
 
-/// Maximum number of members to query when many of them have the map open but none has a synced copy. This
-/// situation occurs when a cluster starts and all members open the map at the same time.
+/// Maximum number of members to query in a search for a synced copy of the map. The limit applies if many
+/// members have the map open but none of them is synced. This happens when a cluster starts and all members
+/// open the map at the same time.
 const MAX_ASKED: usize = 128;
 
-/// How long opening a map waits for responses from the remaining members, after the entries have been fetched
-/// from a synced peer.
+/// How long to wait for members that have not yet responded while a map is being opened. The wait begins once
+/// the map's entries have been fetched from a synced peer.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of searches for a synced peer while a map is being opened. After that, the map is opened
@@ -63,7 +64,7 @@ const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The combined results of one search.
+/// The combined results of one search for members that have the map open.
 #[derive(Default)]
 struct Findings {
     has_source: bool,
@@ -113,7 +114,7 @@ impl Replication {
         !self.search.borrow().unasked.is_empty()
     }
 
-    /// Asks all other members again whether they hold the map.
+    /// Asks all other members again whether they have the map open.
     pub(super) fn ask_all_members(&self) {
         self.other_members()
             .iter()
@@ -248,8 +249,9 @@ impl Replication {
         findings
     }
 
-    /// Introduces this node to the peers that have the map open but are not yet in this node's member list.
-    /// Until then, a flush on such a peer would not wait for this node.
+    /// Notifies certain peers that this node has the map open: those that also have the map open, but are not
+    /// yet in this node's member list. Without this notification, a flush on such a peer would not wait for
+    /// this node.
     async fn greet_expected_holders(&self) {
         let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
         let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
@@ -264,8 +266,8 @@ impl Replication {
     /// Starts a push/pull with peer `id` if the peer is slow to answer a `Greet` request. The returned future
     /// never completes.
     ///
-    /// A peer that missed the gossip about this node's join postpones its answer. Without the push/pull, a
-    /// flush on that peer would not wait for this node.
+    /// A peer postpones its answer if it missed the gossip about this node's join. The push/pull informs the
+    /// peer of this node. Without it, a flush on that peer would not wait for this node.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
         sleep(self.node.config.probe_timeout / 2).await;
         let is_unanswered =

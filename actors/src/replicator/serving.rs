@@ -16,7 +16,8 @@ use crate::public_types::peer_message::{FromPeer, MaybeFromPeer};
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
 
-/// The approximate number of peers that contact a node after it has announced that it opened a map.
+/// The approximate number of peers that contact a node in response to its announcement that it has opened a
+/// map.
 const GREETER_COUNT: usize = 3;
 
 /// The number of bytes reserved for message overhead when checking whether a single entry fits into a
@@ -185,7 +186,8 @@ impl Handler<FromPeer<HandOver>> for Replicator {
     }
 }
 
-/// In a push/pull, the state is the name and the checksum of each map.
+/// Lets Replicator take part in push/pull exchanges. The exchanged state consists of the name and the
+/// checksum of each map.
 impl SharedState for Replicator {
     const KEY: &'static str = "memberlist.checksums/1";
 }
@@ -222,9 +224,9 @@ impl Handler<Merge> for Replicator {
 }
 
 impl Replicator {
-    /// Builds the response to a peer's request for a page of entries. Pages are built one at a time, yielding
-    /// to the node's other actors in between, because each page takes milliseconds and many requests may be
-    /// pending.
+    /// Builds the response to a peer's request for a page of map entries. Each page takes milliseconds to
+    /// build, and many requests may be pending. Pages are therefore built one at a time, and the node's other
+    /// actors can run between pages.
     fn answer_with_page<T>(
         &self,
         map: Option<Rc<Replication>>,
@@ -244,7 +246,7 @@ impl Replication {
         self.replica.update(|contents, _| contents.map.checksum())
     }
 
-    /// Checks that a peer that has sent writes uses compatible key and value types.
+    /// Checks that the peer `from`, which has sent writes for this map, uses compatible key and value types.
     fn accepts_types(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
         let is_same = fingerprint == self.replica.fingerprint;
         let is_compatible =

@@ -14,7 +14,8 @@ use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
 use crate::runtime::{LogLine, log, logs, now};
 
-/// A transfer is abandoned if it yields no new write for this long.
+/// How long a transfer of map entries from a peer may go without delivering a new write before it is
+/// abandoned.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the amount of data in one transfer. A transfer is abandoned once it exceeds the map's size limit
@@ -22,8 +23,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TRANSFER_FACTOR: usize = 4;
 const TRANSFER_ALLOWANCE: usize = 4 << 20;
 
-/// The minimum number of bytes that each page adds to a transfer's total, so that an endless series of empty
-/// pages also reaches the size limit.
+/// The minimum size, in bytes, that is counted for each page of a transfer. This ensures that an endless
+/// series of empty pages also reaches the transfer's size limit.
 const MIN_PAGE_COST: usize = 4 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +53,7 @@ impl From<AskError> for PullError {
     }
 }
 
-/// The parameters of one transfer.
+/// The parameters of one transfer of map entries from a peer.
 pub(super) struct Transfer {
     /// Writes older than this time are omitted.
     pub(super) since: u64,
@@ -64,8 +65,8 @@ pub(super) struct Transfer {
 }
 
 impl Replication {
-    /// Fetches and merges the pages that differ. If `lists_keys` is set, returns the peer's keys with their
-    /// timestamps.
+    /// Fetches, page by page, the writes that differ between the peer's copy of the map and this node's copy,
+    /// and merges them. If `lists_keys` is set, returns all of the peer's keys with their timestamps.
     pub(super) async fn transfer(
         &self,
         from: &NodeId,
@@ -121,8 +122,8 @@ impl Replication {
         refusal.map_or(Ok(keys), |reason| Err(PullError::Refused(reason)))
     }
 
-    /// Removes restored entries that a more up-to-date peer no longer has: those older than `before` whose
-    /// keys are not in `confirmed`.
+    /// Removes entries that this node restored from an outdated file and that a more up-to-date peer no
+    /// longer has. An entry is removed if it is older than `before` and its key is not in `confirmed`.
     pub(super) fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeMap<Key, u64>) {
         let dropped = self.replica.update(|contents, _| {
             let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());

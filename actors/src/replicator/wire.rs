@@ -37,7 +37,7 @@ impl Instance {
 pub(super) struct Profile {
     /// The id of the copy. It changes when the node closes and reopens the map.
     pub(super) opening: u64,
-    /// An encoded `Schema`.
+    /// The map's key and value types, as an encoded `Schema`.
     pub(super) types: Vec<u8>,
     pub(super) fingerprint: u32,
     pub(super) ttl: Option<u64>,
@@ -69,7 +69,8 @@ impl PeerMessage for Greet {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(super) profile: Profile,
-    /// The checksum of the writes that have not expired on either node.
+    /// The checksum of the responder's copy of the map. It covers only writes that have not expired on
+    /// either node.
     pub(super) checksum: u64,
     pub(super) holders: Vec<Instance>,
 }
@@ -87,17 +88,19 @@ impl PeerMessage for Announce {
     const KIND: &'static str = "memberlist.map.announce/1";
 }
 
-/// Requests one page of the writes in which the two copies of a map differ. The response is `None` if the
-/// responder's copy no longer matches the `Profile` in its `Greeting`.
+/// Requests the writes that differ between the responder's and the requester's copy of a map. Each request
+/// returns one page of those writes. The response is `None` if the responder's copy no longer matches the
+/// `Profile` that the responder sent in its `Greeting`.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
 pub(crate) struct Fetch {
     pub(super) name: String,
-    /// The responder's `Profile::opening`.
+    /// The id of the responder's copy of the map, as reported in `Profile::opening`.
     pub(super) opening: u64,
     /// Writes older than this time are omitted.
     pub(super) since: u64,
-    /// The responder's `History::gap`, as it was reported to the requester.
+    /// The period during which the responder's copy was offline (`History::gap`), as the responder reported
+    /// it to the requester.
     pub(super) gap: Option<Gap>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,
@@ -147,8 +150,8 @@ impl PeerMessage for Confirm {
 pub(crate) enum Receipt {
     /// The responder has all of the sender's writes.
     Merged,
-    /// The responder has all of the sender's writes, but is leaving or closing the map, so it may not
-    /// preserve them.
+    /// The responder has all of the sender's writes, but may not preserve them, because it is leaving the
+    /// cluster or closing the map.
     MergedButLeaving,
     Refused(MissingReason),
     NotOpen,

@@ -5,15 +5,16 @@ use std::collections::VecDeque;
 
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 
-/// The number of keys that the log can always hold, however small the map is. `MIN_BYTES` is the
-/// corresponding minimum in bytes.
+/// The minimum capacity of the write log, in keys, which applies however small the map is. `MIN_BYTES` is the
+/// minimum capacity in bytes.
 const MIN_KEYS: usize = 512;
 const MIN_BYTES: usize = 16 << 10;
 
 /// The capacity that an idle log keeps, in entries.
 const SPARE_CAPACITY: usize = 256;
 
-/// A log of written keys. A position in the log is the number of writes before that position.
+/// A log of the keys that this node has written to a map. Positions in the log count writes, so position `n`
+/// follows the first `n` writes.
 #[derive(Default)]
 pub(super) struct WriteLog {
     /// The written keys, each with the log position that follows its write.
@@ -24,7 +25,8 @@ pub(super) struct WriteLog {
 }
 
 impl WriteLog {
-    /// Returns the first position from which the log is complete.
+    /// Returns the oldest log position that is still available. The log contains every write from that
+    /// position onwards.
     pub(super) fn start(&self) -> u64 {
         self.start
     }
@@ -33,8 +35,8 @@ impl WriteLog {
         self.end
     }
 
-    /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped, because a
-    /// peer that is so far behind catches up faster by comparing the whole map.
+    /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped. A peer that
+    /// still needs those keys catches up faster by comparing its whole copy of the map with this node's copy.
     pub(super) fn push(&mut self, key: Key, map: &LwwMap) {
         self.end += 1;
         match self.keys.back_mut().filter(|(_, last)| *last == key) {
@@ -50,8 +52,8 @@ impl WriteLog {
         }
     }
 
-    /// Advances the log without recording any keys, which forces peers to compare the whole map to obtain the
-    /// new writes.
+    /// Advances the log position without recording which keys were written. To obtain the new writes, a peer
+    /// must then compare its whole copy of the map with this node's copy.
     pub(super) fn push_unlisted(&mut self) {
         self.trim(self.end);
         self.end += 1;

@@ -1,4 +1,4 @@
-//! The rules for writes to a copy, from this node and from peers.
+//! Applies local writes and writes from peers to this node's copy of a map.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,8 +14,8 @@ use crate::public_types::{MissingReason, SendError, ShareError};
 /// Maximum size of an entry, in bytes.
 const MAX_ENTRY: usize = 1 << 20;
 
-/// How far in the future a write's timestamp may ever be: 1,000 years, in microseconds. The limit ensures
-/// that every accepted write can still be overwritten by one with a higher timestamp.
+/// The hard limit on how far in the future a write's timestamp may be: 1,000 years, in microseconds. The
+/// limit ensures that every accepted write can still be overwritten by a write with a higher timestamp.
 const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
 
 /// The outcome of merging a peer's writes. Each field counts writes.
@@ -42,7 +42,8 @@ impl Merged {
 }
 
 impl Replica {
-    /// Sets `key` to the result of `value`, which receives the current map. `None` removes the key.
+    /// Calls `value` with the current map, and stores the result under `key`. If the result is `None`, the
+    /// key is removed.
     pub(crate) fn write(
         &self,
         key: &[u8],

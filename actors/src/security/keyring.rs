@@ -23,8 +23,8 @@ mod file;
 
 pub(crate) use file::{KeyringFile, open};
 
-/// How long a key rotation command waits for the keyring file to be written. This is shorter than the
-/// sender's timeout, so that the sender receives the error.
+/// How long a key rotation command waits for the keyring file to be written. The node that sent the command
+/// waits longer than this, so it receives an error response instead of timing out.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of replaced keys whose ids are remembered.
@@ -115,7 +115,8 @@ impl Keyring {
         self.0.changes.fetch_add(1, Release);
     }
 
-    /// Records the configured key, and the keys that were replaced before this start.
+    /// Records the key from the node's configuration, and the ids of the keys that had been replaced before
+    /// the node started.
     fn remember(&self, configured: Key, replaced: Vec<KeyId>) {
         *lock(&self.0.configured) = Some(configured);
         *lock(&self.0.replaced) = replaced;
@@ -123,8 +124,8 @@ impl Keyring {
 
     /// Returns the fallback keys to try if peers reject the primary key.
     ///
-    /// The fallback keys are the configured key and the keyring's non-primary keys, which help if this node
-    /// missed the end of a rotation. Keys that a rotation has replaced are excluded.
+    /// The fallback keys are the configured key and the keyring's non-primary keys. One of these keys may
+    /// work if this node missed the end of a key rotation. Keys that a rotation has replaced are excluded.
     pub(crate) fn others(&self) -> Vec<Key> {
         let configured = lock(&self.0.configured).clone();
         let keys = self.list();
@@ -143,7 +144,7 @@ impl Keyring {
         self.change_off_thread(replace).await
     }
 
-    /// Applies a change, on a separate thread if the change must be written to disk.
+    /// Applies a change to the keyring. If the change must be written to disk, it runs on a separate thread.
     async fn change_off_thread(
         &self,
         change: impl FnOnce(&mut Keys) -> Result<(), KeyError> + Send + 'static,
@@ -168,8 +169,8 @@ impl Keyring {
         }
     }
 
-    /// Makes `file` the backing file of this keyring. If the file already contains keys, passed as `found`,
-    /// they replace the current keys. Otherwise the current keys are saved to the file.
+    /// Makes `file` the backing file of this keyring. `found` holds the keys that the file already contains,
+    /// if any, and those keys replace the current keys. Otherwise the current keys are saved to the file.
     fn store_in(&self, mut file: KeyringFile, found: Option<Keys>) -> Result<(), String> {
         let mut current = lock(&self.0.file);
         if let Some(current) = current.as_ref().filter(|current| current.place() != file.place()) {
@@ -227,8 +228,9 @@ impl Keyring {
     }
 }
 
-/// Returns the ids of all replaced keys after the keyring has changed from `before` to `keys`. The result is
-/// the previous list, `last`, plus any keys that the change removed or demoted from primary.
+/// Returns the updated list of replaced key ids after the keyring has changed from `before` to `keys`. The
+/// result contains the ids in `last`, which is the previous list. It also contains the id of each key that
+/// the change removed or that is no longer the primary key.
 fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
     let in_use = keys.primary().id();
     let is_replaced = |id: &KeyId| keys.find(*id).is_none() || *id == before.primary().id();
@@ -297,16 +299,17 @@ impl Credentials {
         self.keyring.is_some() && *sealing >= EncryptionMode::Outgoing
     }
 
-    /// Returns the current status, as a response to a rotation command.
+    /// Returns this node's current key, label and encryption status, which is sent in response to a rotation
+    /// command.
     pub(crate) fn status(&self, id: NodeId) -> RotationStatus {
         let CurrentCredentials { labels, sealing, keys } = self.read();
         let keys = keys.iter().map(Key::id).collect();
         RotationStatus { id, keys, sealing, label: labels.own, hears: labels.accepted, refused: None }
     }
 
-    /// Returns true if the command would switch to a key or label that the operator has configured on this
-    /// node as accepted only. In that case, this node is ahead of its peers in a manual rotation, and the
-    /// command would roll it back.
+    /// Returns true if applying the command would undo a manual key or label rotation on this node. That is
+    /// the case if the command switches to a key or label that the operator has configured this node to
+    /// accept but not to send with. This node is then further along in the manual rotation than its peers.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => self.keyring.as_ref().is_some_and(|ring| {
@@ -336,7 +339,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Returns true if the node already sends with the command's key or label.
+    /// Returns true if this node already uses the command's key or label for outgoing traffic.
     fn uses(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => {

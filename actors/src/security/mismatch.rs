@@ -1,5 +1,5 @@
-//! Explains why packets and streams are dropped, by comparing the labels, keys and versions of both sides and
-//! suggesting what to check.
+//! Explains why packets and streams are dropped. Each explanation compares the sender's label, key or
+//! protocol version with this node's, and suggests what to check.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -109,7 +109,7 @@ pub(crate) fn refused(
     );
 }
 
-/// Describes the versions of two incompatible nodes.
+/// Returns a description of the protocol versions of this node and of an incompatible peer.
 pub(crate) fn versions(theirs: Versions, own: Versions) -> String {
     let range = |range: VersionRange| match (range.min, range.max) {
         (min, max) if min == max => format!("{max}"),
@@ -126,7 +126,7 @@ fn keys(keys: &[Key]) -> String {
     }
 }
 
-/// Formats a label for use in a sentence.
+/// Formats a cluster label so that it can be inserted into a diagnostic message.
 pub(crate) fn labelled(label: &[u8]) -> String {
     match label {
         b"" => "no label".to_owned(),

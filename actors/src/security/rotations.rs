@@ -13,7 +13,7 @@ use memberlist_protocol::wire::key_rotation::RotationCommand;
 /// recent command.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The target key and label of the rotations in progress.
+/// The new key and the new label to which the rotations in progress are switching.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveRotations {
     key: Option<(KeyId, Instant)>,
@@ -45,8 +45,8 @@ impl ActiveRotations {
         }
     }
 
-    /// Clears the record of rotations in progress. Called when the preceding commands were not part of a
-    /// rotation, but only updated a joining node's key or label.
+    /// Clears the record of rotations in progress. This is called when the commands received so far turn out
+    /// not to be a cluster-wide rotation, because they only updated a joining node's key or label.
     pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }

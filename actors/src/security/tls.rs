@@ -28,9 +28,9 @@
 //! # }
 //! ```
 //!
-//! A node uses its certificate as both client and server, so an extended key usage must include server *and*
-//! client authentication. Prefer elliptic-curve keys (ECDSA P-256 or Ed25519), because every handshake runs
-//! on the node's thread and RSA is many times slower.
+//! A node uses its certificate as both client and server, so if the certificate has an extended key usage
+//! extension, that extension must allow server *and* client authentication. Prefer elliptic-curve keys (ECDSA
+//! P-256 or Ed25519), because every handshake runs on the node's thread and RSA is many times slower.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -92,8 +92,9 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The TLS mode of a node, used to migrate a running cluster to TLS.
 ///
-/// Nodes in adjacent modes can communicate, and nodes in the first mode can also communicate with nodes
-/// without TLS. See [`Tls::set_use`].
+/// The modes are listed in migration order, and a node can communicate with nodes in the previous or next
+/// mode. A node in the first mode, `Heard`, can also communicate with nodes without TLS. See
+/// [`Tls::set_use`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[doc(alias = "TlsMode")]
 pub enum TlsUse {
@@ -106,7 +107,8 @@ pub enum TlsUse {
     Required,
 }
 
-/// The identity that the certificate of a dialled node must contain.
+/// What a peer's certificate must contain when this node connects to the peer: either a fixed name or the
+/// peer's IP address.
 #[derive(Clone, Debug)]
 enum Expect {
     Name(ServerName<'static>),
@@ -121,8 +123,8 @@ pub enum TlsError {
     /// A file cannot be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, #[source] io::Error),
-    /// A file contains no PEM certificate or key, or contains malformed PEM. For [`Tls::from_pem`], the path
-    /// is the name of the argument.
+    /// A file contains no PEM certificate or key, or contains malformed PEM. If the error comes from
+    /// [`Tls::from_pem`], the `PathBuf` holds the name of the invalid argument instead of a path.
     #[error("invalid PEM in {0}: {1}")]
     Pem(PathBuf, #[source] pki_pem::Error),
     /// A file or value is in a recognized but unsupported format.
@@ -144,7 +146,8 @@ pub enum TlsError {
     /// The key has an unknown type, or does not match the certificate.
     #[error("cannot use the private key with the certificate: {0}")]
     Key(#[source] Error),
-    /// Peers with the same settings would reject this node's certificate.
+    /// This node's own certificate is not valid under these TLS settings, so peers that use the same settings
+    /// would reject it.
     #[error("peers would reject this node's certificate: {0}")]
     Own(#[source] Error),
 }
@@ -214,8 +217,9 @@ impl Tls {
     /// private key, and the CA certificates. Blocks while reading the files.
     ///
     /// The parser tolerates PEM that is indented, joined into one line, or has a literal `\n` in place of
-    /// each line break. It also accepts DER, and base64-encoded PEM as shown for Kubernetes secrets. For a
-    /// PKCS#7 or PKCS#12 container or an encrypted key, the error names the format.
+    /// each line break. It also accepts DER, and base64-encoded PEM, which is how Kubernetes displays
+    /// secrets. PKCS#7 containers, PKCS#12 containers and encrypted keys are rejected with an error that
+    /// names the format.
     ///
     /// # Errors
     /// Returns [`TlsError::Read`], [`TlsError::Pem`] or [`TlsError::Unusable`] if a file cannot be loaded, or
@@ -366,8 +370,8 @@ impl Tls {
         (settings.server.into(), settings.how)
     }
 
-    /// Returns the client configuration and the name to verify for an outgoing stream, or `None` to dial
-    /// without TLS.
+    /// Returns the TLS client configuration for an outgoing stream, and the name that the peer's certificate
+    /// must contain. Returns `None` if the stream should not use TLS.
     pub(crate) fn client(&self, to: SocketAddr) -> Option<(Arc<ClientConfig>, ServerName<'static>)> {
         let settings = self.settings();
         if settings.how == TlsUse::Heard {

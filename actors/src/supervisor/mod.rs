@@ -102,8 +102,8 @@ pub enum Event {
         /// The number of times that the child has panicked so far.
         nth: u32,
     },
-    /// All children were restarted, because the number of restarts with backoff exceeded the restart policy's
-    /// limit.
+    /// All children were restarted, because individual children had already been restarted with backoff more
+    /// often than the restart policy allows.
     AllRestarted,
     /// A task panicked. Tasks are not restarted.
     TaskPanicked {
@@ -143,8 +143,8 @@ pub enum Ended {
 /// The children stop when [`stop`](Self::stop) is called or the last handle is dropped.
 #[derive(Clone)]
 pub struct Supervisor {
-    /// The channel for commands to the supervisor task. Commands are boxed to save memory, because the
-    /// channel allocates space for 32 items but rarely holds more than one.
+    /// The channel for commands to the supervisor task. The channel allocates space for 32 items but rarely
+    /// holds more than one, so commands are boxed to save memory.
     commands: mpsc::UnboundedSender<Box<Command>>,
     reports: mpsc::UnboundedSender<Box<Report>>,
     ended: watch::Receiver<Option<Ended>>,
@@ -287,7 +287,8 @@ struct ChildSlot {
     orders: OrderSender,
     history: PanicHistory,
     panics: u32,
-    /// The time of a pending delayed restart, and the panic that caused it.
+    /// If the child is waiting for a delayed restart, the time of that restart and the message of the panic
+    /// that caused it.
     resumes: Option<(Instant, String)>,
     running: bool,
 }

@@ -34,7 +34,8 @@ struct Orders {
 #[derive(Debug)]
 pub(super) struct OrderReceiver {
     orders: Arc<Orders>,
-    /// A copy of the registered waker, which can be compared without locking.
+    /// A copy of the waker that is stored in `Orders`. The copy lets `poll` check whether the waker has
+    /// changed without taking the lock.
     registered: Option<Waker>,
 }
 

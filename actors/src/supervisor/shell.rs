@@ -33,14 +33,16 @@ pub(super) enum Report {
 pub(super) struct Shell<A: Child, F> {
     context: ContextFut<A, Context<A>>,
     factory: Rc<RefCell<F>>,
-    /// Keeps an address alive, because actix refuses to restart a context that has no addresses.
+    /// Keeps an address of the child actor alive, because actix refuses to restart a context that has no
+    /// addresses.
     _addr: Addr<A>,
     orders: orders::OrderReceiver,
     heartbeat: Option<Arc<Heartbeat>>,
     reports: ShellReports,
 }
 
-/// Sends reports to the supervisor. Reports `Vanished` if it is dropped before the child has stopped.
+/// Sends reports about one child actor to the supervisor. If this value is dropped before the child has
+/// stopped, it sends `Report::Vanished`.
 struct ShellReports {
     number: usize,
     name: &'static str,

@@ -142,8 +142,8 @@ fn panic_in_a_timer_or_in_boot_is_caught() {
     });
 }
 
-/// Actix keeps its list of cancelled futures across a restart but reuses their handle numbers, so it could
-/// wrongly cancel the timers of the new instance.
+/// Checks that the timers of a restarted actor are not cancelled by mistake. This could happen because actix
+/// keeps its list of cancelled futures across a restart, but reuses the futures' handle numbers.
 #[test]
 fn timers_of_boot_are_not_cancelled_by_the_former_instance() {
     struct Ticker(Rc<Cell<u32>>);

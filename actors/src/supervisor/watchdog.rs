@@ -10,8 +10,8 @@ use super::panic::{catch, lock};
 
 type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
-/// A progress indicator that the actors on one thread update around each poll, so that the watchdog can
-/// detect a stalled handler.
+/// A progress indicator that the watchdog reads to detect a stalled handler. The actors on one thread update
+/// it before and after each poll.
 pub(crate) struct Heartbeat {
     /// A counter that is incremented when a handler starts and when it finishes, so its value is odd while a
     /// handler is running.
@@ -39,8 +39,8 @@ impl Heartbeat {
         self.beat();
     }
 
-    /// Advances the heartbeat. Only the actors' thread calls this function, so a separate load and store
-    /// suffice.
+    /// Increments the heartbeat counter. Only one thread, on which the actors run, calls this function, so
+    /// the increment does not need to be atomic.
     fn beat(&self) {
         self.beats.store(self.beats.load(Ordering::Relaxed).wrapping_add(1), Ordering::Release);
     }

@@ -15,7 +15,7 @@ impl Hooks {
 #[cfg(feature = "testing")]
 pub(crate) use testing::Hooks;
 
-/// Injected panics and traces.
+/// The implementation of injected panics and event traces, which is compiled only with the `testing` feature.
 #[cfg(feature = "testing")]
 pub(crate) mod testing {
     use std::collections::BTreeMap;
@@ -40,8 +40,9 @@ pub(crate) mod testing {
         met: Tally,
     }
 
-    /// Counts how often each pair of strings occurs. Because this runs for every message, the strings are
-    /// compared by pointer instead of by content. `read` merges entries that have equal content.
+    /// Counts how often each pair of strings occurs. Counting happens for every message, so the strings are
+    /// compared by pointer, which is faster than comparing their content. `read` later merges entries that
+    /// have equal content.
     #[derive(Debug, Default)]
     struct Tally(Vec<(Pair, u64)>);
 
@@ -88,7 +89,8 @@ pub(crate) mod testing {
             self.lock().heard.read()
         }
 
-        /// Returns the number of membership updates, keyed by the member's state and the kind of update.
+        /// Returns the number of membership updates that the node has processed. Each count is keyed by the
+        /// state of the affected member and the kind of update.
         pub fn met(&self) -> BTreeMap<Pair, u64> {
             self.lock().met.read()
         }

@@ -35,7 +35,7 @@ mod testing {
     use std::task::{Context, Poll, Waker};
 
     thread_local! {
-        /// The process of the node that is being started on this thread.
+        /// The simulated process of the node that is being started on this thread.
         static STARTING: RefCell<Option<Process>> = const { RefCell::new(None) };
     }
 
@@ -51,7 +51,7 @@ mod testing {
     }
 
     impl Process {
-        /// Runs a node's startup future in a new process.
+        /// Runs a node's startup future in a new simulated process.
         pub(crate) fn start<F: Future>(node: F) -> impl Future<Output = F::Output> {
             let (mut process, mut node) = (Some(Self::default()), Box::pin(node));
             poll_fn(move |cx| {
@@ -62,8 +62,8 @@ mod testing {
             })
         }
 
-        /// Returns the process of the node that is being started. Outside a node's startup, returns a new
-        /// process.
+        /// Returns the simulated process of the node that is being started on this thread. If no node is
+        /// being started, returns a new simulated process.
         pub(crate) fn current() -> Self {
             STARTING.with_borrow(Clone::clone).unwrap_or_default()
         }
@@ -90,7 +90,8 @@ mod testing {
             self.0.woken.lock().unwrap_or_else(PoisonError::into_inner)
         }
 
-        /// Returns true if the process is suspended, and in that case stores the task's waker.
+        /// Returns true if the simulated process is suspended. In that case, also stores the task's waker, so
+        /// that the task can be woken when the process resumes.
         fn defer_if_stopped(&self, task: &Waker) -> bool {
             if !self.0.stopped.load(Relaxed) {
                 return false;

@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
-/// The hash keys are fixed, so that hashes can be compared across processes and machines.
+/// The keys of the hash function for traces. They are fixed, so that hashes can be compared across processes
+/// and machines.
 const KEYS: (u64, u64) = (0x6d65_6d62_6572_6c69, 0x7374_2074_7261_6365);
 
 /// The number of payload bytes shown in a trace line.
@@ -52,8 +53,9 @@ impl Trace {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a record with an event kind, a subject and a payload. The record's timestamp is the number of
-    /// microseconds on tokio's clock since the first record.
+    /// Adds a record to the trace. `kind` is the kind of event, `who` identifies what the event is about, and
+    /// `bytes` is the event's payload. The record's timestamp is the number of microseconds on tokio's clock
+    /// since the first record.
     pub fn record(&self, kind: &'static str, who: impl Display, bytes: &[u8]) {
         let who = who.to_string();
         self.lock().add(kind, &who, bytes);

@@ -27,7 +27,7 @@ pub use self::deploy::{Deploy, DeployOrder, StartupFault};
 pub use self::replica::Replica;
 pub use self::tasks::TaskSet;
 
-/// The environment variable that makes a test run with only the given random seed.
+/// The environment variable that holds a random seed. If it is set, a cluster test runs with only that seed.
 const SEED_VARIABLE: &str = "MEMBERLIST_TEST_SEED";
 
 /// How long a new replica's connections are refused under `StartupFault::Dial`. This simulates a network
@@ -92,8 +92,9 @@ impl fmt::Debug for TestCluster {
 }
 
 impl TestCluster {
-    /// Runs a test with an empty cluster, in a new actix system with a virtual clock. The seed determines
-    /// latencies, the protocol's random choices and [`random_deploy`](Self::random_deploy).
+    /// Runs a test with an empty cluster, in a new actix system with a virtual clock. The random seed `seed`
+    /// determines network latencies, the protocol's random choices and
+    /// [`random_deploy`](Self::random_deploy).
     ///
     /// # Panics
     /// Panics if called inside another async runtime.

@@ -15,11 +15,13 @@ use crate::runtime::logs;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 use crate::supervisor::lock;
 
-/// Maximum number of members to query. The oldest members are chosen, because they have seen the most deaths.
+/// Maximum number of peers that are asked which dead members they know of. The oldest peers are chosen,
+/// because they have seen the most members die.
 const MAX_QUERIED_PEERS: usize = 64;
 
-/// Repeatedly queries peers for dead members that this node has never seen. Returns `first` once all queried
-/// peers have responded and none reports such a member. If time runs out, returns a failure report instead.
+/// Checks whether any peer knows of a dead member that this node has never seen. If all queried peers respond
+/// and none does, returns the report `first` unchanged. Otherwise repeats the query until `deadline`, and
+/// then returns a failure report.
 pub(super) async fn check(node: &Arc<NodeShared>, first: Rollout, deadline: Instant) -> Rollout {
     let mut done = BTreeSet::new();
     loop {
@@ -48,8 +50,8 @@ type Unresponsive = BTreeMap<NodeId, String>;
 /// The dead members that this node has never seen, each with the member that reported it.
 type Unknown = BTreeMap<NodeId, (Arc<Member>, NodeId)>;
 
-/// Queries peers for dead members that this node has never seen. A peer that reports none is added to `done`,
-/// and is not queried again.
+/// Asks peers for dead members that this node has never seen. A peer that reports no such member is added to
+/// `done`, and is not asked again.
 async fn ask(
     node: &Arc<NodeShared>,
     done: &mut BTreeSet<NodeId>,
@@ -81,8 +83,9 @@ pub(crate) async fn ask_once(node: Arc<NodeShared>) {
     ask(&node, &mut BTreeSet::new(), Instant::now() + node.config.tcp_timeout).await;
 }
 
-/// Returns the longest-running peers, oldest first. Peers without a start time sort first. A peer has no
-/// start time if it runs an older release, or if the time does not fit into its member record.
+/// Returns the longest-running peers, oldest first. Peers without a start time sort first. A peer's start
+/// time is unknown if the peer runs an older release, or if its member record has no space for the start
+/// time.
 fn oldest_peers(node: &NodeShared) -> Vec<Arc<Member>> {
     let mut oldest_peers = others(node);
     oldest_peers.retain(|member| member.state.is_present());

@@ -22,7 +22,7 @@ use crate::replicator::{MapOptions, Replica};
 #[derive(Clone)]
 pub struct SharedCounter {
     shares: SharedMap<u64, i64>,
-    /// The encoded key of this node's subtotal.
+    /// The encoded map key under which this node stores its own subtotal of the counter.
     own_share: Arc<[u8]>,
 }
 

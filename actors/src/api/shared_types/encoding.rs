@@ -1,4 +1,5 @@
-//! Encoding of keys and values, with checks that keys are stable and values can be decoded.
+//! Encodes the keys and values of shared maps. Also checks that a key always encodes to the same bytes, and
+//! that a value can be decoded again.
 
 use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::schema::{Scalar, Shape};
@@ -64,8 +65,8 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
     decoded
 }
 
-/// Returns whether a type may be recursive. That is assumed if its shape contains an unknown part, because
-/// schema tracing cannot follow a recursion.
+/// Returns whether a type may be recursive. A type is assumed to be recursive if part of its `Shape` is
+/// unknown, because the code that discovers shapes cannot follow recursive types.
 pub(super) fn may_be_recursive(shape: &Shape) -> bool {
     has_part(shape, &|part| *part == Shape::Unknown)
 }
@@ -96,8 +97,8 @@ pub(super) fn names_unordered_collection<K>() -> bool {
     ["::HashMap<", "::HashSet<"].iter().any(|collection| std::any::type_name::<K>().contains(collection))
 }
 
-/// Logs a warning if re-encoding `key` produces different bytes. Keys are compared by their encoding, so
-/// lookups of such a key would miss.
+/// Logs a warning if decoding and re-encoding `key` produces different bytes. Keys are compared by their
+/// encoding, so a lookup could fail to find such a key.
 pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
     let round_trip = || encode(&native::decode_payload::<K>(key).ok()?).ok();
     if (0..ROUND_TRIPS).any(|_| round_trip().is_some_and(|again| again != key)) {

@@ -20,11 +20,12 @@ use crate::replicator::Replica;
 /// (nodes that have the map open) in the background, or after a partition heals. Use [`flush`](Self::flush)
 /// to wait for replication.
 ///
-/// If two nodes write a key concurrently, the last write wins according to the hosts' clocks. A write always
-/// overrides the writes that its node has already seen.
+/// If two nodes write a key concurrently, the last write wins according to the hosts' clocks. A new write
+/// always overrides any write that the writing node has already seen.
 ///
-/// A removal leaves a tombstone for one TTL, or for [`Config::dead_retention`](crate::Config::dead_retention)
-/// if the map has no TTL. Tombstones count towards the map's size limit.
+/// Removing a key leaves a tombstone, which is kept for the duration of the map's TTL. If the map has no TTL,
+/// the tombstone is kept for [`Config::dead_retention`](crate::Config::dead_retention). Tombstones count
+/// towards the map's size limit.
 ///
 /// Keys are compared by their encoding, so they must not contain a `HashMap` or a `HashSet`.
 pub struct SharedMap<K, V> {

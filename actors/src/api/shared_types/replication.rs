@@ -25,15 +25,17 @@ macro_rules! replication_methods {
             /// After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder sees
             /// these writes or later writes.
             ///
-            /// The timeout is `within`. The flush does not wait for a holder that is unreachable, or to which
-            /// the last request failed. Writes continue to replicate after an incomplete or cancelled flush.
+            /// The timeout is `within`. The flush does not wait for a holder that is unreachable. It also
+            /// skips a holder if this node's last request to that holder failed. Writes continue to replicate
+            /// after an incomplete or cancelled flush.
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
                 self.replica().flush(within).await
             }
 
             /// Closes the shared value on this node. The local copy is first flushed and handed off to other
-            /// nodes, with the timeout `within`. Its memory, name and file lock are then released.
+            /// nodes, which may take up to `within`. The value's memory, name and file lock are then
+            /// released.
             ///
             /// Other nodes that have the value open keep their copies, and the file stays on disk. If no
             /// other node has the value open and there is no file, the entries are lost.
@@ -45,7 +47,8 @@ macro_rules! replication_methods {
                 self.replica().close(within).await
             }
 
-            /// Returns a watcher that reports future changes made by any node.
+            /// Returns a watcher that reports future changes to this shared value, regardless of which node
+            /// makes them.
             pub fn watch(&self) -> $crate::Watcher {
                 $crate::Watcher::new(self.replica())
             }

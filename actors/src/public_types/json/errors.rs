@@ -18,8 +18,8 @@ const WITHOUT_VALUES: [&str; 6] = [
     "i128 is not supported",
 ];
 
-/// Prefixes of serde error messages that must be redacted. In these messages, the prefix is followed by an
-/// input value, and then by a description of what the target type expected.
+/// Prefixes of serde error messages that must be redacted because they quote an input value. Each such
+/// message consists of the prefix, the input value, and a description of the expected value.
 const WITH_VALUES: [&str; 5] =
     ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
 

@@ -172,8 +172,8 @@ fn fields_after_a_json_field_are_traced() {
         Last(J),
     }
 
-    /// A struct with the same serialized fields as `Json`. Unlike `Json`, it deserializes successfully from
-    /// the schema tracer's sample values.
+    /// A struct with the same serialized fields as `Json`. Unlike `Json`, it can be deserialized from the
+    /// sample values that are used to discover a type's schema.
     #[derive(Deserialize)]
     struct Traceable {
         json_marker: char,

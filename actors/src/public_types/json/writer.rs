@@ -1,6 +1,6 @@
-//! A JSON writer that returns an error instead of producing output that cannot be read back. serde_json alone
-//! would write `null` for a NaN or infinite float, and would write deeper nesting than its own parser
-//! accepts.
+//! A JSON writer that returns an error instead of producing output that cannot be read back. By default,
+//! serde_json writes `null` for a NaN or infinite float. It also writes values that are nested too deeply for
+//! its own parser.
 
 use std::fmt::Display;
 use std::io::{self, Write};

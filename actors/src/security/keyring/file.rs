@@ -1,8 +1,8 @@
 //! The keyring file, which persists a node's keys across restarts.
 //!
 //! The file takes precedence over the configuration, because its keys may have replaced a compromised key. A
-//! node that cannot read the file therefore refuses to start. A second file lists the ids of replaced keys,
-//! so that a replaced key from the configuration is never tried as a [fallback
+//! node that cannot read the file therefore refuses to start. A second file lists the ids of replaced keys.
+//! If the configured key is listed there, the node never tries it as a [fallback
 //! key](crate::transport::other_keys).
 
 use std::io;

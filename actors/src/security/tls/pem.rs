@@ -38,7 +38,8 @@ pub enum Unusable {
 
 memberlist_protocol::debug_as_display!(Unusable);
 
-/// Parses all certificates in `bytes`. `from` is the file or argument name for errors.
+/// Parses all certificates in `bytes`. `from` is the name of the file or argument that supplied the bytes,
+/// for use in error messages.
 pub(super) fn certificates(from: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let is = |form| TlsError::Unusable(from.to_owned(), form);
     let (text, mut all) = (text(bytes), Vec::new());
@@ -56,7 +57,8 @@ pub(super) fn certificates(from: &Path, bytes: &[u8]) -> Result<Vec<CertificateD
     }
 }
 
-/// Parses the first private key in `bytes`. `from` is the file or argument name for errors.
+/// Parses the first private key in `bytes`. `from` is the name of the file or argument that supplied the
+/// bytes, for use in error messages.
 pub(super) fn key(from: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     let is = |form| TlsError::Unusable(from.to_owned(), form);
     let (text, mut other) = (text(bytes), None);
@@ -89,10 +91,11 @@ fn broken(from: &Path, error: Error) -> TlsError {
 /// The beginning of a PEM section.
 const BEGIN: &[u8] = b"-----BEGIN ";
 
-/// The start of `BEGIN` after base64 encoding.
+/// The prefix by which base64-encoded PEM is recognized. It is the base64 encoding of the start of `BEGIN`.
 const BEGIN_BASE64: &[u8] = b"LS0tLS1CRUdJTi";
 
-/// Returns true if a path or name is actually PEM data, which must not appear in errors.
+/// Returns true if `bytes` look like PEM data. This detects PEM data that was passed in place of a path or a
+/// name, because such data must not be quoted in errors.
 pub(super) fn is_pem(bytes: &[u8]) -> bool {
     find(bytes, BEGIN).is_some() || bytes.trim_ascii_start().starts_with(BEGIN_BASE64)
 }
@@ -145,7 +148,8 @@ fn split<'a>(text: &'a [u8], mark: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     find(text, mark).map(|at| (&text[..at], &text[at + mark.len()..]))
 }
 
-/// Decodes a section whose lines are separated by line feeds, spaces, a literal `\n`, or nothing.
+/// Decodes the body of a PEM section. Its lines may be separated by line feeds, spaces or a literal `\n`, or
+/// may have no separator.
 fn decode<T: PemObject>(label: &str, body: &[u8]) -> Result<T, Error> {
     let around = [format!("-----BEGIN {label}-----\n"), format!("\n-----END {label}-----\n")];
     let mut section = Zeroizing::new(Vec::with_capacity(body.len() + around[0].len() + around[1].len()));

@@ -36,7 +36,8 @@ impl ClusterVerifier {
     }
 }
 
-/// Implements the signature methods, which both verifier traits share, by delegating to the given field.
+/// Implements the signature verification methods, which rustls's client and server verifier traits have in
+/// common. The methods delegate to the given field.
 macro_rules! delegate_signatures {
     ($verifier:ident) => {
         fn verify_tls12_signature(
@@ -113,8 +114,9 @@ const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 const WARNING_PERIOD_DIVISOR: u32 = 5;
 
 impl Lifetime {
-    /// Determines a certificate's validity period without parsing the certificate. Calls `verify` with the
-    /// earliest and the latest possible time, and reads the bounds from the resulting errors.
+    /// Determines a certificate's validity period without parsing the certificate. Calls `verify` once with
+    /// the earliest possible time and once with the latest. The resulting errors contain the start and the
+    /// end of the validity period.
     pub(super) fn of(verify: impl Fn(UnixTime) -> Result<(), Error>) -> Option<Self> {
         use CertificateError::{ExpiredContext, NotValidYetContext};
         let at = |time| verify(UnixTime::since_unix_epoch(time));

@@ -25,7 +25,8 @@ pub struct Deploy {
     pub ready_delay: Duration,
     /// How long a terminated replica may take to leave the cluster before it is killed. Default: 30 s.
     pub grace_period: Duration,
-    /// Whether new replicas get only the oldest member as a seed, instead of all replicas. Default: false.
+    /// If true, each new replica joins through only one seed node, the oldest member. If false, all replicas
+    /// are its seeds. Default: false.
     pub single_seed: bool,
     /// A fault that is injected into the startup of each new replica. Default: none.
     pub startup_fault: Option<StartupFault>,
@@ -75,7 +76,7 @@ pub enum StartupFault {
 
 impl TestCluster {
     /// Replaces the replicas one at a time with replicas that run `app`, using [`Deploy::default`]. Returns
-    /// the report of each leave.
+    /// the `LeaveReport` of each replica that was stopped.
     ///
     /// # Panics
     /// Panics under the same conditions as [`start`](Self::start).
@@ -86,7 +87,8 @@ impl TestCluster {
         self.deploy(&Deploy::default(), app).await
     }
 
-    /// Replaces the replicas, oldest first, with replicas that run `app`. Returns the report of each leave.
+    /// Replaces the replicas, oldest first, with replicas that run `app`. Returns the `LeaveReport` of each
+    /// replica that was stopped.
     ///
     /// # Panics
     /// Panics if the batch size is 0, or under the same conditions as [`start`](Self::start).
@@ -115,8 +117,8 @@ impl TestCluster {
         reports
     }
 
-    /// Replaces each replica in `plan` with a replica that runs the paired application. Returns the new
-    /// replicas.
+    /// Replaces replicas according to `plan`, which pairs each old replica with the application that its
+    /// replacement runs. Returns the new replicas.
     async fn replace(
         &self,
         deploy: &Deploy,
@@ -144,9 +146,9 @@ impl TestCluster {
 
     /// Generates random deploy options from the random seed of this test run.
     ///
-    /// The deploy has a random order and batch size, a delay of up to a minute, and a grace period of 1 to 30
-    /// seconds. Some deploys also use a single seed node, a startup fault or a rollback. The options keep at
-    /// least one replica running at all times, unless the cluster has only one replica.
+    /// The deploy has a random order and batch size, a `ready_delay` of up to a minute, and a grace period of
+    /// 1 to 30 seconds. Some deploys also use a single seed node, a startup fault or a rollback. The options
+    /// keep at least one replica running at all times, unless the cluster has only one replica.
     pub fn random_deploy(&self) -> Deploy {
         use DeployOrder::{InPlace, StartFirst, StopFirst};
         let replicas = self.replicas().len();

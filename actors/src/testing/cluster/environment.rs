@@ -53,7 +53,7 @@ impl Dns {
         lock(&self.0).addrs.retain(|other| *other != addr);
     }
 
-    /// Sets whether a lookup returns only the oldest address.
+    /// Sets whether a DNS lookup returns only the address of the oldest replica, instead of all addresses.
     pub(super) fn set_returns_one(&self, returns_one: bool) {
         lock(&self.0).returns_one = returns_one;
     }

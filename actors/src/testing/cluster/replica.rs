@@ -20,7 +20,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
 
 const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The application's result, and the name of its type.
+/// The value that the application's startup function returned, and the name of that value's type.
 type Output = (Box<dyn Any>, &'static str);
 
 /// A type-erased application: the async function that a replica runs on its node.
