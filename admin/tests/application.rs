@@ -11,7 +11,7 @@ use actix_memberlist_admin::{Access, Admin};
 use actix_memberlist_raft::RaftRegister;
 use actix_web::{App, HttpServer};
 use memberlist_tests::directory::Directory;
-use memberlist_tests::loopback::PATIENCE;
+use memberlist_tests::loopback::WAIT_LIMIT;
 
 const TOKEN: &str = "0123456789abcdef0123";
 
@@ -62,9 +62,9 @@ fn raft_shows_the_voters_and_replaces_one() {
             kept.push((node, voter));
         }
         for node in kept.iter().map(|(node, _)| node).chain([inside]) {
-            assert_eq!(node.ready(actix_memberlist::Until::Members(3), PATIENCE).await, Ok(true));
+            assert_eq!(node.ready(actix_memberlist::Until::Members(3), WAIT_LIMIT).await, Ok(true));
         }
-        RaftRegister::new(inside, ["old"]).read(&String::new(), PATIENCE).await.unwrap();
+        RaftRegister::new(inside, ["old"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
         kept
     });
     let ask = |line: &str| command(addr, TOKEN, &line.split(' ').collect::<Vec<_>>());
@@ -108,7 +108,7 @@ fn doctor_and_metrics_show_a_full_map_until_it_is_closed() {
             assert!((0..100_000_u32).any(|key| map.insert(key, key).is_err()));
             maps.push(map);
         }
-        maps[0].close(PATIENCE).await;
+        maps[0].close(WAIT_LIMIT).await;
         maps
     });
     let (_, findings) = command(addr, TOKEN, &["doctor"]);

@@ -12,7 +12,7 @@ use actix_memberlist_raft::testing::redb::{Database, TableDefinition};
 use actix_memberlist_raft::testing::{self, Log, Machine, Types};
 use actix_memberlist_raft::{RaftRegister, Rows, Voter, VoterError};
 use memberlist_tests::directory::Directory;
-use memberlist_tests::loopback::{PATIENCE, local, real, started};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
 
 use crate::group::assert_error_contains;
 
@@ -37,13 +37,13 @@ async fn start(node: &Cluster, file: &Path) -> Result<Voter, VoterError> {
 
 async fn swap(register: &RaftRegister, number: u64, value: &'static str) {
     assert_eq!(
-        register.write(&CompareAndSwap("key".into(), number, value.into()), PATIENCE).await,
+        register.write(&CompareAndSwap("key".into(), number, value.into()), WAIT_LIMIT).await,
         Ok(Some(true))
     );
 }
 
 async fn read(register: &RaftRegister) -> (u64, bytes::Bytes) {
-    register.read(&"key".into(), PATIENCE).await.unwrap()
+    register.read(&"key".into(), WAIT_LIMIT).await.unwrap()
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn bad_setting_is_refused_before_a_file_is_made() {
         assert_error_contains(voter(&modest, "a").start().await, "max_message_size of at least 1048576");
         assert_error_contains(voter(&node, "a").recover().await, "voter does not exist");
         assert_error_contains(
-            RaftRegister::new(&node, [""]).read(&"key".into(), PATIENCE).await,
+            RaftRegister::new(&node, [""]).read(&"key".into(), WAIT_LIMIT).await,
             "no voter of the group",
         );
         node.shutdown().await;
@@ -192,11 +192,14 @@ fn group_is_recovered_from_the_last_file() {
         voters.push(client.voter(directory.file("a")).start().await.unwrap());
         assert_eq!(read(&client).await, (1, "x".into()));
         let old = register(&nodes[1]).voter(directory.file("b")).start().await.unwrap();
-        assert_error_contains(client.voters().add("b", PATIENCE).await, "its file belongs to another group");
+        assert_error_contains(
+            client.voters().add("b", WAIT_LIMIT).await,
+            "its file belongs to another group",
+        );
         old.stop().await;
         for (node, name) in nodes[1..].iter().zip(["b", "c"]) {
             voters.push(register(node).voter(directory.file(&format!("new-{name}"))).start().await.unwrap());
-            client.voters().add(name, PATIENCE).await.unwrap();
+            client.voters().add(name, WAIT_LIMIT).await.unwrap();
         }
         voters.remove(0).stop().await;
         assert_eq!(read(&client).await, (1, "x".into()));
