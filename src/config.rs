@@ -169,8 +169,8 @@ impl Config {
         }
         if let Some(limit) = self.frozen_host_limit {
             check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
-            // With a lower limit, a node could be declared dead in the normal gap between two acks, without
-            // noticing.
+            // With a lower limit, the normal gap between two acks could exceed the limit, so a node could be
+            // declared dead without noticing.
             let min = self.probe_interval * 3 / 2;
             if limit < min {
                 let allowed = format!("at least 1.5 times probe_interval, {min:?}");

@@ -244,8 +244,8 @@ crate::debug_as_display!(KeyError);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     ring: Vec<Key>,
-    /// IDs of the keys that were transmitted over the network. Each was encrypted in transit with another key
-    /// of this keyring.
+    /// IDs of the keys that were transmitted over the network, for example during a key rotation. In transit,
+    /// each of these keys was encrypted with an existing cluster key.
     travelled: Vec<KeyId>,
 }
 

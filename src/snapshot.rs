@@ -51,12 +51,12 @@ pub const MAX_RECORD: usize = 256 << 10;
 /// of the recorded peers even if most of them are permanently gone.
 pub const MAX_PEERS: usize = 64;
 
-/// If a node has fewer live peers than this, its new snapshot also keeps peers from the previous snapshot. A
-/// node with so few peers may be cut off by a partition.
+/// Minimum number of live peers for which a new snapshot lists only live peers. A node with fewer live peers
+/// may be cut off by a partition, so its new snapshot also keeps peers from the previous snapshot.
 const FEW_PEERS: usize = 8;
 
-/// If a node has fewer than `FEW_PEERS` live peers, peers from the previous snapshot are added to the new
-/// snapshot until it has this many. A node with no live peers keeps up to [`MAX_PEERS`].
+/// Number of peers to which a new snapshot is padded when the node has fewer than `FEW_PEERS` live peers. The
+/// additional peers come from the previous snapshot. A node with no live peers keeps up to [`MAX_PEERS`].
 const PADDED_PEERS: usize = 16;
 
 /// Interval at which the snapshot is rewritten even if it has not changed. After a restart, the snapshot's
@@ -102,11 +102,11 @@ pub struct LabelChange {
 }
 
 impl LabelChange {
-    /// Returns the labels that the node should use after a restart, given the labels that are `configured`
-    /// now.
+    /// Returns the cluster labels that the node should use after a restart. `configured` holds the labels in
+    /// the node's current configuration.
     ///
-    /// The most recent change wins, whether it was made in the configuration or at runtime. The node also
-    /// accepts the other labels in the configuration.
+    /// The most recent label change takes precedence, whether it was made in the configuration or at runtime.
+    /// The node also accepts traffic with the other labels in the configuration.
     pub fn resume(&self, configured: &Labels) -> Labels {
         let (before, last) = (&self.configured, &self.last);
         if before == configured {
@@ -156,7 +156,8 @@ pub enum SnapshotError {
 crate::debug_as_display!(SnapshotError);
 
 impl SnapshotError {
-    /// Returns whether the file may be overwritten. Files of other nodes, clusters or programs must be kept.
+    /// Returns whether the file that caused this error may be overwritten. Files that belong to other nodes,
+    /// clusters or programs must be kept.
     pub fn may_be_replaced(&self) -> bool {
         matches!(self, Self::Torn(_) | Self::Version(_))
     }
@@ -226,7 +227,7 @@ impl Snapshot {
     }
 
     /// Returns the incarnation with which the node starts after a restart, which is one above the recorded
-    /// incarnation. Wraps around to 1 when the incarnation numbers are exhausted.
+    /// incarnation. Returns 1 if that value would exceed `MAX_FIRST_INCARNATION`.
     pub fn next_incarnation(&self) -> u32 {
         self.incarnation.checked_add(1).filter(|next| *next <= MAX_FIRST_INCARNATION).unwrap_or(1)
     }

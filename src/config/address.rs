@@ -161,7 +161,7 @@ fn host(name: &str) -> Result<Option<Host>, InvalidAddress> {
     } else if name.parse::<u16>().is_ok() {
         Err("expected a host, found only a number".into())
     } else if name.contains('.') && is_digits(last) {
-        // The system resolver would interpret 010.0.0.1 and 10.1 as different addresses.
+        // The system resolver would accept `010.0.0.1` and `10.1`, but resolve them to unexpected addresses.
         Err("an IPv4 address must be four numbers from 0 to 255, without leading zeros".into())
     } else {
         Ok(Some(Host::Name(name.to_ascii_lowercase())))

@@ -46,8 +46,8 @@ const MIN_PACKET: usize = 1024;
 /// encryption.
 const MAX_PACKET: usize = 65_000;
 
-/// Checks that a setting is within `range`. If the string `or_zero` is not empty, 0 is allowed too, and the
-/// error appends that string to its description of the allowed values.
+/// Checks that a setting is within `range`. If `or_zero` is not empty, the value 0 is also allowed, and
+/// `or_zero` is appended to the allowed range in the error message.
 pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     field: &'static str,
     value: T,
@@ -260,10 +260,10 @@ settings! {
     /// Whether probes adapt to measured round-trip times.
     ///
     /// If enabled, indirect probes start as soon as an ack is overdue. An ack is overdue after the measured
-    /// round-trip time plus four deviations, but never before a tenth of `probe_timeout`. An indirect probe
-    /// request that gets no response is sent once more. Members are not suspected any sooner. Probes and
-    /// gossip also slow down when most acks are slow, because that indicates an overloaded cluster rather
-    /// than a failed member.
+    /// round-trip time plus four times its deviation, but never before a tenth of `probe_timeout`. An
+    /// indirect probe request that gets no response is retried once. Members are not suspected any sooner.
+    /// Probes and gossip also slow down when most acks are slow, because that indicates an overloaded cluster
+    /// rather than a failed member.
     ///
     /// If disabled, or while this node is unhealthy, indirect probes start after `probe_timeout`. Default:
     /// `true`.
@@ -521,8 +521,8 @@ settings! {
     ///
     /// Range: 1 KiB to 1 GiB. Default: 64 MiB.
     total_queue_bytes: usize as Size = 64 << 20 => 1 << 10..=1 << 30;
-    /// Maximum size of a message on the ordered and urgent lanes (priority classes) of a link to a peer, in
-    /// bytes. Larger messages use the bulk lane.
+    /// Maximum size of a message on the ordered and urgent lanes of a link, in bytes. A link is a reliable
+    /// channel to a peer, and its lanes are priority classes. Larger messages use the bulk lane.
     ///
     /// Range: 1 KiB to 1 MiB. Default: 64 KiB.
     max_ordered_size: usize as Size = 64 << 10 => 1 << 10..=1 << 20;

@@ -53,7 +53,7 @@ crate::debug_as_display!(KeysError);
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The file format during a key rotation.
+/// The JSON structure of the keyring file while a key rotation is in progress.
 #[derive(Deserialize)]
 struct Changing<'a> {
     #[serde(borrow)]

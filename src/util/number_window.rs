@@ -16,7 +16,7 @@ impl<const WORDS: usize> NumberWindow<WORDS> {
         Self { top, seen: [0; WORDS] }
     }
 
-    /// Returns the highest number in the window.
+    /// Returns the highest sequence number that the window covers.
     pub(crate) fn top(&self) -> u64 {
         self.top
     }

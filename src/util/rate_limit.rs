@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`TokenBucket`] | a fixed number of events per second |
 //! | [`KeyedRateLimit`] | one event per key and interval |
-//! | [`LogRateLimit`] | a few log lines per kind and interval, and counts the suppressed lines |
+//! | [`LogRateLimit`] | a few log lines per category and interval, and counts the suppressed lines |
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -67,7 +67,8 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
         }
     }
 
-    /// Records an event for `key`, which starts the key's interval.
+    /// Records an event for `key` at `now`. Further events for that key are denied until the interval has
+    /// elapsed.
     pub fn note(&mut self, key: K, now: Instant) {
         while self.last.next_due().is_some_and(|last| now.saturating_duration_since(last) >= self.interval) {
             self.last.pop();
@@ -76,38 +77,40 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
     }
 }
 
-/// The state of the current rate-limiting interval for one kind of log line.
+/// The rate-limiting state of one log category during the current interval.
 #[derive(Clone, Copy, Debug, Default)]
 struct LogWindow {
-    /// The end of the interval. An interval starts when its first line is logged.
+    /// The end of the rate-limiting interval. An interval starts when its first line is logged.
     until: Option<Instant>,
     logged: u32,
     left_out: u64,
 }
 
-/// A rate limit for `N` kinds of log lines.
+/// A rate limiter for log lines, with a separate limit for each of `N` log categories.
 ///
-/// Allows a few lines of each kind per interval and counts the rest, so that a flood is reported without
-/// filling the log. Kinds are numbered from 0 to `N - 1`. Lines of any other kind are always suppressed.
+/// Allows a few lines per category in each interval and counts the suppressed lines, so that a flood is
+/// reported without filling the log. Categories are numbered from 0 to `N - 1`. Lines with any other category
+/// number are always suppressed.
 #[derive(Clone, Debug)]
 pub struct LogRateLimit<const N: usize> {
     interval: Duration,
-    /// The current interval of each kind. This is a map rather than an array, because most kinds are never
-    /// logged.
+    /// The rate-limiting state of each log category. This is a map rather than an array, because most
+    /// categories are never logged.
     windows: BTreeMap<usize, LogWindow>,
 }
 
 impl<const N: usize> LogRateLimit<N> {
-    /// Creates a rate limit with the given interval length. Each kind has its own interval, which starts when
-    /// the first line of that kind is logged.
+    /// Creates a rate limiter with the given interval length. Each log category has its own interval, which
+    /// starts when the first line in that category is logged.
     pub fn new(interval: Duration) -> Self {
         Self { interval, windows: BTreeMap::new() }
     }
 
-    /// Decides whether a line of `kind` may be logged at `now`, given a limit of `most` lines per interval.
+    /// Decides whether a line in log category `kind` may be logged at `now`, given a limit of `most` lines
+    /// per interval.
     ///
-    /// Returns `None` if the line is suppressed. Otherwise, returns the number of suppressed lines not yet
-    /// reported.
+    /// Returns `None` if the line must be suppressed. Otherwise, returns the number of previously suppressed
+    /// lines that have not been reported yet.
     #[doc(alias = "allow")]
     pub fn say(&mut self, kind: usize, most: u32, now: Instant) -> Option<u64> {
         let interval = self.interval;
@@ -128,14 +131,15 @@ impl<const N: usize> LogRateLimit<N> {
         None
     }
 
-    /// Returns whether no rate-limiting interval is active for `kind` at `now`. If so, the next log line of
-    /// that kind starts a new interval.
+    /// Returns `true` if log category `kind` has no active rate-limiting interval at `now`. In that case, the
+    /// next line in the category starts a new interval.
     pub fn is_over(&self, kind: usize, now: Instant) -> bool {
         let until = self.windows.get(&kind).and_then(|window| window.until);
         until.is_none_or(|until| until <= now)
     }
 
-    /// Returns the number of suppressed lines of `kind` not yet reported.
+    /// Returns the number of lines in log category `kind` that were suppressed and have not been reported
+    /// yet.
     #[doc(alias = "suppressed")]
     pub fn unsaid(&self, kind: usize) -> u64 {
         self.windows.get(&kind).map_or(0, |window| window.left_out)
@@ -147,10 +151,10 @@ impl<const N: usize> LogRateLimit<N> {
         self.windows.values().filter(|window| window.left_out > 0).filter_map(|window| window.until).min()
     }
 
-    /// Finds a kind of log line for which lines were suppressed during an interval that has now ended.
-    /// Returns that kind and the number of suppressed lines, so that the caller can log a summary.
+    /// Finds a log category whose rate-limiting interval has ended with suppressed lines. Returns the
+    /// category and the number of suppressed lines, so that a summary can be logged.
     ///
-    /// The summary counts as the first line of a new interval, so a continuing flood is reported once per
+    /// The summary is treated as the first line of a new interval, so a continuing flood is reported once per
     /// interval.
     pub fn left_out(&mut self, now: Instant) -> Option<(usize, u64)> {
         let over = |window: &LogWindow| window.left_out > 0 && window.until.is_none_or(|until| until <= now);
@@ -158,8 +162,9 @@ impl<const N: usize> LogRateLimit<N> {
         Some((kind, self.say(kind, 0, now)?))
     }
 
-    /// Returns a kind of log line that has unreported suppressed lines, together with the number of those
-    /// lines, even if the interval has not ended. Used for the final report at shutdown.
+    /// Returns a log category that has unreported suppressed lines, together with the number of those lines,
+    /// and resets that count. Does not wait for the rate-limiting interval to end. Used for the final report
+    /// at shutdown.
     #[doc(alias = "flush")]
     pub fn last_words(&mut self) -> Option<(usize, u64)> {
         let (kind, window) = self.windows.iter_mut().find(|(_, window)| window.left_out > 0)?;

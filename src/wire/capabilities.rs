@@ -61,7 +61,8 @@ capabilities! {
     /// Returns whether a push/pull carries multiple application states, identified by key. Otherwise it
     /// carries a single state.
     has_keyed_states: true false
-    /// Returns whether a joining node can inspect the peer's response before committing to the join.
+    /// Returns whether a joining node can inspect the contacted peer's push/pull response before it commits
+    /// to joining the cluster.
     has_tentative_joins: true false
     /// Returns whether messages between two nodes use links, which order and acknowledge them. Otherwise each
     /// message opens its own connection.

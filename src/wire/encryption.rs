@@ -126,8 +126,8 @@ struct Sender {
     key: KeyId,
     derived: Zeroizing<[u8; 32]>,
     window: ReplayWindow,
-    /// The value of the `Encryption::opened` counter when this sender's latest packet was decrypted. Used for
-    /// LRU eviction.
+    /// The value of the `Encryption::opened` counter when this sender's latest packet was decrypted. Used to
+    /// evict the least recently used senders.
     last_used: u64,
 }
 
@@ -149,7 +149,8 @@ pub struct Encryption {
     own: Option<(u64, Cipher)>,
     counter: u64,
     senders: BTreeMap<u64, Sender>,
-    /// The number of entries in `senders` that belonged to cluster members at the time of the last eviction.
+    /// The number of entries in `senders` that belonged to cluster members when replay windows were last
+    /// evicted.
     member_senders: usize,
     opened: u64,
 }
@@ -199,10 +200,11 @@ impl Encryption {
         self.roots.iter().find(|root| root.id == id)
     }
 
-    /// Encrypts a packet in place. The first `head` bytes of `packet` stay in plaintext, and the rest is the
-    /// body.
+    /// Encrypts a packet in place. The first `head` bytes of `packet` stay in plaintext, and the remaining
+    /// bytes are encrypted.
     ///
-    /// `to` is the receiver's instance ID, or `None` for any receiver. Returns `None` if there is no key.
+    /// `own` is this node's instance ID. `to` is the receiver's instance ID, or `None` if any node may
+    /// decrypt the packet. Returns `None` if no key is installed.
     #[doc(alias = "encrypt")]
     pub fn seal(&mut self, own: u64, to: Option<u64>, head: usize, packet: &mut Vec<u8>) -> Option<()> {
         let root = self.roots.first()?;
@@ -318,7 +320,7 @@ impl Encryption {
         KeyShare { run: own, number: self.count() }
     }
 
-    /// Returns the number of instances that have a replay window.
+    /// Returns the number of sending node instances for which a replay window is kept.
     pub fn senders(&self) -> usize {
         self.senders.len()
     }
@@ -346,7 +348,7 @@ impl Encryption {
 pub struct KeyShare {
     /// The instance ID of the node that contributes this share.
     pub run: u64,
-    /// A counter value that the instance uses only once.
+    /// A value of the contributing node's nonce counter. The node never uses the same value twice.
     pub number: u64,
 }
 

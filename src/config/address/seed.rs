@@ -87,7 +87,7 @@ fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
 }
 
 /// Returns whether the text after a slash in a seed is a prefix length or protocol, as in `10.0.0.0/8` and
-/// `10.0.0.1:7946/tcp`. Otherwise, the slash separates a node name from an address.
+/// `10.0.0.1:7946/tcp`. If not, the slash separates a node name from an address.
 fn is_address_suffix(address: &str, rest: &str) -> bool {
     rest.is_empty()
         || is_digits(rest)

@@ -13,9 +13,10 @@ type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
 #[derive(Clone, Debug, Default)]
 pub struct ReplayWindow(Received);
 
-/// The packet counter values that this node has received from one sender. A sender uses a single counter for
-/// all receivers. In a large cluster, the values that reach this node are therefore usually so far apart that
-/// the replay window holds only one of them.
+/// The packet counter values that this node has received from one sender.
+///
+/// A sender uses a single counter for all receivers. In a large cluster, the values that reach this node are
+/// therefore usually far apart, and only one value falls within the replay window.
 #[derive(Clone, Debug, Default)]
 enum Received {
     #[default]
