@@ -98,8 +98,8 @@ impl Counters {
         }
     }
 
-    /// Returns the current values. The caller fills in values that are not tracked here, such as queue
-    /// lengths.
+    /// Returns a snapshot of all counters. Values that `Counters` does not track, such as queue lengths, are
+    /// left at their defaults and must be filled in afterwards.
     pub(crate) fn read(&self) -> Metrics {
         let by_kind = |counters: &[AtomicU64]| Message::NAMES.into_iter().zip(values(counters)).collect();
         let [suspicions_own, suspicions_heard] = self.accusers.by_evidence();

@@ -64,8 +64,8 @@ pub(crate) use self::replication::ReplicatorNode;
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct ReplicatorState {
-    /// The open maps, keyed by `Replica::number`. Each map is stored with the time at which the actor must
-    /// next process it.
+    /// The open maps, keyed by their IDs (`Replica::number`). Each map is stored with the time at which the
+    /// actor must next process it.
     maps: BTreeMap<u64, (Rc<Replication>, Option<Instant>)>,
     numbers: BTreeMap<Name, u64>,
     broadcasts: Broadcasts,
@@ -149,8 +149,9 @@ impl Replicator {
         self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
     }
 
-    /// Spawns a task that serves a request from a map handle, such as a flush, and sends the task's
-    /// `FlushReport` to the caller. The task is cancelled if the caller stops waiting or the map is closed.
+    /// Spawns `task` to serve a request from a map handle, such as a flush, and sends the resulting
+    /// `FlushReport` through `reply`. The task is cancelled if the receiver of `reply` is dropped or the map
+    /// is closed.
     fn report(
         &self,
         task_name: &'static str,

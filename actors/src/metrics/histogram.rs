@@ -19,7 +19,8 @@ const BOUNDS: usize = 16;
 /// Nanoseconds in a second.
 const SECOND: f64 = 1e9;
 
-/// Converts histogram bucket bounds to nanoseconds, by multiplying each bound by `unit`.
+/// Converts histogram bucket bounds to nanoseconds. `unit` is the number of nanoseconds in one unit of
+/// `bounds`.
 const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
     let mut i = 0;
     while i < BOUNDS {

@@ -21,7 +21,8 @@ pub struct MapMetrics {
     pub budget_used: u64,
     /// The number of other members that are known to have the map open.
     pub holders: u64,
-    /// Whether this node's copy is synced. False while the copy may lack entries that other members have.
+    /// True if this node's copy of the map is synced, and false while the copy may lack entries that other
+    /// members have.
     pub is_synced: bool,
     /// The members whose copy of the map has differed from this node's copy for more than a minute. Possible
     /// causes are rejected or deferred writes, failures to fetch entries, and incompatible types.

@@ -51,7 +51,7 @@ drop_reasons! {
     StreamTimeout "streams" "stream_timeout"
     /// A stream failed with an I/O error.
     StreamBroken "streams" "stream_broken"
-    /// The peer refused a stream because the label or key did not match.
+    /// The peer refused a stream because the cluster label or the encryption key did not match.
     StreamRefused "streams" "stream_refused"
     /// The peer on a stream does not use TLS.
     NoTls "streams" "no_tls"
@@ -73,7 +73,7 @@ drop_reasons! {
     Undecodable "users" "undecodable"
     /// The response to a peer's request was dropped because the send queue was full.
     AnswerUnfit "users" "answer_lost"
-    /// A peer's response was a duplicate, or arrived after the request had ended.
+    /// A peer's response was a duplicate, or arrived when this node was no longer waiting for it.
     AnswerUnheard "users" "answer_unheard"
     /// A probe result was dropped because a subscriber's queue was full.
     PingUnheard "users" "ping_unheard"

@@ -85,7 +85,7 @@ impl Reporter {
     }
 }
 
-/// The state of a histogram that has already been passed to the metrics recorder.
+/// The bucket counts and the sum that have already been passed to the metrics recorder for one histogram.
 #[derive(Debug, Default)]
 struct Reported {
     counts: Vec<u64>,

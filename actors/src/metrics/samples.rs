@@ -121,7 +121,7 @@ impl ToSamples for SystemTime {
     }
 }
 
-/// `None` produces no sample.
+/// Exports the contained value. `None` produces no sample.
 impl<T: ToSamples> ToSamples for Option<T> {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         if let Some(value) = self {
@@ -200,7 +200,7 @@ impl LabelValue for &'static str {
     }
 }
 
-/// Names are escaped and truncated, because they come from peers.
+/// Escapes and truncates a name for use as a label value, because names can come from peers.
 impl LabelValue for Name {
     fn text(&self) -> Cow<'static, str> {
         name(self).to_string().into()

@@ -8,10 +8,11 @@ use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
 
-/// Maximum number of job or keyed-actor names that get their own metrics. Any further names share one entry.
+/// Maximum number of job or keyed-actor names that get their own metrics. The metrics of any further names
+/// are combined under the name `other`.
 const MAX_NAMES: usize = 256;
 
-/// The metrics of the keyed actors that one node hosts under one name.
+/// The metrics of one named group of keyed actors on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyedMetrics {

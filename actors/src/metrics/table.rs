@@ -393,7 +393,7 @@ metrics_table! {
         Gauge "memberlist_certificate_expiry_timestamp_seconds" "seconds" []
             "Unix time at which this node's certificate expires"
     }
-    /// Log lines that were suppressed because a line of the same kind had been logged shortly before.
+    /// Log lines that were suppressed by rate limiting.
     log_lines_left_out: u64 {
         Counter "memberlist_log_lines_left_out" "" [] "log lines suppressed by rate limiting"
     }

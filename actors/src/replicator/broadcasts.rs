@@ -27,7 +27,7 @@ const OVERHEAD: usize = 12;
 
 #[derive(Default)]
 pub(super) struct Broadcasts {
-    /// The maps that have writes to broadcast, keyed by `Replica::number`.
+    /// The maps that have writes to broadcast, keyed by their IDs (`Replica::number`).
     due: BTreeMap<u64, Weak<Replication>>,
     /// The broadcasts that were sent in the last round. Each broadcast is stored with the maps whose writes
     /// it contains.

@@ -16,7 +16,7 @@ pub(super) enum Writer {
 }
 
 impl Replica {
-    /// Applies a write if it fits into the budget.
+    /// Applies a write to the map if the result fits into the map's memory budget.
     pub(super) fn apply(
         &self,
         contents: &mut Contents,

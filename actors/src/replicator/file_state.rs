@@ -19,13 +19,14 @@ pub(super) struct FileState {
 }
 
 impl FileState {
-    /// Returns true if `revision` has been saved, or if saving has failed.
+    /// Returns true if the given revision of the map has been saved to its file, or if the last save failed
+    /// and no retry is running.
     pub(super) fn is_settled(&self, revision: u64) -> bool {
         self.saved.get().0 >= revision
             || self.last_error.borrow().is_some() && !self.job.borrow().is_running()
     }
 
-    /// Returns an error message if `revision` has not been saved.
+    /// Returns an error message if the given revision of the map has not been saved to its file.
     pub(super) fn error(&self, revision: u64) -> Option<String> {
         (self.saved.get().0 < revision).then(|| {
             let error = self.last_error.borrow();

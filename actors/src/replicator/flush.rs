@@ -78,8 +78,8 @@ impl Replication {
         report
     }
 
-    /// Hands the map off to another member. This flushes the map, and then waits until a member that is not
-    /// leaving has all of this node's entries. The caller must already have disabled local writes.
+    /// Hands the map off to another member. Waits until a member that is not leaving has all of this node's
+    /// entries, and then flushes the map. Local writes must be disabled before this method is called.
     ///
     /// Returns the flush report and a flag. The flag is true if dropping this node's copy would lose entries.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {

@@ -63,14 +63,13 @@ pub(super) struct Holder {
     pub(super) pushed: u64,
     /// The peer has acknowledged every write before this log position.
     pub(super) confirmed: u64,
-    /// The end of the range of this node's write log in which the peer may be missing writes. Some writes
-    /// before this position were never sent to the peer, or were rejected by it. The peer can obtain those
-    /// writes only by pulling from this node.
+    /// The log position before which the peer may be missing writes. Some earlier writes were never sent to
+    /// the peer, or were rejected by it. The peer can obtain those writes only by pulling from this node.
     pub(super) gap_end: u64,
     /// Why the last attempt to replicate writes to the peer failed.
     pub(super) failure: Option<MissingReason>,
-    /// The time since which the peer has failed to accept this node's writes. Similarly, `pulls_fail_since`
-    /// is the time since which fetching the peer's writes has failed.
+    /// The time at which the peer began to fail to accept this node's writes. The next field,
+    /// `pulls_fail_since`, is the time at which fetching the peer's writes began to fail.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
     /// The last time that the peer discarded writes from this node because their TTL had already expired on
@@ -190,8 +189,8 @@ impl Holders {
         self.all.len() > MAX_DIRECT
     }
 
-    /// Decides at random whether this node should react to an event, so that not all nodes that have the map
-    /// open react at once. On average, the result is `true` on `count` of those nodes.
+    /// Decides at random whether this node should react to an event, so that only a sample of the nodes that
+    /// have the map open react. On average, the result is `true` on `count` of those nodes.
     pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
         self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
     }

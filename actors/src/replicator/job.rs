@@ -46,7 +46,8 @@ impl Job {
         self.attempt.strong_count() > 0
     }
 
-    /// Starts an attempt, unless an attempt is running or the backoff has not elapsed.
+    /// Starts an attempt of the operation. Returns `None` if an attempt is already running or the retry
+    /// backoff has not elapsed.
     pub(super) fn try_start(&mut self, turn: &mut Turn, max_backoff: Duration) -> Option<Attempt> {
         if self.is_running() || self.not_before.is_some_and(|time| !turn.has_reached(time)) {
             return None;

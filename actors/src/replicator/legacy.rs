@@ -47,7 +47,7 @@ impl PeerMessage for Pull {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Pulled {
     Page(u32, Page),
-    /// The node has no such map, or is still syncing it.
+    /// The responder does not have the map open, or is still opening it.
     Unknown,
     /// The two nodes have incompatible key or value types. The string describes the difference.
     OtherTypes(u32, String),

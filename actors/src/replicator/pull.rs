@@ -183,8 +183,8 @@ impl Replication {
         Ok(true)
     }
 
-    /// Acquires permission to fetch entries from a peer. During the initial sync, only one transfer runs at a
-    /// time, so that the same entries are not fetched from several peers.
+    /// Acquires the semaphore permits that are needed to fetch entries from a peer. During the initial sync,
+    /// only one transfer runs at a time, so that the same entries are not fetched from several peers.
     async fn acquire_permits(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         let is_first = || !self.replica.is_open() && !self.replica.sync_state().is_synced();
         let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;

@@ -148,7 +148,8 @@ impl Replica {
         if self.sync_state().is_synced() { Ok(()) } else { Err(Stopped) }
     }
 
-    /// Counts an insertion, and returns true if the key's encoding should be checked.
+    /// Increments the count of inserted keys. Returns true if the current key is one of the sampled keys that
+    /// are checked for a stable encoding.
     pub(crate) fn should_check_key(&self) -> bool {
         let count = self.inserted_keys.fetch_add(1, Relaxed);
         count < KEY_SAMPLE || count.is_multiple_of(KEY_SAMPLE)
@@ -163,7 +164,7 @@ impl Replica {
         self.common.is_leaving() || self.contents().phase != Phase::Running
     }
 
-    /// Reads the entries that have not expired.
+    /// Calls `look` with the map, after removing any expired entries.
     pub(crate) fn read<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
         let before = self.ttl().map(|ttl| self.now().saturating_sub(ttl));
         let contents = self.contents();

@@ -23,10 +23,11 @@ use crate::supervisor::lock;
 /// Maximum number of open maps, sets, cells and counters.
 const MAX_REPLICAS: usize = 256;
 
-/// Maximum length of a name, in bytes.
+/// Maximum length of a map's name, in bytes.
 const MAX_NAME: usize = 64;
 
-/// Maximum number of attempts for a request. A request is retried if Replicator panics before it replies.
+/// Maximum number of times that a map handle sends one request to Replicator. A request is retried if
+/// Replicator panics before it replies.
 const MAX_ATTEMPTS: usize = 3;
 
 pub(crate) struct Replicas {

@@ -22,11 +22,11 @@ use crate::joining::JoiningNode;
 use crate::node_context::{NodeLocal, deref_to};
 use crate::runtime::{after, now};
 
-/// Maximum number of concurrent transfers into one map.
+/// Maximum number of peers from which one map's entries are fetched concurrently.
 pub(super) const MAX_PULLS: u32 = 3;
 
-/// Maximum size of a page, which is the batch of map entries in one message, in bytes. Merging a page blocks
-/// the node for a millisecond or two.
+/// Maximum size of a page, in bytes. A page is the batch of map entries in one message. Merging a page blocks
+/// the node's thread for a millisecond or two.
 const MAX_PAGE_BYTES: usize = 256 << 10;
 
 /// The minimum interval between background sweeps for expired entries. Reads never return expired entries,
@@ -59,7 +59,7 @@ pub(super) struct Replication {
     pub(super) search: RefCell<Search>,
     /// The state of the map's file. It is set once the file has been read.
     pub(super) file: OnceCell<FileState>,
-    /// Limits concurrent pulls.
+    /// Limits the number of peers from which the map's entries are fetched concurrently.
     pub(super) pulls: Semaphore,
     /// The time of the next anti-entropy comparison with a random peer that has the map open. A push/pull
     /// with such a peer postpones the comparison.
@@ -69,7 +69,7 @@ pub(super) struct Replication {
     pub(super) broadcast: Cell<u64>,
     /// Writes before this log position must be sent directly to each peer, because broadcasting them failed.
     pub(super) send_directly_before: Cell<u64>,
-    /// Counts the flushes in progress. Each flush holds a clone.
+    /// Counts the flushes in progress through its reference count. Each flush holds a clone of this `Rc`.
     pub(super) flushes: Rc<()>,
     /// Notified each time that Replicator has processed this map.
     pub(super) progress: Notify,

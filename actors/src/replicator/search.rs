@@ -45,9 +45,9 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of members that are asked concurrently whether they have the map open.
 const MAX_CONCURRENT: usize = MAX_DIRECT;
 
-/// Maximum number of members to query in a search for a synced copy of the map. The limit applies if many
-/// members have the map open but none of them is synced. This happens when a cluster starts and all members
-/// open the map at the same time.
+/// Maximum number of members to query in a search for a synced copy of the map. The limit applies only if
+/// many members have the map open. It matters when a cluster starts and all members open the map at the same
+/// time, so that none of them is synced.
 const MAX_ASKED: usize = 128;
 
 /// How long to wait for members that have not yet responded while a map is being opened. The wait begins once
@@ -249,9 +249,9 @@ impl Replication {
         findings
     }
 
-    /// Notifies certain peers that this node has the map open: those that also have the map open, but are not
-    /// yet in this node's member list. Without this notification, a flush on such a peer would not wait for
-    /// this node.
+    /// Sends `Greet` to the peers that have the map open but are not yet in this node's member list. A
+    /// push/pull runs first to update the member list. Without the `Greet`, a flush on such a peer would not
+    /// wait for this node.
     async fn greet_expected_holders(&self) {
         let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
         let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();

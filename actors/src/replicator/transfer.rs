@@ -55,7 +55,7 @@ impl From<AskError> for PullError {
 
 /// The parameters of one transfer of map entries from a peer.
 pub(super) struct Transfer {
-    /// Writes older than this time are omitted.
+    /// Writes with a timestamp earlier than this time are omitted from the transfer.
     pub(super) since: u64,
     /// Whether writes with future timestamps are accepted.
     pub(super) trusts_timestamps: bool,

@@ -97,7 +97,7 @@ pub(crate) struct Fetch {
     pub(super) name: String,
     /// The id of the responder's copy of the map, as reported in `Profile::opening`.
     pub(super) opening: u64,
-    /// Writes older than this time are omitted.
+    /// Writes with a timestamp earlier than this time are omitted from the response.
     pub(super) since: u64,
     /// The period during which the responder's copy was offline (`History::gap`), as the responder reported
     /// it to the requester.
@@ -148,7 +148,8 @@ impl PeerMessage for Confirm {
 /// The response to [`Push`] and [`Confirm`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Receipt {
-    /// The responder has all of the sender's writes.
+    /// The responder has merged the writes: the batch in the `Push`, or all of the sender's writes in the
+    /// case of `Confirm`.
     Merged,
     /// The responder has all of the sender's writes, but may not preserve them, because it is leaving the
     /// cluster or closing the map.

@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 
-/// The minimum capacity of the write log, in keys, which applies however small the map is. `MIN_BYTES` is the
-/// minimum capacity in bytes.
+/// The minimum number of keys that the write log can hold, regardless of the size of the map. `MIN_BYTES` is
+/// the corresponding minimum in bytes.
 const MIN_KEYS: usize = 512;
 const MIN_BYTES: usize = 16 << 10;
 
-/// The capacity that an idle log keeps, in entries.
+/// The number of entries for which an idle write log keeps memory allocated.
 const SPARE_CAPACITY: usize = 256;
 
 /// A log of the keys that this node has written to a map. Positions in the log count writes, so position `n`

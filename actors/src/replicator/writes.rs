@@ -11,7 +11,7 @@ use super::replica::{MAX_CLOCK_SKEW, Replica};
 use crate::metrics::DropReason;
 use crate::public_types::{MissingReason, SendError, ShareError};
 
-/// Maximum size of an entry, in bytes.
+/// Maximum size of a map entry, in bytes.
 const MAX_ENTRY: usize = 1 << 20;
 
 /// The hard limit on how far in the future a write's timestamp may be: 1,000 years, in microseconds. The

@@ -61,9 +61,10 @@ impl RefUnwindSafe for Keyring {}
 struct KeyringState {
     keys: Mutex<Keys>,
     changes: AtomicU64,
-    /// The keyring file. A change holds this lock until it is saved. Reading the keys does not take the lock.
+    /// The keyring file. This lock is held while a change to the keys is being saved. Reading the keys does
+    /// not take the lock.
     file: Mutex<Option<KeyringFile>>,
-    /// True if a change may block on disk I/O.
+    /// True if changing the keys may block on disk I/O.
     blocks: AtomicBool,
     /// Allows only one rotation command to write the keyring file at a time, so that a hung disk blocks only
     /// one thread.
@@ -276,7 +277,7 @@ impl Credentials {
         Self { keyring, configured, max_label, now, changes, rotations, relabelled }
     }
 
-    /// Returns a revision number that increases with each change.
+    /// Returns a revision number that increases whenever the keys, the labels or the encryption mode change.
     pub(crate) fn changes(&self) -> u64 {
         let keys = self.keyring.as_ref().map_or(0, |ring| ring.0.changes.load(Acquire));
         self.changes.load(Acquire) + keys
@@ -307,9 +308,10 @@ impl Credentials {
         RotationStatus { id, keys, sealing, label: labels.own, hears: labels.accepted, refused: None }
     }
 
-    /// Returns true if applying the command would undo a manual key or label rotation on this node. That is
-    /// the case if the command switches to a key or label that the operator has configured this node to
-    /// accept but not to send with. This node is then further along in the manual rotation than its peers.
+    /// Returns true if applying `command` would undo a manual key or label rotation on this node. This
+    /// happens if `command` switches to a key or label that the operator has configured as accepted for
+    /// incoming traffic only. Such a configuration means that this node has completed more steps of the
+    /// manual rotation than its peers.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => self.keyring.as_ref().is_some_and(|ring| {
