@@ -31,9 +31,9 @@ messages! {
     "broadcast" Broadcast(Box<BroadcastRequest>),
     /// Asks the queue to forward a broadcast that originated on another node. Sent by `Delegates`.
     "forward" Forward(Box<UserBroadcast>),
-    /// Asks the queue to relay a broadcast to the members that the relay header specifies, which form one
-    /// segment of a ring of members. `is_new` is false if this node has received the broadcast before. Sent
-    /// by `Delegates`.
+    /// Asks the queue to relay a broadcast to the next group of members. Broadcasts are relayed along a ring
+    /// of all members, and the relay header specifies the segment of the ring that this node must cover.
+    /// `is_new` is false if this node has received the broadcast before. Sent by `Delegates`.
     "relay" Relay { relayed: Box<(UserBroadcast, RelayHeader)>, is_new: bool },
     /// Asks the queue to spread a broadcast that this node received from another node over a stream. Sent by
     /// `Delegates`.

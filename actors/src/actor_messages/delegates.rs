@@ -80,7 +80,7 @@ messages! {
     /// Starts a task on the node's thread. The task runs until it completes or the node stops. Sent by the
     /// `Cluster` handle.
     "work" Work(Pump),
-    /// Removes the subscription with the given registration number. Sent when a `Subscription` is dropped.
+    /// Removes the subscription whose registration ID is `number`. Sent when a `Subscription` is dropped.
     "unsubscribe" Unsubscribe { number: u64 },
 }
 

@@ -19,8 +19,8 @@ messages! {
 
     /// Delivers an alive message that `Transport` received.
     ///
-    /// `FailureDetector` also sends this message during a name conflict. It sets `answered` to report that
-    /// the node that wants an existing member's name has answered a probe.
+    /// `FailureDetector` also sends this message when a second node tries to use the name of an existing
+    /// member. In that case, `answered` reports that the second node has responded to a probe.
     "alive" Alive { alive: Box<Alive>, answered: bool },
     /// Delivers a message that reports a member as suspect. Sent by `Transport`.
     "suspect" Suspect(Box<Suspect>),
@@ -30,9 +30,9 @@ messages! {
     "accuse" Accuse(Box<FailedProbe>),
     /// Requests an anti-entropy exchange with the named member.
     ///
-    /// `FailureDetector` sends this message when two members in a row answer a probe with a membership digest
-    /// that differs from the local digest. The message is not sent if this node or either member has recently
-    /// received an update, because that would explain the difference.
+    /// `FailureDetector` sends this message when two consecutive probed members report a membership digest
+    /// that differs from the local digest. The message is not sent if any of the three nodes has recently
+    /// received a membership update, because an update that is still spreading would explain the difference.
     "differs" DigestDiffers(Name),
     /// Requests this node's full membership state in encoded form. Sent by a task that handles a push/pull
     /// stream.

@@ -32,12 +32,12 @@ pub(crate) enum PushPull {
     Rejoin,
     /// A push/pull shortly after a join, performed to discover other nodes that joined at the same time.
     FollowUp {
-        /// Whether the peer supports push/pull requests that list the member records that this node already
-        /// has.
+        /// Whether the peer supports incremental requests. Such a request lists the member records that this
+        /// node already has.
         lists: bool,
     },
-    /// A push/pull that reconnects to a member with which this node had lost contact. It runs once the member
-    /// responds again.
+    /// A push/pull that restores contact with a member that was unreachable. The push/pull starts as soon as
+    /// the member responds again.
     Heal,
     /// An anti-entropy push/pull with a member whose membership digest differs from this node's digest.
     AntiEntropy,
@@ -57,7 +57,7 @@ impl PushPull {
 /// The answer to a [`MemberCommand`], or an error message.
 pub(crate) type Answer<T> = Result<T, String>;
 
-/// A command for one member, sent as part of a cluster-wide operation such as a key rotation.
+/// A command that is sent to one member as part of a cluster-wide operation, such as a key rotation.
 pub(crate) enum MemberCommand {
     /// Changes the member's keys, cluster labels or encryption mode. The reply is the member's resulting
     /// status.
@@ -106,8 +106,8 @@ messages! {
     "former_run" FormerRun(u64),
     /// Sends a command to one member as part of a cluster-wide operation, such as a key rotation.
     "order" Command { member: Arc<Member>, command: MemberCommand },
-    /// Starts a push/pull with the node at `addr`, in order to join or reconnect. If `whom` is given, the
-    /// node at that address must have that name.
+    /// Starts a push/pull with the node at `addr`, in order to join or reconnect to a cluster. `whom` is the
+    /// name that the remote node is required to have, if any.
     "join" Join { addr: SocketAddr, whom: Option<Name>, why: PushPull, reply: Reply<Result<NodeId, JoinError>> },
 }
 

@@ -71,7 +71,7 @@ impl std::fmt::Debug for WeakCluster {
     }
 }
 
-/// Two handles are equal if they refer to the same node.
+/// Two weak handles are equal if they refer to the same node.
 impl PartialEq for WeakCluster {
     fn eq(&self, other: &Self) -> bool {
         Weak::ptr_eq(&self.0, &other.0)
@@ -328,8 +328,9 @@ impl Cluster {
         u8::try_from(self.node().counters.health.load(Relaxed)).unwrap_or(u8::MAX)
     }
 
-    /// Returns the wall-clock time. This is the system's time, except in tests on an in-memory network, where it is
-    /// virtual. Use it instead of `SystemTime::now` in code that such tests run.
+    /// Returns the wall-clock time. This is the system time, except in tests on an in-memory network, which
+    /// use a virtual clock. Call this method instead of `SystemTime::now` in code that should follow the
+    /// virtual clock in tests.
     pub fn now(&self) -> SystemTime {
         self.node().network.time_of_day()
     }

@@ -25,17 +25,18 @@ pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
-    /// The number of actors that the application has registered to exchange their state with peers during
+    /// The number of application actors that are registered to exchange their state with peers during
     /// push/pull.
     pub(crate) shares: Arc<AtomicUsize>,
-    /// The per-member states (such as dead or flapping) that were reported in the previous metrics snapshot.
+    /// The per-member gauges from the previous metrics snapshot. They record which members were dead,
+    /// flapping or in another reported state.
     pub(super) member_states: Mutex<MemberStates>,
     /// The keys of the `Shared` values attached to this node.
     pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
     pub(crate) replicas: Arc<Replicas>,
-    /// The address of the `Replicator` actor. The address is taken out of this field when the first shared
-    /// map is opened.
+    /// The address of the `Replicator` actor. Opening the first shared map takes the address and leaves
+    /// `None`.
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
     /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,

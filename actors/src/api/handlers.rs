@@ -76,11 +76,11 @@ impl Cluster {
         self.node().register(Registration::requests(0, to))
     }
 
-    /// Registers a handler under a handler number, so that several actors can handle the same message type.
-    /// Prefer `Services::register`, which addresses actors by name.
+    /// Registers a handler under the numeric ID `number`, so that several actors can handle the same message
+    /// type. Prefer `Services::register`, which addresses actors by name.
     ///
-    /// The handler receives the messages sent through [`Peer::at`](crate::Peer::at) with the same number, and
-    /// has its own queue. The message's `KIND` must be at most 46 bytes long.
+    /// The handler receives the messages sent through [`Peer::at`](crate::Peer::at) with the same ID, and has
+    /// its own queue. The message's `KIND` must be at most 46 bytes long.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -169,8 +169,8 @@ impl Cluster {
         self.node().register(Registration::uploads(0, to))
     }
 
-    /// Registers an upload handler under a handler number. The handler receives the uploads sent by
-    /// [`Peer::upload_at`](crate::Peer::upload_at) with the same number. Prefer
+    /// Registers an upload handler under the numeric ID `number`. The handler receives the uploads sent by
+    /// [`Peer::upload_at`](crate::Peer::upload_at) with the same ID. Prefer
     /// [`serve_upload`](Cluster::serve_upload), and identify the destination in the upload's head message.
     ///
     /// # Errors

@@ -11,16 +11,16 @@ use crate::api::handle::HandleNode;
 use crate::public_types::JoinState;
 use crate::supervisor::lock;
 
-/// Maximum number of members that the metrics list for each member state, such as dead or flapping. If more
-/// members are in a state, the metrics list those that entered it most recently.
+/// Maximum number of members that the metrics list per member state, such as dead or flapping. Beyond this
+/// limit, the remaining members are omitted. For dead members, the most recent deaths are listed.
 const MAX_REPORTED_NAMES: usize = 32;
 
 /// Maximum number of member names whose gauges are kept for each member state, such as dead or flapping. This
 /// includes members that are no longer in that state.
 const MAX_RETAINED_NAMES: usize = 256;
 
-/// The maximum interval between two member deaths that are considered related. A series of at least
-/// `MIN_CORRELATED_DEATHS` such deaths probably has a common cause.
+/// The maximum interval between two member failures that are treated as correlated. A series of at least
+/// `MIN_CORRELATED_DEATHS` correlated failures probably has a common cause.
 const CORRELATION_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_CORRELATED_DEATHS: usize = 3;
 

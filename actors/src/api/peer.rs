@@ -39,8 +39,8 @@ use crate::user_messages::requests::{Outcome, Response, lost};
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
-    /// The handler number to which messages are addressed. A peer can register several handlers for one
-    /// message type under different numbers, and 0 selects the default handler.
+    /// The ID of the remote handler that receives the messages. A peer can register several handlers for one
+    /// message type under different IDs. ID 0 selects the default handler.
     number: u64,
     datagrams: bool,
     trace: TraceSource,
@@ -457,8 +457,8 @@ impl Peer {
         Ok(Sent(Outcome::new(report, &self.node)))
     }
 
-    /// Queues a message without reporting the delivery result to the caller. If the message is lost, the loss
-    /// is logged.
+    /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
+    /// delivery is logged instead.
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         let what = MessageKind::Tell(self.handler(M::KIND));
         let message = OutboundMessage::new(what, peer_message::encode(msg)?, DeliveryReport::Log);

@@ -21,14 +21,14 @@ use crate::runtime::subscribers::Overflow;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{NewSubscription, Pump, SubscriberQueue};
 
-/// Maximum number of received states queued for merging.
+/// Maximum number of shared states from peers that may be queued for the application to merge.
 const MAX_PENDING_MERGES: usize = 1024;
 
-/// Maximum size of a queue of received states or of ping events, in bytes.
+/// Maximum size, in bytes, of a queue that holds either ping events or shared states received from peers.
 const MAX_BYTES: usize = 4 << 20;
 
-/// A function that builds the message for registering one of the application's actors with the `Delegates`
-/// actor. The `u64` argument is the number that identifies the registration.
+/// A function that builds the message that registers an application actor with the `Delegates` actor. The
+/// `u64` argument is the registration's ID.
 type MessageConstructor = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
 
 /// A pending registration of an actor for events or messages.
@@ -128,9 +128,8 @@ impl Registration {
         })
     }
 
-    /// Creates a registration for a handler of messages of type `M`. `at` is the handler number, which
-    /// senders use to select this handler. The default handler has number 0. `name` identifies the handler in
-    /// logs.
+    /// Creates a registration for a handler of messages of type `M`. `at` is the handler ID, which senders
+    /// use to select this handler. The default handler has ID 0. `name` identifies the handler in logs.
     pub(crate) fn messages<M: PeerMessage>(at: u64, name: Option<Arc<str>>, to: Recipient<M>) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::typed(number, at, name, to))
     }
@@ -175,8 +174,7 @@ impl Registration {
     }
 
     /// Creates a registration for an actor whose state is shared with peers. `of` optionally describes the
-    /// type of that state. If it is given, it is compared with the peer's type before a received state is
-    /// merged.
+    /// type of that state. If `of` is given, a peer's state is checked against this type before it is merged.
     pub(crate) fn share_as<S: SharedState>(to: Addr<S>, of: Option<MessageType>) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
         let (export, merge) = (to.clone().recipient(), to.recipient());

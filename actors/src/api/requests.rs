@@ -43,8 +43,8 @@ pub struct LeaveReport {
     /// logged.
     pub lost_states: u64,
     /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
-    /// stops. A value is listed if it is not stored in a file and no remaining member has confirmed having a
-    /// copy.
+    /// stops. A shared value is listed if it is not persisted to a file, and no remaining member has
+    /// confirmed that it has a replica.
     ///
     /// A member accepts a handoff only for the shared values that it has opened, so open shared values at
     /// startup.

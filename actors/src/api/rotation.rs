@@ -4,8 +4,8 @@
 //! keys. No node is disconnected as long as every node applies a step before the next step begins. A step
 //! that fails on any member therefore ends the rotation, and the report names that member.
 //!
-//! Dead members must be able to rejoin. The first step, which removes nothing, therefore fails as long as any
-//! member knows of a dead member.
+//! A member that is dead during the change would be unable to rejoin afterwards. To prevent that, the change
+//! fails at its first step, before anything is removed, if any member knows of a dead member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -127,8 +127,8 @@ struct Step<'a> {
     report: Rollout,
     /// The members that have applied the command.
     applied: BTreeSet<NodeId>,
-    /// Whether the step is in its verification pass, which queries every member's status again. This pass is
-    /// needed because a member may have restarted since it applied the command.
+    /// Whether this rotation step is in its verification pass, which queries every member's status again.
+    /// This pass is needed because a member may have restarted since it applied the step's command.
     verifying: bool,
     /// Whether this rotation step has already waited for gossip about recently joined nodes to arrive. The
     /// step waits only once.
@@ -272,10 +272,10 @@ fn others(node: &NodeShared) -> Vec<Arc<Member>> {
     view.all().filter(|m| m.id != *local && m.state != MemberState::Left).cloned().collect()
 }
 
-/// Asks a member to apply a command.
+/// Asks a member to apply a rotation command.
 ///
-/// A key is sent only to members that lack it. A manually installed key is never sent, because a member
-/// without it may be an intruder that knows only the old key.
+/// A new encryption key is sent only to members that lack it. A manually installed key is never sent, because
+/// a member without it may be an intruder that knows only the old key.
 async fn ask(
     node: Arc<NodeShared>,
     member: Arc<Member>,

@@ -99,7 +99,7 @@ struct SharedValueState<T: SharedValue> {
 struct UnsentChanges {
     changes: Vec<Bytes>,
     bytes: usize,
-    /// Whether the actor is already scheduled to send these changes.
+    /// Whether the `SharedValueActor` is already scheduled to broadcast these changes.
     is_send_scheduled: bool,
 }
 
@@ -250,8 +250,9 @@ impl<T: SharedValue> Shared<T> {
         Ok(bytes.into())
     }
 
-    /// Attaches this shared value to a node. Returns two registrations for the actor that replicates the
-    /// value. Replication starts once the caller has added both registrations to the node.
+    /// Attaches this shared value to a node, and starts the actor that replicates the value. Returns the
+    /// actor's two registrations: one for push/pull, and one for broadcast changes. Replication starts once
+    /// both are registered with the node.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
         let value = self.export()?;
         readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
@@ -280,7 +281,8 @@ impl<T: SharedValue> Shared<T> {
     }
 }
 
-/// Starts the actor that replicates a `Shared` value. The actor runs until the node releases it.
+/// Starts the actor that replicates a `Shared` value. The actor runs until the node drops the actor's
+/// address.
 ///
 /// The actor gets a dedicated thread, because merging calls application code. If the application has provided
 /// an arbiter for the node, the actor runs on that arbiter instead.
@@ -302,7 +304,7 @@ fn run<T: SharedValue>(
     }
 }
 
-/// The message that carries a change to peers.
+/// The message that carries a change of a `Shared` value to peers.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound = "T: SharedValue")]
@@ -316,7 +318,7 @@ impl<T: SharedValue> PeerMessage for Change<T> {
     const KIND: &'static str = T::KEY;
 }
 
-/// The actor that exchanges the value with other nodes.
+/// The actor that replicates a `Shared` value between this node and its peers.
 struct SharedValueActor<T: SharedValue> {
     shared: Shared<T>,
     node: Arc<HandleNode>,
@@ -340,7 +342,7 @@ impl<T: SharedValue> SharedValueActor<T> {
     }
 }
 
-/// Tells the actor to broadcast the unsent changes.
+/// Tells a `SharedValueActor` to broadcast its unsent changes.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct SendChanges;
@@ -370,7 +372,7 @@ impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
     }
 }
 
-/// Minimum interval between two broadcasts of changes.
+/// Minimum interval between two broadcasts of the changes to a `Shared` value.
 const MIN_BROADCAST_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Merges several encoded changes into a single change.

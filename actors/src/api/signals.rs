@@ -59,9 +59,9 @@ impl Signals {
     }
 }
 
-/// Waits for a termination signal, and reports it through the `signal` channel. After that, gives open
-/// requests the time `requests` to finish. When that time has passed or a second signal arrives, notifies the
-/// caller by dropping `end`.
+/// Waits for a termination signal, and reports it through the `signal` channel. Then starts a grace period of
+/// length `requests`, during which open requests can finish. Drops the `end` sender when the grace period
+/// expires or a second signal arrives.
 async fn watch(
     mut signal: oneshot::Sender<io::Result<()>>,
     mut end: oneshot::Sender<()>,

@@ -19,9 +19,9 @@ use crate::supervisor::lock;
 /// because they have seen the most members die.
 const MAX_QUERIED_PEERS: usize = 64;
 
-/// Checks whether any peer knows of a dead member that this node has never seen. If all queried peers respond
-/// and none does, returns the report `first` unchanged. Otherwise repeats the query until `deadline`, and
-/// then returns a failure report.
+/// Checks whether any peer knows of a dead member that this node has never seen. `first` is the report of the
+/// rotation's first step. It is returned unchanged if all queried peers respond and none reports such a
+/// member. Otherwise, the query is retried until `deadline`, after which a failure report is returned.
 pub(super) async fn check(node: &Arc<NodeShared>, first: Rollout, deadline: Instant) -> Rollout {
     let mut done = BTreeSet::new();
     loop {

@@ -12,8 +12,9 @@ use crate::replicator::Replica;
 use crate::runtime::{LogLine, Subject, log};
 use crate::supervisor::catch;
 
-/// How many times a key is decoded and re-encoded to test whether its encoding is stable. Each `HashMap`
-/// iterates in a different order, so a few round trips are very likely to reveal an unstable key.
+/// The number of times that a map key is decoded and re-encoded to test whether its encoding is
+/// deterministic. Each `HashMap` iterates in a different order, so a few round trips are very likely to
+/// reveal a key that contains a `HashMap`.
 const ROUND_TRIPS: usize = 4;
 
 /// A type that can be a key or a value of a [`SharedMap`](crate::SharedMap). It is implemented for every
@@ -65,8 +66,8 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
     decoded
 }
 
-/// Returns whether a type may be recursive. A type is assumed to be recursive if part of its `Shape` is
-/// unknown, because the code that discovers shapes cannot follow recursive types.
+/// Returns whether a type may be recursive. Schema inference cannot follow recursive types, so any type whose
+/// `Shape` has an unknown part is assumed to be recursive.
 pub(super) fn may_be_recursive(shape: &Shape) -> bool {
     has_part(shape, &|part| *part == Shape::Unknown)
 }

@@ -1,7 +1,7 @@
 //! The methods that maps, sets, cells and counters have in common.
 
-/// Implements the methods shared by all replicated data types, such as `flush` and `close`. The given handle
-/// type must have a `replica` method.
+/// Implements the methods that all replicated data types have in common, such as `flush` and `close`. The
+/// handle type passed to this macro must have a `replica` method.
 macro_rules! replication_methods {
     ($handle:ident $(<$($element:ident),+>)?) => {
         impl$(<$($element),+>)? $handle$(<$($element),+>)? {
