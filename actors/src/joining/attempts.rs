@@ -37,12 +37,12 @@ struct AttemptsState {
     searches: bool,
     untried: BTreeSet<JoinRequester>,
     failed: BTreeMap<JoinRequester, Vec<(String, JoinError)>>,
-    /// True if the node has found its cluster, meaning that it reached a seed or that a seed is already a
-    /// member. Also true if there was no seed to look for.
+    /// True if the node has found its cluster, which means that the node reached a seed or that a seed is
+    /// already a member. Also true if the node had no seed to contact.
     found: bool,
     was_joined: bool,
-    /// The time at which the node began to search for the peers that it knew before a restart. `None` if it
-    /// knew no peers.
+    /// The time at which the node began to search for the peers that it knew before a restart. `None` if the
+    /// node knew no peers.
     looks_for_last_run: Option<Instant>,
     /// The join state that was most recently published to subscribers.
     reported: Option<JoinState>,
@@ -73,8 +73,8 @@ impl Attempts {
         lock(&self.0).is_searching()
     }
 
-    /// Records the result of a join attempt: whether any seed was found, and which seeds failed. Then
-    /// publishes the new join state.
+    /// Records the result of a join attempt, and then publishes the new join state. The result consists of
+    /// whether any seed was found, and which seeds failed.
     pub(crate) fn record(
         &self,
         core: &Core,
@@ -169,10 +169,10 @@ impl AttemptsState {
     /// Returns true if this node has been in a cluster with other members, either since it started or before
     /// its last restart.
     ///
-    /// Membership from before the restart counts so that the last surviving node of a cluster keeps its join
-    /// state across a restart. That earlier membership counts only under two conditions. First, the node must
-    /// have searched for its former peers for `REJOIN_SEARCH_PERIOD`. Second, no peer may have rejected this
-    /// node, because a rejection shows that another node is still running.
+    /// Membership from before the restart is included so that the last surviving node of a cluster keeps its
+    /// join state across a restart. It is included only under two conditions. First, the node must have
+    /// searched for its former peers for `REJOIN_SEARCH_PERIOD`. Second, no peer may have rejected this node,
+    /// because a rejection shows that another node is still running.
     fn was_joined(&self) -> bool {
         let is_no_response = |error: &JoinError| {
             matches!(

@@ -32,9 +32,9 @@ const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 /// running, but does not count towards [`MAX_CONCURRENT_ATTEMPTS`].
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// Maximum number of slow connection attempts that may be in flight during a join. If another attempt becomes
-/// slow at this limit, that attempt is abandoned, because it would occupy a stream that the node needs for
-/// other work.
+/// Maximum number of slow connection attempts that may be in flight during a join. Once this limit is
+/// reached, any further attempt that becomes slow is abandoned, because it would occupy a stream that the
+/// node needs for other work.
 const MAX_SLOW_ATTEMPTS: usize = 256;
 
 /// Maximum number of addresses tried per host name. A name may resolve to the whole cluster, and dialling
@@ -278,9 +278,9 @@ async fn join_parsed(
     }
 }
 
-/// Adds a hint to `error` that the seed may be listening on the default port. The hint is added only if
-/// `seed` specifies no port and was therefore dialled at this node's own port, `own`, which is not the
-/// default.
+/// Adds a hint to `error` that the seed may be listening on the default port. A seed without a port is
+/// dialled at this node's own port, `own`. The hint is added only for such a seed, and only if `own` differs
+/// from the default port.
 fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
     match error {
         JoinError::Unreachable(addr, why)

@@ -11,8 +11,8 @@ use crate::node_context::NodeShared;
 use crate::runtime::join_all;
 use crate::supervisor::lock;
 
-/// Maximum number of members that an on-demand push/pull tries before it gives up. This is also the number of
-/// members to which a leaving node sends its state.
+/// Maximum number of members that an on-demand push/pull tries before it gives up. This is also the maximum
+/// number of members to which a leaving node sends its state.
 const MAX_PARTNERS: usize = 3;
 
 /// Runs a push/pull with a random member, to fetch the shared state without waiting for the periodic

@@ -53,14 +53,14 @@ pub(crate) struct RestoredSnapshot {
     file: FileOwner,
 }
 
-/// The node to which the rejoin file belongs.
+/// Identifies whether the rejoin file belongs to this node or to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileOwner {
     /// The file belongs to this node, which may overwrite it.
     This,
     /// The rejoin file was written by a node with this node's name but a different cluster label. The writer
-    /// may have been this node, before its label was corrected. In that case, peers will admit this node
-    /// under the new label.
+    /// may have been this node, before an operator corrected its label. This node overwrites the file only
+    /// after it has joined a peer under the configured label.
     OtherLabel,
     /// The rejoin file belongs to a different node.
     Other,
@@ -76,8 +76,8 @@ impl FileOwner {
     }
 }
 
-/// The contents of the rejoin file: a membership snapshot, and the change of cluster label that the node
-/// received at run time, if any.
+/// The contents of the rejoin file: a membership snapshot and, if the cluster label was changed at run time,
+/// a record of that change.
 type SnapshotRecord = (Snapshot, Option<LabelChange>);
 
 enum SnapshotProblem {
@@ -170,7 +170,7 @@ impl SnapshotProblem {
 
 impl RestoredSnapshot {
     /// Restores the cluster labels from a snapshot, and chooses an incarnation number higher than the saved
-    /// one. Also restores the member list, unless the snapshot is older than `limit`.
+    /// incarnation number. Also restores the member list, unless the snapshot is older than `limit`.
     fn restore(
         &mut self,
         ((record, label_change), resumed): FoundSnapshot,
@@ -252,8 +252,8 @@ fn names(peers: &[Peer]) -> BTreeSet<Name> {
 
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
-    /// Whether this node may overwrite the rejoin file. If the file has a different cluster label, the node
-    /// leaves the file unchanged until a peer has accepted the node's configured label.
+    /// Whether this node may overwrite the rejoin file. If the file was written under a different cluster
+    /// label, this stays false until the node has joined at least one peer.
     is_ours: Cell<bool>,
     /// The most recent snapshot that is known to have been written to the rejoin file.
     last: RefCell<Option<SnapshotRecord>>,

@@ -135,7 +135,7 @@ fn invalid(error: WireError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Zeroizes the buffers of an encrypted stream, because they may contain keys.
+/// Zeroizes the plaintext buffers of an encrypted stream, because they may contain encryption keys.
 impl Drop for Channel {
     fn drop(&mut self) {
         if self.encryption.is_some() {

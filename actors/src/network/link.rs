@@ -1,6 +1,6 @@
-//! The faults of one direction between two nodes, and their effect on datagrams. The in-memory network
-//! applies them to all traffic, and [`Faulty`](super::faulty::Faulty) applies them to the traffic of one node
-//! on any network.
+//! The simulated faults in one direction of traffic between two nodes, and their effect on datagrams. The
+//! in-memory network applies these faults to all traffic. [`Faulty`](super::faulty::Faulty) applies them to
+//! the traffic of one node on any network.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,8 +18,8 @@ const REPLAY_HISTORY: usize = 8;
 
 /// The simulated conditions of the traffic in one direction between two addresses.
 ///
-/// Streams are affected only by `latency`, `cut` and the settings that mention streams, segments or dials.
-/// TCP would hide the other faults.
+/// Streams are affected only by `latency`, `cut`, `segment_loss`, `refuse`, `mute` and `reset`. The other
+/// faults apply only to datagrams, because TCP would hide them from a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Link {
     /// The one-way delay, drawn uniformly for each datagram and each stream chunk. If the range is empty, the
@@ -118,8 +118,8 @@ pub(super) enum Fate {
     Arrives(Arrivals),
 }
 
-/// The copies of datagrams that are delivered when one datagram is sent over a simulated link, each with its
-/// delay.
+/// The datagrams that arrive as a result of sending one datagram over a simulated link, each with its delay.
+/// They may include a duplicate and a replay of an earlier datagram.
 pub(super) struct Arrivals {
     pub(super) datagrams: SmallVec<[(Duration, Bytes); 2]>,
     pub(super) is_duplicated: bool,
@@ -175,8 +175,8 @@ impl Link {
         Fate::Arrives(Arrivals { datagrams, is_duplicated, is_spoilt, is_replayed })
     }
 
-    /// Randomly corrupts or truncates a datagram. Returns the resulting bytes, and true if a fault was
-    /// applied.
+    /// Randomly corrupts or truncates a datagram. Returns the resulting bytes, and a flag that is true if
+    /// either fault was applied.
     fn damage(&self, datagram: &[u8], random: &mut SeededRng) -> (Bytes, bool) {
         let is_corrupt = random.happens(self.corrupt);
         let is_truncated = random.happens(self.truncate);

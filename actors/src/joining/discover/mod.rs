@@ -71,8 +71,8 @@ pub(crate) use search::{RunningSource, SeedSource, spawn_search};
 /// Maximum number of seed sources per node.
 pub(crate) const MAX_SOURCES: usize = 16;
 
-/// Maximum number of seeds that the node uses from one query of a seed source. Further seeds are dropped and
-/// counted under the drop reason `too_many_seeds`.
+/// Maximum number of seeds that the node uses from one query of a seed source. Further seeds are dropped, and
+/// the drop counter `too_many_seeds` is incremented.
 pub(crate) const MAX_SEEDS: usize = 1024;
 
 /// The future returned by [`Discover::seeds`].

@@ -25,9 +25,9 @@ use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
 use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
 
-/// The minimum timeout of one attempt to reconnect to a lost seed. The timeout is short, so that dialling a
-/// host that is down does not delay the next attempt. If joining the seed needs more time, the regular
-/// periodic search joins it instead.
+/// The minimum timeout of one attempt to reconnect to a seed that has left or failed. The timeout is short,
+/// so that dialling a host that is down does not delay the next attempt. If joining the seed takes longer
+/// than the timeout, the periodic seed search joins it instead.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct SeedSource {
@@ -77,7 +77,7 @@ pub(crate) struct RunningSource {
     /// Overrides `Config::discover_interval` for this source.
     interval: Option<Duration>,
     seeds: SourceSeeds,
-    /// If true, suppresses the warning that every seed address points to this node itself.
+    /// If true, the node does not log the warning that all of this source's seeds point to the node itself.
     warned: Cell<bool>,
     watch: SeedWatch,
 }
@@ -99,7 +99,8 @@ impl RunningSource {
         Self { name: "the rejoin file".into(), limit, interval, seeds, warned, watch }
     }
 
-    /// Returns the `JoinRequester` for this source, given the source's index.
+    /// Returns the `JoinRequester` that identifies this seed source in join attempts. `number` is the
+    /// source's index among the node's seed sources.
     pub(crate) fn requester(&self, number: usize) -> JoinRequester {
         match self.seeds {
             SourceSeeds::Fixed(_) | SourceSeeds::Snapshot(_) => JoinRequester::Source(number),

@@ -19,25 +19,25 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::joining::JoiningNode;
 
-/// The base interval between attempts to reconnect to a lost seed. The three members whose names sort first
-/// use this interval. All other members use a multiple of it.
+/// The base interval between attempts to reconnect to a seed that has left or failed. The three members whose
+/// names sort first use this interval. All other members use a multiple of it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the node makes frequent attempts to reconnect to a lost seed. Afterwards, only the regular
-/// periodic search looks for the seed.
+/// How long the node makes frequent reconnection attempts after a seed has left or failed. After this period,
+/// only the periodic seed search tries to reach the seed.
 const RETRY_PERIOD: Duration = Duration::from_secs(600);
 
-/// The maximum number of addresses that a seed source may have for the node to make frequent attempts to
-/// reconnect to its lost seeds. The limit exists because each attempt dials every address.
+/// The node makes frequent reconnection attempts only for seed sources that have at most this many addresses,
+/// because each attempt dials every address of the source.
 const MAX_ADDRS: usize = 8;
 
-/// The maximum number of reconnection attempts that reach a seed but do not make it a member again. This
-/// happens when the seed has left the cluster but its process is still running. The number is limited because
-/// each such attempt costs a full state exchange.
+/// The maximum number of reconnection attempts that may reach a seed without making it a member again. Such
+/// attempts occur when the seed has left the cluster but its process is still running. They are limited
+/// because each one costs a full state exchange.
 const MAX_FUTILE_EXCHANGES: u32 = 10;
 
-/// The length of the period after startup during which a restarted seed node reacts to pings meant for its
-/// previous instance. The node reacts by joining the sender of the ping.
+/// How long after startup a restarted seed node reacts to pings that are addressed to its previous instance.
+/// The node reacts by joining the sender of the ping.
 const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 
 /// The maximum number of joins that can be triggered by pings meant for this node's previous instance. The
@@ -64,8 +64,8 @@ impl SeedWatch {
         }
     }
 
-    /// Returns true if every member that was found at this source's seed addresses is now suspect, dead or
-    /// has left. Returns false if no member was ever found there.
+    /// Returns true if every member that was found at this source's seed addresses is now suspect, is dead or
+    /// has left. Returns false if no such member is recorded, or if this node has left the cluster.
     fn are_all_missing(&self, view: &View) -> bool {
         let is_running = |name: &Name| {
             view.is_on_probation(name) || view.get(name).is_some_and(|seed| seed.state == MemberState::Alive)
@@ -104,8 +104,8 @@ impl SeedWatch {
         let _ = timeout(FORMER_PEER_PERIOD, joins).await;
     }
 
-    /// Calls `retry` repeatedly for as long as all of the source's seeds are suspect, dead or have left.
-    /// `retry` must return true if it reached a seed.
+    /// Calls `retry` repeatedly while none of the source's seeds is alive, for at most `RETRY_PERIOD` per
+    /// outage. `retry` must return true if it reached a seed.
     pub(super) async fn run(
         &self,
         node: &JoiningNode,

@@ -36,8 +36,8 @@ impl FaultState {
         id
     }
 
-    /// Applies the configured faults to a datagram. Returns the copies of the datagram that should be
-    /// delivered immediately, and queues any delayed copies.
+    /// Applies the configured faults to a datagram. Returns the datagrams to deliver immediately, which may
+    /// include duplicates, and queues the datagrams that are delayed.
     pub(super) fn pass(
         &mut self,
         id: u64,
@@ -79,7 +79,8 @@ impl FaultState {
         now
     }
 
-    /// Applies the faults to an incoming datagram. Returns a datagram if one can be read immediately.
+    /// Applies the configured faults to an incoming datagram. Returns `None` if the datagram was dropped or
+    /// delayed, and otherwise returns the bytes that the node should read.
     pub(super) fn receive(&mut self, id: u64, datagram: &[u8], from: SocketAddr) -> Option<Bytes> {
         let mut now = self.pass(id, Direction::From, datagram, from).into_iter();
         let first = now.next();

@@ -92,8 +92,8 @@ pub struct NoSuchPeer(pub String);
 
 memberlist_protocol::debug_as_display!(NoSuchPeer);
 
-/// A fault target that selects every peer that has no faults of its own. It also selects inbound streams
-/// whose peer has not been identified yet.
+/// A fault target that selects every peer for which no peer-specific faults are set. It also selects inbound
+/// streams whose peer has not been identified yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Everyone;
 
@@ -114,7 +114,7 @@ pub enum Place {
 /// A value that identifies the peer or peers to which an injected fault applies.
 #[doc(alias = "target")]
 pub trait Whom {
-    /// Returns the target that this value identifies.
+    /// Returns the peer or peers that this value identifies, as a fault target.
     fn place(&self) -> Place;
 }
 
@@ -394,7 +394,7 @@ pub struct FaultStats {
     /// The number of delayed datagrams that were dropped, either because the delay queue was full or because
     /// sending them failed after the delay.
     pub overflowed: u64,
-    /// The number of times that a peer saw a stream close although a partition should have hidden the close.
-    /// This happens when more than 256 closed streams are waiting for a partition to heal.
+    /// The number of closed streams whose close reached the peer early, although a fault should have held it
+    /// back. This happens when more than 256 closed streams are waiting for a fault to be removed.
     pub forgotten: u64,
 }

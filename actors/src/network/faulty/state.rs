@@ -19,7 +19,8 @@ use super::wire::SendBuffer;
 use crate::network::link::{Link, LinkHistory};
 use crate::network::random::SeededRng;
 
-/// Maximum number of dropped streams that are kept open so that their buffered bytes can still be sent.
+/// Maximum number of streams that are kept open after their owner has dropped them, so that their buffered
+/// bytes can still be sent.
 const MAX_LINGERING: usize = 256;
 
 /// The direction of traffic, from the node's point of view.
@@ -153,7 +154,8 @@ pub(super) struct FaultState {
 
 /// The faults of one node, shared by its endpoints, its streams and the `Faults` handles.
 pub(super) struct FaultTable {
-    /// True if any fault is set. While this is false, traffic passes through without locking the fault state.
+    /// True if any fault is set, or if traffic that a fault held back is still pending. While this is false,
+    /// traffic passes through without locking the fault state.
     pub(super) active: AtomicBool,
     state: Mutex<FaultState>,
     changed: Notify,
@@ -241,7 +243,7 @@ impl FaultTable {
         }
     }
 
-    /// Sends the remaining bytes of dropped streams.
+    /// Sends the buffered bytes of streams that were dropped before all of their data had been sent.
     pub(super) fn run_lingering(&self, cx: &mut Context<'_>) {
         let mut wires = self.with(|state| std::mem::take(&mut state.lingering));
         if wires.is_empty() {
@@ -390,8 +392,8 @@ impl FaultState {
         self.streams.values_mut().filter(move |open| peer.is_none() || open.peer == peer)
     }
 
-    /// Removes the dropped streams that have sent all their bytes. The caller must drop the result after
-    /// releasing the lock.
+    /// Removes and returns the dropped streams that have sent all their bytes. To avoid closing them under
+    /// the fault state's lock, drop the returned streams only after releasing that lock.
     fn remove_finished_lingering(&mut self) -> Vec<SendBuffer> {
         let Self { streams, lingering, all, peers, .. } = self;
         let mut over = Vec::new();

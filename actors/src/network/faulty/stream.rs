@@ -69,7 +69,7 @@ impl FaultyStream {
     }
 
     /// Forwards an I/O call to the inner stream if no faults apply, and returns `None` otherwise. If the
-    /// inner call returns `Pending`, the task is registered so that setting a fault wakes it too.
+    /// inner call returns `Pending`, the task's waker is stored, so that setting a fault also wakes the task.
     fn pass<T>(
         &mut self,
         direction: Direction,
@@ -108,8 +108,8 @@ impl FaultyStream {
         }
     }
 
-    /// Reads data from the inner stream before the caller asks for it, so that delivery of the data can be
-    /// delayed.
+    /// Reads data from the inner stream into the `incoming` queue, and assigns each chunk a delayed delivery
+    /// time.
     fn read_ahead(&mut self, faults: &StreamFaults, cx: &mut Context<'_>) {
         let is_data = |input: &io::Result<Bytes>| input.as_ref().is_ok_and(|bytes| !bytes.is_empty());
         while self.bytes < WINDOW && self.incoming.back().is_none_or(|(_, input)| is_data(input)) {

@@ -17,8 +17,8 @@ use crate::network::Connection;
 /// Maximum number of bytes that faults may delay or hold back in each direction of a stream.
 pub(super) const WINDOW: usize = 64 << 10;
 
-/// How many bursts a rate-limited stream sends per second. Each burst is an equal share of the per-second
-/// byte limit.
+/// The number of bursts per second in which a rate-limited stream transfers its data. Each burst carries an
+/// equal share of the per-second byte limit.
 const BURSTS_PER_SECOND: u64 = 20;
 
 enum Chunk {
@@ -79,7 +79,7 @@ pub(super) struct SendBuffer {
     pacer: Pacer,
     /// The error that stopped further writes.
     failed: Option<io::Error>,
-    /// True if the write half is closed, either by the user or by a fault.
+    /// True if the write half of the stream is closed, either by a shutdown call or by an injected fault.
     shut: bool,
 }
 

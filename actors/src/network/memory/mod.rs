@@ -77,8 +77,8 @@ pub struct Stats {
     pub overflowed: u64,
     /// Dial attempts, whether or not they succeeded.
     pub dials: u64,
-    /// The number of connection attempts that were refused because no endpoint was bound to the target
-    /// address.
+    /// The number of connection attempts that were refused, either because no endpoint was bound to the
+    /// target address or because the link's `refuse` fault was set.
     pub refused: u64,
     /// Chunks written to streams.
     pub chunks: u64,
@@ -98,7 +98,8 @@ pub struct Stats {
 #[derive(Clone)]
 pub struct MemoryNetwork(Arc<MemoryShared>);
 
-/// The initial wall-clock time of every network, as a Unix time in 2027.
+/// The initial wall-clock time of every in-memory network, as a duration since the Unix epoch. The date is in
+/// January 2027.
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 
 /// The state shared by a network's clones, endpoints and streams.
@@ -183,8 +184,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Sets the link for all traffic sent by `from`. A link set with [`set_link`](Self::set_link) takes
-    /// precedence. `None` removes the setting.
+    /// Sets the link conditions for all traffic sent by `from`. Conditions set with
+    /// [`set_link`](Self::set_link) take precedence. `None` removes the setting.
     pub fn set_outward(&self, from: SocketAddr, link: Option<Link>) {
         self.with(|state| {
             set(&mut state.outward, from, link);
@@ -192,8 +193,9 @@ impl MemoryNetwork {
         });
     }
 
-    /// Sets the link for all traffic sent to `to`. Links set with [`set_link`](Self::set_link) or
-    /// [`set_outward`](Self::set_outward) take precedence. `None` removes the setting.
+    /// Sets the link conditions for all traffic sent to `to`. Conditions set with
+    /// [`set_link`](Self::set_link) or [`set_outward`](Self::set_outward) take precedence. `None` removes the
+    /// setting.
     pub fn set_inward(&self, to: SocketAddr, link: Option<Link>) {
         self.with(|state| {
             set(&mut state.inward, to, link);
@@ -346,7 +348,7 @@ impl MemoryNetwork {
 
     /// Enables a deliberate source of nondeterminism, to verify that the determinism tests detect it. When
     /// enabled, packets that are due at the same clock tick are delivered in the iteration order of a
-    /// standard `HashMap`, which differs between processes.
+    /// standard `HashMap`. That order differs between processes.
     pub fn plant_hash_order(&self, on: bool) {
         self.with(|state| state.hash_order = on);
     }

@@ -23,8 +23,8 @@ const SEGMENT: usize = 1448;
 /// The initial window, in segments (RFC 6928).
 const WINDOW: u32 = 10;
 
-/// The initial TCP retransmission timeout. The value is Linux's minimum timeout, which is what connections on
-/// a fast network use.
+/// The initial TCP retransmission timeout. The value is Linux's minimum, which is the timeout in effect on a
+/// low-latency network.
 const INITIAL_RTO: Duration = Duration::from_millis(200);
 
 /// The initial retransmission timeout of a dial, when the round-trip time is still unknown (RFC 6298).
@@ -75,8 +75,8 @@ fn timeout(first: Duration, tries: u32) -> Duration {
 }
 
 impl MemoryState {
-    /// Sends the next chunk of a stream, or retransmits its lost segments. Then delivers each chunk whose
-    /// segments have all arrived.
+    /// Sends the next chunk of a stream, or retransmits the chunk's lost segments if `again` is true. Then
+    /// delivers each chunk whose segments have all arrived.
     pub(super) fn transmit(&mut self, stream: u64, side: usize, again: bool) {
         let Some((pair, flow)) = self.flow(stream, side) else { return };
         if !again {

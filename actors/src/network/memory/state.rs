@@ -126,8 +126,8 @@ pub(super) enum Delivery {
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// The next item in flight on a stream, such as data or a close, arrives at one end of the stream.
-    /// `again` is true for a retransmission.
+    /// The arrival of a stream's next item, such as data or a close, at one end of the stream. `again` is
+    /// true for a retransmission.
     Item {
         stream: u64,
         side: usize,
@@ -160,8 +160,8 @@ impl MemoryState {
         self.is_cut_given(pair, self.link(pair).cut)
     }
 
-    /// Returns true if traffic between the two addresses is blocked by a partition. The caller passes the
-    /// pair's `Link::cut` setting as `link`.
+    /// Returns true if traffic between the two addresses is blocked by a partition. `link` is the value of
+    /// `Link::cut` for this address pair.
     fn is_cut_given(&self, pair: Pair, link: bool) -> bool {
         self.unplugged.contains(&pair.0)
             || self.unplugged.contains(&pair.1)
@@ -225,8 +225,8 @@ impl MemoryState {
         self.sequence += 1;
     }
 
-    /// Returns the time at which the slow host `to` will process a packet that arrives now. Returns `None` if
-    /// the host does not have a simulated slow CPU.
+    /// Returns the time at which the host `to` will process a packet that arrives now. Returns `None` if the
+    /// host is neither starved of CPU nor assigned a simulated slow CPU.
     fn processing_time(&mut self, to: SocketAddr, bytes: usize) -> Option<Instant> {
         let now = Instant::now();
         if let Some(LateReader { late, reads }) = self.starved.get_mut(&to) {

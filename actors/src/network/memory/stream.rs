@@ -210,7 +210,8 @@ impl MemoryState {
         self.schedule(pair, Duration::ZERO, Delivery::Item { stream, side, again: false, bytes });
     }
 
-    /// Returns true if `Open` has already arrived at this side of the stream.
+    /// Returns true if this side of the stream is open, which means that no `StreamItem::Open` is still in
+    /// flight towards it.
     pub(super) fn is_open(&self, stream: u64, side: usize) -> bool {
         let next = self.streams.get(&stream).and_then(|sides| sides[side].in_flight.front());
         !matches!(next, Some(StreamItem::Open(_)))

@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use crate::joining::resolve::no_address;
 
 /// How long to wait for a DNS server before also querying the next server. The delay must be short enough
-/// that the third server is queried within 1.5 s, because with [`Config::local`](crate::Config::local) the
-/// lookup times out after that time.
+/// that the third server is queried within 1.5 s, which is the lookup timeout under
+/// [`Config::local`](crate::Config::local).
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
 /// How much longer to wait for a slow DNS server after a fallback server has reported that the name does not

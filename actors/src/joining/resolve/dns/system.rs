@@ -20,8 +20,8 @@ pub(super) struct Setup {
     pub(super) config: ResolverConfig,
     pub(super) options: ResolverOpts,
     pub(super) hosts: Arc<Hosts>,
-    /// The error that occurred while reading the system's DNS settings, if any. If it is set, no DNS server
-    /// is available.
+    /// The error that occurred while reading the system's DNS settings, if any. After such an error, no DNS
+    /// server is available.
     pub(super) config_error: Option<String>,
 }
 
@@ -83,8 +83,8 @@ pub(super) struct HostsFile {
 struct Stamp {
     len: u64,
     modified: Option<SystemTime>,
-    /// The file's inode number and ctime (seconds and nanoseconds). They reveal when the file is replaced by
-    /// a copy that has the same modification time.
+    /// The file's inode number and ctime (seconds and nanoseconds). These values change when the file is
+    /// replaced, even if the new file has the same modification time.
     #[cfg(unix)]
     inode: (u64, i64, i64),
 }
