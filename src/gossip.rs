@@ -59,7 +59,7 @@ impl BroadcastBody for MembershipUpdate {
 pub enum Ticket<T> {
     /// A membership update, with the time at which it was queued.
     News(Instant),
-    /// An application broadcast, with the identifier that the caller supplied when queueing it. The
+    /// An application broadcast, with the identifier that was supplied when the broadcast was queued. The
     /// identifier is `None` for broadcasts that were forwarded for a peer.
     User(Option<T>),
 }
@@ -178,8 +178,8 @@ impl<T> Gossip<T> {
         self.announcements.add(own, id);
     }
 
-    /// Discards all pending broadcast announcements. Call this when some member's protocol version does not
-    /// support announcements.
+    /// Discards all pending announcements of received broadcasts. Call this when any member uses a protocol
+    /// version that does not support announcements.
     pub fn forget_announcements(&mut self) {
         self.announcements.clear();
     }
@@ -198,7 +198,7 @@ impl<T> Gossip<T> {
     }
 
     /// Returns the number of queued membership updates and the number of pending application broadcasts. The
-    /// second number includes relayed broadcasts that are waiting for acks.
+    /// broadcast count includes relayed broadcasts that are waiting for acks.
     pub fn len(&self) -> (usize, usize) {
         (self.queues.updates.len(), self.queues.users.len() + self.relayed)
     }

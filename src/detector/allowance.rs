@@ -57,13 +57,14 @@ impl Allowance {
         Self { wire, ..self }
     }
 
-    /// Deducts the size of a ping's ack from the response budget. Returns whether the ack may carry the
-    /// application payload and membership updates.
+    /// Deducts the size of the ack for the ping `seq` from the response budget. Returns whether the ack may
+    /// carry the application payload and membership updates.
     ///
     /// `member` is `true` if the ping came from a member at its known address.
     ///
     /// # Errors
-    /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted.
+    /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted. A member's first ping in a
+    /// datagram is always acknowledged.
     pub fn ping(&mut self, seq: u32, member: bool) -> Result<Piggyback, ProbeDropReason> {
         let first = member && !self.filled;
         self.filled |= member;
@@ -75,7 +76,7 @@ impl Allowance {
         Ok(if first { Piggyback::Yes } else { Piggyback::No })
     }
 
-    /// Deducts the size of the packets that an indirect ping causes from the response budget.
+    /// Charges the response budget for the packets that this node sends to handle an indirect ping request.
     ///
     /// `own` is the local node. `member` is `true` if the request came from a member at its known address.
     ///

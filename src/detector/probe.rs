@@ -65,7 +65,7 @@ use silence::RecentLosses;
 enum ProbeKind {
     /// A probe round whose target is the next member in a randomly shuffled list of all members.
     Random,
-    /// A probe round whose target is this node's neighbour on the gossip ring. Occasionally the target is a
+    /// A probe round whose target is this node's neighbour on the hash ring. Occasionally the target is a
     /// suspected member instead, if peers may already have declared that member dead.
     Neighbour,
 }
@@ -74,7 +74,8 @@ impl ProbeKind {
     const ALL: [Self; 2] = [Self::Random, Self::Neighbour];
 }
 
-/// The kind of pending request that an ack or nack with a given sequence number responds to.
+/// The kind of pending ping that a sequence number belongs to. It determines how an ack or nack with that
+/// sequence number is handled.
 #[derive(Clone, Copy, Debug)]
 enum ExpectedAnswer {
     Direct(ProbeKind),
@@ -105,10 +106,10 @@ pub struct Detector {
     checks: LivenessChecks,
     application_pings: TimerQueue<u32>,
     degraded: u64,
-    /// The digest of this node's membership view, saved when it was last compared with a peer's digest and
-    /// differed. `None` if the two digests matched in that comparison.
+    /// The digest of this node's membership view at the time of the last comparison with a peer's digest.
+    /// `None` if the two digests matched.
     differed: Option<u32>,
-    /// Send time of the ping in the most recent successful probe round.
+    /// Send time of the most recent probe that was acknowledged, even if the ack arrived late.
     answered: Option<Instant>,
 }
 
@@ -153,7 +154,8 @@ impl Detector {
         self.rounds[ProbeKind::Random as usize].as_ref().map(|round| round.sent)
     }
 
-    /// Returns the send time of the most recent unacknowledged ping to the member `id`.
+    /// Returns the send time of the most recent ping to the member `id` whose probe round ended without a
+    /// direct ack. Only the last few such pings are remembered.
     pub fn missed_since(&self, id: &NodeId) -> Option<Instant> {
         self.late.sent_to(id)
     }
@@ -210,9 +212,8 @@ impl Detector {
         self.members.forget_losses(id);
     }
 
-    /// Discards the order in which members are probed, so that the next probe shuffles all members into a new
-    /// order. This also happens automatically when the membership view has more members than the current
-    /// order.
+    /// Discards the order in which members are probed, so that the next probe reshuffles all members. The
+    /// order is also discarded automatically if it lists fewer peers than the membership view contains.
     pub fn newcomers(&mut self) {
         self.order = ProbeOrder::default();
     }
@@ -465,7 +466,8 @@ impl Detector {
         }
     }
 
-    /// Records that a direct ping could not be sent, so no ack will arrive.
+    /// Records that the direct ping `seq` could not be sent, so no ack will arrive. If the application
+    /// requested the ping, returns an action that reports the failure.
     pub fn send_failed(&mut self, seq: u32, now: Instant) -> Option<Action> {
         if let Some(ExpectedAnswer::ApplicationPing(_)) = self.expected.get(&seq) {
             self.end_application_ping(seq);

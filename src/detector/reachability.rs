@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use crate::config::Config;
 use crate::membership::Name;
 
-/// Length of one observation round, in probe intervals. During an observation round, this node waits to be
-/// probed by a peer.
+/// Length of one observation round, in probe intervals. An observation round is a period in which this node
+/// waits to be probed, to find out whether peers can reach it.
 ///
 /// The round is long enough that a reachable node is almost certain to be probed. On average, a node is
 /// probed once per interval, or once in eight intervals if every node has the worst health score.
@@ -72,7 +72,7 @@ impl Reachability {
         was_unreachable
     }
 
-    /// Returns `true` if nothing suggests that the node is unreachable.
+    /// Returns `true` if no peer has suspected this node or declared it dead since it last received a probe.
     pub fn is_calm(&self) -> bool {
         self.due.is_none() && self.silent == 0 && self.witnesses.is_empty()
     }
@@ -93,8 +93,8 @@ impl Reachability {
         self.due
     }
 
-    /// Ends the current observation round if its time is up. Returns `true` if this node is considered
-    /// unreachable as a result.
+    /// Ends the current period of waiting for an incoming probe, if that period has expired. Returns `true`
+    /// if this call changed the node's status to unreachable.
     pub fn on_time(&mut self, now: Instant) -> bool {
         let Some(late) = self.due.and_then(|due| now.checked_duration_since(due)) else { return false };
         if self.is_unreachable() {

@@ -35,8 +35,8 @@ impl RoundTrip {
         self.smoothed = Some((smoothed * 7 + rtt) / 8);
     }
 
-    /// Adds a round-trip time sample to the window from which the median is computed. The caller should also
-    /// pass the samples from acks that arrived after their timeout.
+    /// Adds a round-trip time sample to the window from which the median is computed. Call this for every
+    /// ack, including acks that arrived after their timeout.
     pub fn note_any(&mut self, rtt: Duration) {
         self.last[self.answers % MEDIAN_WINDOW] = rtt;
         self.answers += 1;
@@ -128,7 +128,7 @@ impl MemberRoundTrips {
 
     fn member(&mut self, id: &NodeId) -> &mut MemberProbes {
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&id.run()) {
-            // Instance numbers are random, so evicting the next key evicts a random member.
+            // Instance IDs are random, so evicting the next key evicts a random member.
             let next = self.members.range(id.run()..).next().or_else(|| self.members.first_key_value());
             let next = next.map(|(run, _)| *run);
             next.and_then(|run| self.members.remove(&run));

@@ -44,7 +44,8 @@ impl Default for DuplicateFilter {
 }
 
 impl DuplicateFilter {
-    /// Marks broadcast `id` from `origin` as seen. Returns `true` if it had not been seen before.
+    /// Marks the broadcast with sequence number `id` from the node `origin` as seen. Returns `true` if it had
+    /// not been seen before.
     pub fn is_new(&mut self, origin: &NodeId, kind: OriginKind, id: u64) -> bool {
         let window = match self.members.take(origin) {
             Some(window) => Some((window, OriginKind::Member)),
@@ -62,7 +63,8 @@ impl DuplicateFilter {
         new
     }
 
-    /// Returns `true` if broadcast `id` from `origin` has been seen or is too old to be tracked.
+    /// Returns `true` if the broadcast with sequence number `id` from the node `origin` has been seen, or is
+    /// too old to be tracked.
     pub fn has_seen(&self, origin: &NodeId, id: u64) -> bool {
         let known = [&self.members, &self.unknown].into_iter().find_map(|known| known.windows.get(origin));
         known.is_some_and(|(_, window)| !window.is_new(id))

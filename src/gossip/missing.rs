@@ -63,8 +63,9 @@ impl MissingBroadcasts {
         self.due.next_due()
     }
 
-    /// Calls `ask` for each request that is due, with the member to ask and the broadcast ID. `is_received`
-    /// must return `true` for broadcasts that have arrived in the meantime.
+    /// Requests missing broadcasts whose timeout has expired, by calling `ask` with a member that has the
+    /// broadcast and the broadcast's ID. `is_received` must return `true` for broadcasts that have already
+    /// arrived, so that they are not requested.
     pub fn request(
         &mut self,
         now: Instant,

@@ -23,8 +23,9 @@ pub(super) struct GossipQueues<T> {
     /// Time at which the update queue last became non-empty.
     pub(super) since: Instant,
     pub(super) users: BroadcastQueue<Option<T>>,
-    /// Tracks for each queue whether its first entry keeps being left out of packets. The queues are those
-    /// for membership updates, this node's broadcasts and forwarded broadcasts, in that order.
+    /// Starvation counters, which record how many consecutive packets had no space for the first entry of a
+    /// queue. There is one counter each for membership updates, this node's broadcasts and forwarded
+    /// broadcasts, in that order.
     shares: [FairShare; 3],
 }
 
@@ -53,9 +54,9 @@ impl<T> GossipQueues<T> {
     }
 
     /// Fills a packet with forwarded broadcasts, then this node's broadcasts, then membership updates. Each
-    /// kind gets its guaranteed share of the packet, plus any space that the earlier kinds left unused. If
-    /// the first entry of a queue has repeatedly been left out of packets, extra space is reserved for that
-    /// entry.
+    /// category gets its guaranteed share of the packet, plus any space that the other categories do not
+    /// need. If the first entry of a queue has repeatedly been left out of packets, extra space is reserved
+    /// for that entry.
     pub(super) fn fill(
         &mut self,
         packer: &mut Packer<'_>,
@@ -108,18 +109,19 @@ impl FairShare {
         }
     }
 
-    /// Updates the count of consecutive packets that had no space for the entry at the head of `queue`. The
-    /// count is not reset if a larger entry moves to the head between two packets.
+    /// Updates the count of consecutive packets that had no space for the entry at the head of `queue`.
+    /// Called after each packet is filled. If a different entry moves to the head between two packets, it
+    /// inherits the count.
     fn note<T, K: Ord + Clone, B: BroadcastBody>(&mut self, queue: &BroadcastQueue<T, K, B>) {
         let stays = self.first.is_some() && queue.first(self.source) == self.first;
         self.skipped = if stays { self.skipped + 1 } else { 0 };
     }
 }
 
-/// Returns how many of the `room` available bytes in a packet one kind of broadcast may use.
+/// Returns how many of the `room` available bytes in a packet one broadcast queue may use.
 ///
-/// Competing messages need `others` bytes, and this kind gets the remainder. However, the result is never
-/// less than the kind's guaranteed share, or than the `due` bytes that are reserved for it.
+/// The competing queues need `others` bytes, and this queue gets the remainder. However, the result is never
+/// less than the queue's guaranteed share, or than the `due` bytes that are reserved for its first entry.
 fn share(room: usize, others: usize, due: usize) -> usize {
     room.saturating_sub(others).max(room / SHARE_DIVISOR).max(due)
 }

@@ -13,11 +13,12 @@ use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
 old_names!(gossip::queue);
 
-/// The unique sort key of a queue entry.
+/// The unique sort key of an entry in the broadcast queue.
 ///
-/// This node's own broadcasts sort first. Ties go to the entry with fewer transmissions, then to the longer
-/// entry (which is harder to fit), then to the newer entry. The key is packed into 8 bytes to save memory: it
-/// is stored twice per entry, and while a cluster forms, the queue holds an entry for every member.
+/// This node's own broadcasts sort first. Entries are then ordered by fewest transmissions, then longest
+/// first (because long entries are harder to fit), then newest first. The key is packed into 8 bytes to save
+/// memory: it is stored twice per entry, and while a cluster forms, the queue holds an entry for every
+/// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SendOrder(u64);
 
@@ -294,8 +295,8 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         Some(entry)
     }
 
-    /// Describes the queued broadcast from `source` that would be sent next. Returns how often it has been
-    /// sent, its length in bytes, and a counter that records the order in which it was queued.
+    /// Describes the queued broadcast from `source` that would be sent next. Returns its transmission count,
+    /// its length in bytes, and the sequence number that it was assigned when it was queued.
     pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
         let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LEN_SENTINEL)..).next()?;
         (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))

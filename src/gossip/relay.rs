@@ -44,9 +44,9 @@ const ANNOUNCE_FANOUT: usize = 2;
 /// immediately.
 const MAX_ANNOUNCE_BATCH: usize = 64;
 
-/// Maximum number of tracked broadcasts that reached this node by a route other than the relay tree. They are
-/// tracked because this node may have to relay them itself. Beyond this limit, further such broadcasts are
-/// not tracked.
+/// Maximum number of broadcasts that are tracked because they reached this node by a route other than the
+/// relay tree. This node may have to relay such broadcasts itself. Once the limit is reached, no more are
+/// tracked.
 const MAX_ADOPTED: usize = 1024;
 
 /// Maximum number of retries of an unacknowledged relay.
@@ -69,8 +69,9 @@ pub struct Surroundings<'a, R: ?Sized> {
     pub rtt: &'a dyn Fn(&NodeId) -> Option<Duration>,
 }
 
-/// Tracks the broadcasts that this node is relaying, and those that it has heard of but not received. `T` is
-/// a caller-supplied value that identifies one of this node's own broadcasts when its outcome is reported.
+/// Tracks the broadcasts that this node is relaying, and those that were announced to it but have not
+/// arrived. `T` is an application-level value that identifies one of this node's own broadcasts when its
+/// outcome is reported.
 #[derive(Debug)]
 pub struct Relays<T> {
     /// How long to wait for the ack to a relay message. The wait is longer if the receiver's round-trip time
@@ -212,8 +213,9 @@ impl<T> Relays<T> {
         self.announce_at = Some(self.announce_at.map_or(due, |before| before.min(due)));
     }
 
-    /// Queues an ack for a relay message, to be sent by the next [`Self::send`]. `sender` is the address and
-    /// instance ID of the node that sent the relay message.
+    /// Queues an ack for the relay message `seq`, to be sent by the next [`Self::send`]. `sender` is the
+    /// address and instance ID of the node that sent the relay message. Sequence number 0 is never
+    /// acknowledged.
     pub fn acknowledge(&mut self, seq: u32, sender: (SocketAddr, u64)) {
         if seq != 0 {
             self.outbox.to(sender).acks.push(seq);
@@ -226,7 +228,7 @@ impl<T> Relays<T> {
     }
 
     /// Handles the ack for a relay message. If this was the last outstanding ack for one of this node's own
-    /// broadcasts, returns the ticket that the caller supplied for that broadcast.
+    /// broadcasts, returns the ticket that was passed to `begin` for that broadcast.
     pub fn acknowledged(&mut self, seq: u32) -> Option<T> {
         let id = self.expected.remove(&seq)?;
         let open = self.open.get_mut(&id)?;
@@ -286,12 +288,13 @@ impl<T> Relays<T> {
         timers.into_iter().flatten().min()
     }
 
-    /// Sends everything that is queued or due. Call this at the end of each event loop iteration.
+    /// Sends all relay messages, acks, announcements and requests that are queued or due. Call this at the
+    /// end of each event loop iteration.
     ///
-    /// - `send` is called with the address, instance and body of each packet. A body has at most `size`
-    ///   bytes.
+    /// - `send` is called with the destination address, destination instance ID and body of each packet. A
+    ///   body has at most `size` bytes.
     /// - `is_received` must return `true` for broadcasts that have arrived.
-    /// - `ended` is called with the ticket of each broadcast that needs no more relays.
+    /// - `ended` is called with the ticket of each of this node's own broadcasts that needs no more relays.
     pub fn send<R: Rng + ?Sized>(
         &mut self,
         size: usize,

@@ -19,8 +19,8 @@ mod places;
 
 pub(crate) use places::Places;
 
-/// Number of parts into which a node splits the ring segment that it must deliver a broadcast to. The node
-/// sends the broadcast to one member in each part, and that member relays it to the rest of the part.
+/// Default number of parts into which a node splits a ring segment when it relays a broadcast. The node sends
+/// the broadcast to one member in each part, and that member relays it to the rest of the part.
 const PARTS: usize = 4;
 
 /// Target number of members in each part when a very large ring segment is split for relaying a broadcast. A
@@ -31,8 +31,8 @@ const PARTS: usize = 4;
 const MEMBERS_PER_PART: usize = 256;
 const MAX_PARTS: usize = 16;
 
-/// Number of random members that are considered when choosing who relays a broadcast within a part of the
-/// ring. The member with the lowest round-trip time is chosen.
+/// Number of random candidates from which one member is chosen to relay a broadcast within a part of the
+/// ring. The candidate with the lowest round-trip time is chosen.
 const CANDIDATES: usize = 3;
 
 /// Returns a member's position on the ring. All nodes compute the same position.

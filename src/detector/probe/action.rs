@@ -13,7 +13,7 @@ use crate::wire::message::{Alive, Message};
 
 old_names!(detector::probe::action);
 
-/// An action that the failure detector asks its caller to perform.
+/// An action that the failure detector asks the node to perform, or an event that it reports to the node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Send messages in one packet.
@@ -27,8 +27,8 @@ pub enum Action {
         messages: SmallVec<[Message; 1]>,
         /// Whether membership updates may be piggybacked.
         piggyback: Piggyback,
-        /// If the packet cannot be sent, the caller should report this sequence number to the failure
-        /// detector. `None` if the detector does not need to know about a failure.
+        /// The sequence number to pass to `Detector::send_failed` if the packet cannot be sent. `None` if the
+        /// failure detector does not need to know about a send failure.
         report: Option<u32>,
     },
     /// Send a ping over a stream, and report whether it was acknowledged before the deadline.
@@ -151,9 +151,9 @@ reasons! {
         UnknownSequence "unknown_sequence",
         /// The target of the indirect ping is not a member at the given address.
         UnknownTarget "unknown_target",
-        /// This node is already relaying the maximum total number of indirect pings.
+        /// This node has reached its limit on indirect pings in flight, counted over all requesting peers.
         TooManyRelays "too_many_relays",
-        /// This node is already relaying the maximum number of indirect pings for this requester.
+        /// This node has reached its limit on indirect pings in flight for the peer that sent the request.
         TooManyRelaysOfSource "too_many_relays_of_source",
         /// The sender of the indirect ping is not a member at its known address. The sender receives a nack.
         UnknownAsker "unknown_asker",

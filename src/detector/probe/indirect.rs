@@ -26,9 +26,9 @@ use crate::membership::{Evidence, Member, MemberState, View};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, Suspect};
 
-/// Maximum delay with which the nack timer may fire. If the timer fires later, this node assumes that it was
-/// itself stalled. After such a stall, a connection attempt that is still pending does not prove that the
-/// target's host is unreachable.
+/// Maximum tolerated delay of the timer that sends the nack for an indirect ping. If the timer fires later,
+/// this node assumes that it was itself stalled. After such a stall, a connection attempt that is still
+/// pending does not prove that the target's host is unreachable.
 const MAX_NACK_LATENESS: Duration = Duration::from_millis(50);
 
 /// A ping that this node sends on behalf of a peer that requested an indirect ping.
@@ -38,11 +38,11 @@ struct RelayedPing {
     requester_run: u64,
     requester_seq: u32,
     target: Arc<Member>,
-    /// The time at which a nack must be sent to the peer that requested the ping. Set only while a connection
-    /// attempt to the ping's target is pending.
+    /// The time at which a nack must be sent to the peer that requested the ping. Set when this node starts
+    /// connecting to the ping's target, and cleared when the connection attempt finishes.
     dialling: Option<Instant>,
-    /// Whether the peer that requested the ping supports reports that the target's host is unreachable. This
-    /// depends on the peer's protocol version.
+    /// Whether both this node and the peer that requested the ping use a protocol version that can report an
+    /// unreachable host.
     supports_silence_reports: bool,
     step: RelayStep,
     expires: Instant,

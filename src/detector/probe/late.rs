@@ -10,7 +10,7 @@ use crate::membership::NodeId;
 /// Maximum number of timed-out pings that are remembered in case their acks arrive late.
 const MAX_LATE_PINGS: usize = 16;
 
-/// A ping that had not been acknowledged directly when its probe round ended. Its ack may still arrive.
+/// A ping that had received no direct ack when its probe round ended. The ack may still arrive.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LatePing {
     pub(super) seq: u32,
@@ -36,7 +36,7 @@ impl LatePings {
         self.0.iter().find(|ping| ping.seq == seq)
     }
 
-    /// Returns the send time of the most recent unacknowledged ping to the member `id`.
+    /// Returns the send time of the most recent ping to the member `id` that is still waiting for a late ack.
     pub(super) fn sent_to(&self, id: &NodeId) -> Option<Instant> {
         self.0.iter().rev().find(|ping| ping.run == id.run()).map(|ping| ping.sent)
     }

@@ -43,8 +43,8 @@ impl MissedVerdicts {
 }
 
 impl Detector {
-    /// Schedules an immediate probe of a suspect. Called when the local view digest differs from the peers'
-    /// digests.
+    /// Schedules an immediate probe of a suspected member, if there is one that has not been probed this way.
+    /// Called when the digest of the local membership view differs from the peers' digests.
     pub(super) fn probe_a_suspect(&mut self, view: &View, now: Instant) {
         if self.can_confirm()
             && self.missed_verdicts.next(view).is_some()

@@ -19,7 +19,7 @@ use crate::wire::message::Ping;
 /// already being monitored.
 #[derive(Debug, Default)]
 pub(super) struct Neighbour {
-    /// Revision of the membership view from which the cached neighbour was computed.
+    /// Revision of the membership view from which the cached ring neighbour was computed.
     rev: Option<u64>,
     name: Option<Name>,
     living: Places,

@@ -17,7 +17,7 @@ use crate::wire::message::{IndirectPing, Message, Ping, Suspect};
 const SLOW_ACK_RTT_FACTOR: u32 = 3;
 
 /// Minimum ack timeout, as a multiple of the median round-trip time. Without this minimum, a short burst of
-/// work on an overloaded CPU would make many pings time out together. Handling those timeouts would then
+/// work on an overloaded CPU would make many pings time out together, and handling those timeouts would
 /// prolong the overload.
 const MIN_ACK_RTT_FACTOR: u32 = 8;
 

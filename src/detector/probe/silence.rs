@@ -25,8 +25,9 @@ use crate::wire::message::Suspect;
 /// unreachable.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
 
-/// The packet loss history of recent direct pings, with one bit per ping. A set bit means that the target was
-/// alive, but the probe had to fall back to indirect pings.
+/// The packet loss history of recent direct pings, with one bit per ping. A set bit means that a packet was
+/// probably lost. Either the probe succeeded only after its direct ping had timed out, or the probe failed
+/// and a nack was missing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecentLosses(u16);
 
@@ -83,8 +84,8 @@ impl Detector {
         }
     }
 
-    /// Returns `true` if `report` states that the target of a current probe round has an unreachable host.
-    /// The report must come from a peer that was asked to ping that target.
+    /// Returns `true` if `report` states that the host of a member that is currently being probed is
+    /// unreachable. The report must come from a peer that was asked to ping that member.
     pub fn expects_report(&self, report: &Suspect, from: SocketAddr) -> bool {
         report.evidence == Evidence::Silent { helpers: 0 }
             && self.rounds.iter().flatten().any(|round| round.helper(report, from).is_some())
