@@ -48,8 +48,8 @@ struct AskReports {
     of: Vec<String>,
 }
 
-/// Asks a node which state (such as alive or dead) its membership view shows for one member, or for all
-/// members.
+/// Asks a node for the membership state (such as alive or dead) of one member, or of all members, according
+/// to that node's view.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
@@ -275,8 +275,8 @@ async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
     ask_directly(admin, group.to_vec()).await
 }
 
-/// Asks every node what state it sees `member` in. Returns a map from each reported state to the names of the
-/// nodes that reported it.
+/// Asks every node for the membership state of `member` in that node's view. Returns a map from each reported
+/// state to the names of the nodes that reported it.
 pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String, Vec<String>> {
     let view = admin.node.view();
     let mut seen: BTreeMap<String, Vec<String>> = BTreeMap::new();

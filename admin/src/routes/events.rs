@@ -75,7 +75,7 @@ fn probation_event(admin: &AdminState, reported: &mut Option<BTreeSet<Name>>) ->
     Some(format!("event: probation\ndata: {}\n\n", with_time_and_node(admin, object)).into())
 }
 
-/// Acquires a permit for a new stream.
+/// Acquires a permit for a new event or log stream. Fails if too many streams are already open.
 fn acquire_permit(admin: &AdminState, request: &HttpRequest) -> Result<OwnedSemaphorePermit, Refused> {
     admin.streams[usize::from(is_trusted(request))]
         .clone()

@@ -77,7 +77,8 @@ pub(super) struct KnownKey {
     id: String,
 }
 
-/// Applies `change` to one of this node's keys, and returns the key's ID.
+/// Applies `change` to the encryption key that `asked` identifies in this node's keyring, and returns the
+/// key's ID.
 fn change(
     admin: &AdminState,
     command: &str,
@@ -129,8 +130,8 @@ fn rollout() -> u64 {
 }
 
 /// Returns a failure response if any member is dead or has recently left, because a cluster-wide key or label
-/// change would lock that member out. In that case the caller does not start the change, which would only
-/// time out waiting for the member.
+/// change would lock that member out. The route then does not start the change, which would only time out
+/// waiting for the member.
 fn locked_out(admin: &AdminState) -> Option<Value> {
     let absent = admin.node.expected_back();
     let failed: BTreeMap<_, _> =
@@ -182,8 +183,8 @@ pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Ans
     answer(&admin, object)
 }
 
-/// Adds a list of nodes to the response to a key or label change. The listed nodes do not persist the change,
-/// so they will lose it when they restart.
+/// Extends the response to a successful key or label change with the nodes that do not persist the change.
+/// Those nodes will lose the change when they restart.
 async fn add_unpersisted(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
     if object["done"] == true {
         let reports = reports::all(admin).await;

@@ -16,7 +16,7 @@ use crate::round_trips;
 use crate::round_trips::millis;
 use crate::state::AdminState;
 
-/// Suspicions within this period are included in a member's count of recent suspicions.
+/// The time window over which a member's recent suspicions are counted.
 const RECENT_WINDOW: Duration = Duration::from_secs(3600);
 
 /// With `compare=few`, membership views are compared only if the cluster has at most this many members. The
@@ -73,8 +73,8 @@ pub(super) async fn one(admin: Data<AdminState>, name: Path<String>) -> Answer {
     answer(&admin, member_json(&admin, &view, member, &probes(&admin).await))
 }
 
-/// Returns the suspicions raised against a member, each with its evidence and outcome. On request, the
-/// response also shows which state each node sees the member in.
+/// Returns the suspicions raised against a member, each with its evidence and outcome. If the `compare`
+/// parameter is set, the response can also include the member's state in each node's view.
 pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Query<Compared>) -> Answer {
     let view = admin.node.view();
     let why = admin.node.why(&name);

@@ -55,7 +55,7 @@ pub(super) struct Limits {
 /// The future that starts and runs an actor or job. An error describes a failed start or a panic.
 pub(super) type Body = LocalBoxFuture<'static, Result<(), String>>;
 
-/// The way in which an activation ended.
+/// The reason why the task of a keyed actor or job finished.
 #[derive(Debug)]
 pub(super) enum Ending {
     Stopped,
@@ -78,7 +78,8 @@ pub(super) struct Activation {
     /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
     /// so, dropping that state is reported as a loss.
     has_state: Cell<bool>,
-    /// A counter, shared by all activations on this host, of the activations that have actor state.
+    /// The number of activations on this host that have actor state. All activations on the host share this
+    /// counter.
     host_states: Rc<Cell<usize>>,
     /// The reason why the actor's state cannot be handed off. Set only if the reason is known before the
     /// actor ends.
@@ -87,19 +88,20 @@ pub(super) struct Activation {
     pub(super) is_resumed: Cell<bool>,
     /// Whether the key's slot (shard) is open on this host, meaning that its actors may handle requests.
     pub(super) is_open: Cell<bool>,
-    /// Whether the actor has been created. It may not have begun handling a request yet, which the next
-    /// field records.
+    /// Whether the actor has been created. `has_begun` records whether the actor has also started handling a
+    /// request.
     pub(super) is_started: Cell<bool>,
     pub(super) has_begun: Cell<bool>,
-    /// The number of requests that the actor has begun but not answered.
+    /// The number of requests that the actor has started handling but has not answered yet.
     pub(super) unanswered: Cell<usize>,
-    /// The total size of the requests that the actor has begun but not answered, in bytes. The next field
-    /// holds the latest deadline among those requests.
+    /// The total size, in bytes, of the requests that the actor has started handling but has not answered
+    /// yet. `latest_deadline` holds the latest deadline among those requests.
     pub(super) unanswered_bytes: Cell<usize>,
     pub(super) latest_deadline: Cell<Option<Instant>>,
     /// The time at which the current poll of the actor began.
     pub(super) poll_began: Cell<Instant>,
-    /// When the actor last began or answered a request.
+    /// When the actor was last active, meaning that it was created, started handling a request or answered a
+    /// request.
     pub(super) last_active: Cell<Instant>,
     /// The actor's panic message, kept while its other requests are still being answered.
     pub(super) panic: RefCell<Option<String>>,
@@ -223,7 +225,7 @@ impl Activation {
         }
     }
 
-    /// Returns whether the actor may begin a request now.
+    /// Returns whether the actor may start handling a new request now.
     pub(super) fn may_begin(&self) -> bool {
         self.is_open.get() && self.stop_by.get().is_none() && self.permit.may_begin()
     }

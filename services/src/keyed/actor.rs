@@ -33,7 +33,7 @@ use super::state_types::StateTypes;
 use super::turns::TIME_SLICE;
 use crate::state::now;
 
-/// The maximum number of requests that an actor begins before it yields to other tasks.
+/// The maximum number of requests that are passed to an actor before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;
 
 /// Extra time to wait for a handler after its request's deadline, because network latency makes the deadline
@@ -107,7 +107,7 @@ where
     }))
 }
 
-/// The requests that an actor has begun and not answered.
+/// The requests that an actor has started handling but has not answered yet.
 #[derive(Default)]
 struct Unanswered {
     /// One future per request, which sends the outcome and returns the request's size.
@@ -187,7 +187,8 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
     }
 }
 
-/// An actor with its context. Dropping this value early runs none of the actor's code except `Drop`.
+/// An actor together with its context. If this value is dropped before the actor has stopped, none of the
+/// actor's code runs except its `Drop` implementation.
 pub(super) struct Running<A: Actor<Context = Context<A>>>(Option<ContextFut<A, Context<A>>>);
 
 impl<A: Actor<Context = Context<A>>> Running<A> {

@@ -13,9 +13,9 @@ use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 
-/// Returns the safety margin for a queued request that has `left` until its deadline. The host rejects the
-/// request this long before the deadline, so that the caller learns that the request was not executed instead
-/// of timing out.
+/// Returns the safety margin for a queued request, where `left` is the time remaining until the request's
+/// deadline. The host rejects the request this long before the deadline, so that the caller learns that the
+/// request was not executed instead of timing out.
 pub(super) fn margin(left: Duration) -> Duration {
     (left / 8).min(Duration::from_millis(100))
 }
@@ -29,8 +29,8 @@ const MAX_BYTES: usize = 64 << 20;
 pub(super) struct Load {
     pub(super) requests: Cell<usize>,
     bytes: Cell<usize>,
-    /// The number of requests that will get their outcome in the host's direct response, which is delayed
-    /// until then. The outcomes of other requests are sent as separate messages.
+    /// The number of requests for which the host is delaying its response until the outcome is known. For all
+    /// other requests, the host responds immediately and sends the outcome later in a separate message.
     pub(super) held: Cell<usize>,
     /// The number of requests that have exceeded their deadline since the host last published its statistics.
     pub(super) overdue: Cell<u64>,
@@ -126,8 +126,8 @@ impl Queue {
     }
 }
 
-/// The reply channel of a request. If it is dropped before an outcome is sent, it tells the caller whether
-/// the actor had started handling the request.
+/// The reply channel of a request. Dropping the channel without sending an outcome tells the request's sender
+/// whether the actor had started handling the request.
 pub(super) struct Caller {
     send: Option<Box<dyn FnOnce(Outcome)>>,
     pub(super) has_begun: bool,

@@ -49,7 +49,7 @@ pub enum NotHandled {
     /// The actor or its host is overloaded.
     #[error("the actor or its host is overloaded; retry later")]
     Busy,
-    /// The actor had not finished starting.
+    /// The key's actor was still starting when the request expired.
     #[error("the actor is still starting")]
     Starting,
     /// The actor could not be started. Contains the error or the panic message.

@@ -55,7 +55,7 @@ mod supervisor;
 /// The maximum time between two calls of [`Host::advance`].
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How a host reacts when its node leaves.
+/// What a host does when its node leaves the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLeave {
     HandOver,
@@ -73,7 +73,7 @@ pub(super) struct HostSettings {
     pub(super) state_types: Rc<StateTypes>,
     pub(super) resumes_after_move: bool,
     pub(super) on_leave: OnLeave,
-    /// Creates the future that each activation runs.
+    /// Creates the future that runs one instance (activation) of a keyed actor or job.
     pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
 }
 
@@ -121,7 +121,8 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Creates a host and adds it to the registry. The host starts working when its context is polled.
+    /// Creates a host and adds it to the registry. The host starts running when its actix context is first
+    /// polled.
     fn new(
         HostSetup { inner, settings, reporter, stop }: &HostSetup,
     ) -> Result<(Context<Self>, Self), RegisterError> {

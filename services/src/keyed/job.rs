@@ -1,5 +1,5 @@
 //! Singleton jobs with fenced placement. A job is hosted like a group of keyed actors that has only one key.
-//! The caller's future is allowed to run while that key is active on this node.
+//! The job's future may run only while that key is active on this node.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -43,8 +43,8 @@ impl FencedCandidate {
             name: name.into(),
             hosting: Hosting::Job,
             numbering: Some(numbered.numbering.clone()),
-            // A short timeout is enough, because the job ends at the caller's next poll and does not run
-            // until then.
+            // A short timeout is enough, because the job's future is dropped the next time that `take_turn`
+            // is polled, and does not run until then.
             limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
             served: Vec::new(),
             state_types: Rc::default(),
@@ -149,7 +149,7 @@ async fn offer_turn(activation: Rc<Activation>, turns: mpsc::UnboundedSender<Job
     let (end, is_over) = oneshot::channel();
     let (_has_ended, has_ended) = oneshot::channel();
     activation.is_started.set(true);
-    // If the caller is gone, it has already asked the host to stop.
+    // If the `FencedCandidate` has been dropped, it has already asked the host to stop.
     let _ = turns.send(JobTurn { activation: activation.clone(), is_over, _has_ended });
     drop(turns);
     poll_fn(|_| if activation.key.stop_reason().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;

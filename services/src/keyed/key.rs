@@ -96,8 +96,8 @@ pub enum StopReason {
 pub struct Term(u64);
 
 impl Term {
-    /// The number of low bits in a fencing token that count the actors started by one host. The remaining
-    /// bits hold the register version.
+    /// The number of low bits of a fencing token that hold the count of actors started by one host. The
+    /// remaining bits hold the register version.
     const START_BITS: u32 = 22;
 
     /// The highest register version that fits in a fencing token. At one register write per second, it would

@@ -14,12 +14,12 @@ use super::placement::{HostId, NumberHistory, Offer, Placement, Rule};
 /// host's lease duration plus `lease / DRIFT_DIVISOR`.
 const DRIFT_DIVISOR: u32 = 50;
 
-/// The upper limit for the delay before a host writes a new placement to the register. The delay starts when
-/// the set of ready hosts changes. So that hosts take turns, each host waits one additional delay for every
-/// ready host that is ahead of it in the writing order.
+/// The maximum delay between a change in the set of ready hosts and the first host's write of a new placement
+/// to the register. Hosts write in turn, so each host waits one additional delay for every host that precedes
+/// it in the write order.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
-/// A record of when a register call was sent, and of what the host knew at that time.
+/// The time at which a register call was sent, and the register version that the host knew at that time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallStart {
     at: Instant,
@@ -33,13 +33,14 @@ pub(super) enum Renewal {
     /// The register's response does not renew the lease, because it arrived too late or a newer response has
     /// already been processed.
     Late,
-    /// The register has lost writes, so it may reuse a version number.
+    /// The register has lost writes: it returned an older version, or a different placement for a known
+    /// version. The lease ends, because the register may reuse version numbers.
     WentBack,
     /// The lease begins or is extended.
     Granted,
 }
 
-/// A host's view of the other hosts.
+/// What a host knows about the readiness and reachability of the hosts in its group.
 pub(super) struct PeerView<'a> {
     /// The hosts that are ready to own slots, sorted.
     pub(super) offers: &'a [Offer],
@@ -64,8 +65,9 @@ pub(super) struct Lease {
     seen: NumberHistory,
     /// When this host first saw the current register version, or when the lease began if that is later.
     renewed: Instant,
-    /// The time since which the placement has been out of date, meaning that it does not list exactly the
-    /// hosts that are ready. The next field holds the time at which the set of ready hosts last changed.
+    /// When this host first noticed that the placement does not list exactly the ready hosts, or `None` if
+    /// the placement is up to date. `offers_changed` holds the time at which the set of ready hosts last
+    /// changed.
     differs_since: Option<Instant>,
     offers_changed: Instant,
     /// When this lease began.
@@ -100,8 +102,8 @@ impl Lease {
         self.end.take_if(|end| *end <= now).is_some()
     }
 
-    /// Updates the lease and the placement from a register response. The caller must call
-    /// [`expire`](Self::expire) first.
+    /// Updates the lease and the placement from a register response. [`expire`](Self::expire) must be called
+    /// before this method.
     pub(super) fn answered(
         &mut self,
         asked: CallStart,

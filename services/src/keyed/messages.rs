@@ -39,7 +39,8 @@ impl<M: PeerMessage> PeerMessage for Deliver<M> {
 pub(super) struct Reply<R> {
     /// The outcome of the request, or `None` if it will be sent later in an [`Answer`].
     pub(super) outcome: Option<Outcome>,
-    /// Always `None`. As in [`Deliver`], the field exists only to include its type in the message schema.
+    /// Always `None`. As in [`Deliver`], the field exists only to include the result type `R` in the message
+    /// schema.
     pub(super) of: Option<R>,
 }
 
@@ -52,23 +53,24 @@ pub(super) struct Answer {
     pub(super) outcome: Outcome,
 }
 
-/// The outcome of a request on a host.
+/// The outcome of a request to a keyed actor, as reported by the key's host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Outcome {
     /// The actor's encoded result.
     Done(Bytes),
-    /// The actor began the request, but ended without a result.
+    /// The actor started handling the request, but the handler did not produce a result.
     Interrupted,
     /// The actor's result cannot be sent to the caller. The string gives the reason.
     Unsendable(String),
-    /// No actor began the request.
+    /// The host rejected the request before any actor started handling it.
     Refused(Refusal),
 }
 
 /// The reason why a host did not pass a request to an actor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Refusal {
-    /// The key's slot belongs to the given other host, or has no owner if the value is `None`.
+    /// The key's slot belongs to another host. Contains the ID of that host, or `None` if the responding host
+    /// does not know the owner.
     Elsewhere(Option<HostId>),
     /// The key's slot is moving to this host, and its previous owners have not released it yet.
     Moving,
@@ -174,13 +176,13 @@ pub(super) struct HandoffState {
     pub(super) states: BTreeMap<Arc<str>, HandedState>,
 }
 
-/// The encoded state of an actor, in transit to its successor.
+/// The encoded state of an actor, which is handed off to the next actor for the same key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct HandedState {
     pub(super) kind: Arc<str>,
     pub(super) bytes: Bytes,
-    /// The schema of the state's type. Empty if the state came from version 0.1.2. [`TypedReleases`] sends
-    /// each schema once.
+    /// The schema of the state's type. Empty if the state was sent by version 0.1.2 of this library. The
+    /// field is not serialized, because [`TypedReleases`] sends each distinct schema only once.
     #[serde(skip)]
     pub(super) description: Bytes,
 }

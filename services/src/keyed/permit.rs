@@ -1,4 +1,4 @@
-//! A host's permission to run actors, which the host shares with all its activations.
+//! A host's permission to run actors, which the host shares with the tasks of all its actors.
 
 use std::cell::Cell;
 use std::sync::Arc;

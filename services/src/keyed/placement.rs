@@ -23,7 +23,7 @@ pub(super) const MAX_LEASE: Duration = Duration::from_secs(86_400);
 /// The index of a slot.
 pub(super) type Slot = u16;
 
-/// Returns a hash that is stable across nodes and versions.
+/// Returns a hash of `text` that is identical on all nodes and in all versions of this library.
 fn hash(text: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(text.as_bytes());
@@ -39,7 +39,7 @@ pub(super) fn slot_of(key: &str) -> Slot {
 pub(super) struct HostId {
     name: Arc<str>,
     run: u64,
-    /// The host's registration number, with which messages are addressed to its handlers.
+    /// The ID of the host's registry entry. Messages for the host are addressed to this ID.
     pub(super) number: u64,
 }
 
@@ -100,7 +100,8 @@ pub(super) struct Offer {
     pub(super) lease: Duration,
 }
 
-/// An entry in a placement's host list, covering one continuous range of placement versions.
+/// An entry in a placement's host list. It records one host, and the contiguous range of placement versions
+/// that include that host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listed {
     offer: Offer,
@@ -210,12 +211,12 @@ impl Placement {
         Self { oldest, hosts }
     }
 
-    /// Moves the hosts that were added in version `number` to just after the job's current or most recent
-    /// owner, so that they are next in line. During a rolling deploy the job then moves only once, to a new
+    /// Reorders a job's host list so that the hosts added in placement version `number` directly follow the
+    /// job's current or most recent owner. During a rolling deploy the job then moves only once, to a new
     /// replica, instead of to each old replica in turn.
     ///
-    /// The reordering does not change who owned the job in earlier versions, and nodes that run version 0.1.2
-    /// interpret the list in the same way.
+    /// The reordering does not change who owned the job in earlier placement versions, and nodes that run
+    /// version 0.1.2 of this library interpret the list in the same way.
     pub(super) fn prefer_new_hosts(&mut self, number: u64) {
         let new = self.hosts.iter().filter(|listed| listed.from == number).count();
         if let Some(owner) = self.hosts.iter().position(|listed| listed.is_at(number - 1)) {
@@ -243,7 +244,8 @@ impl Placement {
         offers.iter().filter(|offer| !resigned.contains(&offer.host)).cloned().collect()
     }
 
-    /// Returns whether this placement is consistent with `number`, the register version at which it was read.
+    /// Checks a placement that was read from the register at version `number`. Returns `false` if the
+    /// placement refers to a later version, or if a host's lease exceeds `MAX_LEASE`.
     pub(super) fn is_valid(&self, number: u64) -> bool {
         let is_valid = |listed: &Listed| {
             listed.until.unwrap_or(listed.from) <= number && listed.offer.lease <= MAX_LEASE
@@ -293,7 +295,7 @@ pub(super) struct NumberHistory {
 }
 
 impl NumberHistory {
-    /// Records that all placement versions older than `number` will be out of use by the time `passes`.
+    /// Records that all placement versions older than `number` will no longer be in use at the time `passes`.
     pub(super) fn note(&mut self, number: u64, passes: Instant) {
         self.numbers.push_back((number, passes));
     }

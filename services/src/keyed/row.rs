@@ -1,4 +1,4 @@
-//! Reads and writes the placement of one name in a register.
+//! Reads and writes the register entry that stores the placement of a job or of a group of keyed actors.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::messages::{decode, encode};
 use super::placement::Placement;
 use crate::register::{Register, RegisterFailure};
 
-/// The format version, which is the first byte of a value in the register.
+/// The version of the placement encoding. It is stored as the first byte of each value in the register.
 const FORMAT: u8 = 1;
 
 /// An object-safe version of [`Register`].
@@ -45,8 +45,8 @@ pub(crate) struct Numbering {
     pub(crate) lease: Duration,
 }
 
-/// The result of a register call. On success, it holds the placement that was read or written, and its
-/// version. `Ok(None)` means that a write failed because another host won the compare-and-swap.
+/// The result of a register call. On success, it holds the register version and the placement that was read
+/// or written. `Ok(None)` means that a write failed because another host won the compare-and-swap.
 pub(super) type RegisterResponse = Result<Option<(u64, Placement)>, String>;
 
 /// The register entry that stores the placement of one group of keyed actors or one job.

@@ -32,9 +32,9 @@ pub(super) const MAX_SLOT_STATES: usize = 4 << 20;
 /// fetch them.
 const STATE_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a slot's new owner waits for a host that may have owned the slot but may never respond. Used only
-/// in best-effort placement, for hosts whose nodes are not known members yet and for hosts that are asked
-/// only as a precaution.
+/// How long a slot's new owner waits for a possible previous owner that might never respond. The timeout
+/// applies if that host's node is not a known member yet, or if the host was asked to release the slot only
+/// as a precaution. Used only in best-effort placement.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ enum Awaiting {
 pub(super) struct SlotState {
     pub(super) owner: Option<HostId>,
     pub(super) phase: Phase,
-    /// The time from which the age of the slot's saved actor states is measured.
+    /// The time from which the expiry of the slot's saved actor states is measured.
     since: Option<Instant>,
     running: usize,
     is_draining: bool,
@@ -191,9 +191,9 @@ impl SlotState {
         self.begin_wait(Awaiting::AllHosts { asked: Vec::new() });
     }
 
-    /// Makes this host wait for `hosts` to release the slot, because one of them may have owned it all along.
-    /// The slot returns to the `Waiting` phase. Does nothing if an actor has already run in the slot. Used
-    /// only in best-effort placement.
+    /// Returns the slot to the `Waiting` phase until `hosts` have released it, because one of those hosts may
+    /// still own it. Does nothing if an actor has already run in the slot, or if the slot is assigned to
+    /// another host. Used only in best-effort placement.
     pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
@@ -506,8 +506,8 @@ impl SlotState {
         }
     }
 
-    /// Drops the saved actor states whose keys have had no request within the idle timeout. Returns the
-    /// number of dropped states.
+    /// Drops all saved actor states of an open slot if they have not been restored within the timeout `idle`.
+    /// Returns the number of dropped states.
     pub(super) fn expire_if_idle(&mut self, idle: Duration, now: Instant) -> usize {
         if self.phase != Phase::Open || !self.is_older_than(idle, now) {
             return 0;

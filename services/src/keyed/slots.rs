@@ -67,7 +67,7 @@ impl Slots {
             if is_own {
                 former.extend(owners.before(slot).filter(|period| period.host != self.me));
             }
-            // Check whether another host owned the slot under a placement number that this host missed.
+            // Check whether another host owned the slot in a placement version that this host missed.
             let was_away = former.iter().any(|period| period.until > before);
             if state.phase != Phase::Elsewhere && (!is_own || was_away) {
                 state.give_up(self.mode, before, now);
@@ -123,8 +123,8 @@ impl Slots {
         }
     }
 
-    /// Records `host` as a previous owner of `slots`, after that host has reported that it used to own them.
-    /// Used only in best-effort placement.
+    /// Records `host` as a previous owner of `slots`. Called when `host` reports that it has not handed off
+    /// those slots yet. Used only in best-effort placement.
     pub(super) fn ask_for(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
         for slot in slots {
             let state = self.all.get_mut(usize::from(*slot)).filter(|state| state.phase != Phase::Elsewhere);

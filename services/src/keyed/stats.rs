@@ -26,7 +26,8 @@ pub struct KeyedStats {
     pub replaced: u64,
     /// The number of actors dropped because they did not stop in time.
     pub stopped_late: u64,
-    /// The number of times that a request was refused because the host or the key was at capacity.
+    /// The number of times that a request was rejected because the host or the request's key had too many
+    /// pending requests.
     pub refused: u64,
     /// The number of actor states lost on this node, for any reason. The log and the metric
     /// `memberlist_keyed_lost_states` give the reasons.
@@ -40,8 +41,8 @@ pub struct KeyedStats {
     pub states: usize,
     /// The number of requests that were still being handled after their deadline.
     pub overdue_requests: u64,
-    /// The number of other hosts that disappeared without handing off their actors. The actor states lost
-    /// with those hosts are not included in any counter.
+    /// The number of other hosts whose nodes died or restarted without a handoff. Counted only if the actors
+    /// have state to hand off. The actor states lost with those hosts are not included in any counter.
     pub lost_hosts: u64,
     /// The number of times that this host was restarted because it panicked or its thread hung.
     pub restarts: u64,

@@ -25,8 +25,8 @@ thread_local! {
     static REGISTER_CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Records how long the poll of an actor took, given the time at which it began. Starts a pause if actors
-/// have blocked the thread for too long.
+/// Records the duration of an actor's poll, which started at `began`. Pauses all actors on this thread if
+/// they have blocked the thread for too long.
 pub(super) fn record_poll(began: Instant) {
     let now = now();
     let took = now.saturating_duration_since(began);

@@ -28,7 +28,8 @@ pub(super) struct ByRegister {
     pub(super) lease: Lease,
     row: PlacementRow,
     next_read: Instant,
-    /// The highest register version that any peer has reported.
+    /// The highest register version that a peer has reported. Reset to 0 when the host repeats a register
+    /// read that returned an older version.
     peers_number: u64,
     is_proposing: bool,
     /// Whether this host's copy of the placement may be stale, because its last write to the register failed
@@ -38,8 +39,8 @@ pub(super) struct ByRegister {
     starts: u64,
     /// An explanation of why the host has no lease, used in errors and logs.
     pub(super) problem: String,
-    /// When the host last checked its lease. The next field holds the longest gap between two such checks
-    /// since the last lease renewal.
+    /// When the host last checked its lease for expiry. `longest_block` holds the longest gap between two
+    /// such checks since the last lease renewal.
     last_turn: Instant,
     longest_block: Duration,
     join_gate: JoinGate,

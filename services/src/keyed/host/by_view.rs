@@ -28,8 +28,8 @@ const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
 /// cannot send requests to the host until it has learned about the host's node.
 const OFFER_DELAY: Duration = Duration::from_secs(1);
 
-/// The state of a host in best-effort placement. Each host numbers the versions of its placement
-/// independently, so the numbers cannot be compared between hosts.
+/// The state of a host in best-effort placement. Each host counts its placement versions independently, so
+/// version numbers cannot be compared between hosts.
 pub(super) struct ByView {
     number: u64,
     pub(super) placement: Placement,

@@ -21,8 +21,8 @@ use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a host keeps waiting for a previous owner whose lease has expired, measured from the last time
-/// that owner released a slot. The wait lets a transfer of actor states finish. Used only in fenced
-/// placement.
+/// that the previous owner released a slot. The wait allows a transfer of actor states to finish. Used only
+/// in fenced placement.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of hosts that are remembered as waiting for this host to release slots. Any further
@@ -42,7 +42,8 @@ struct Requests {
     retry_at: Option<Instant>,
     unanswered_since: Option<Instant>,
     last_release: Option<Instant>,
-    /// Whether the previous owner runs version 0.1.2, which sends actor states without their schemas.
+    /// Whether the previous owner runs version 0.1.2 of this library, which sends actor states without their
+    /// schemas.
     is_untyped: bool,
 }
 
@@ -54,9 +55,9 @@ pub(super) struct Handoffs {
     /// The hosts to which the next call of `advance` will send a `HostUpdate`. Each value lists the handoffs
     /// that the update acknowledges, as pairs of slot and generation.
     updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
-    /// The number of responses to release requests that the peer could not send because they were too large.
-    /// This host does not know the peer's `max_message_size`, so it halves the requested response size after
-    /// each such failure.
+    /// The number of times that a peer could not respond to a release request because the response was too
+    /// large. This host does not know the peer's `max_message_size`, so it halves the requested response size
+    /// after each such failure.
     too_large: u32,
     /// When this host last reminded other hosts to fetch the slots that have moved to them. Used only in
     /// best-effort placement.
@@ -106,7 +107,7 @@ pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<S
 }
 
 /// Sends a release request as a `TypedRelease`, and falls back to a plain `Release` if the peer does not
-/// support that message. Returns the response, and whether the plain form was used.
+/// support `TypedRelease`. Returns the response, and whether the plain `Release` was used.
 async fn request_release(
     peer: Peer,
     request: Release,

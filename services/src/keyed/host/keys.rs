@@ -25,8 +25,8 @@ const MAX_KEYS: usize = 1_000_000;
 /// The maximum number of requests per key, queued or in progress.
 const MAX_REQUESTS_PER_KEY: usize = 4096;
 
-/// The maximum total size of one key's pending requests, in bytes. The limit is a quarter of the limit for
-/// the whole host.
+/// The maximum total size of one key's pending requests, in bytes. This is a quarter of the corresponding
+/// limit for the whole host.
 const MAX_BYTES_PER_KEY: usize = 16 << 20;
 
 /// The minimum and maximum interval between scans that reject expired requests. Scans run only while requests
@@ -112,7 +112,7 @@ impl Keys {
         self.by_slot.iter().flat_map(BTreeMap::values).flat_map(|entry| &entry.activation)
     }
 
-    /// Stops all actors and refuses all queued requests.
+    /// Stops all actors on this host and rejects all queued requests.
     pub(super) fn stop_all(&self, reason: StopReason) {
         for entry in self.by_slot.iter().flat_map(BTreeMap::values) {
             entry.queue.refuse_all(&Refusal::Elsewhere(None));
@@ -131,7 +131,7 @@ impl Keys {
     }
 }
 
-/// The notification that an activation has ended.
+/// Notifies the host that the task of one of its actors has finished.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct ActivationEnded {

@@ -15,7 +15,7 @@ use crate::keyed::key::StopReason;
 use crate::keyed::slot::{Loss, Phase};
 
 /// The time allowed for peers to learn that this host is leaving. In best-effort placement, a leaving host
-/// keeps its slots for this long unless a peer asks for them earlier.
+/// keeps its slots for this long, unless a peer requests a slot release earlier.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
 /// How long a leaving host keeps running after it has released all its slots. The delay gives the host time

@@ -70,8 +70,9 @@ impl Presence {
     }
 }
 
-/// Watches the host's heartbeat, and withdraws the host from the cluster if its thread hangs. Runs on the
-/// node's thread until the host ends.
+/// Watches the host's heartbeat, and removes the host from the registry if the host's thread hangs. In
+/// best-effort placement, the host is removed only if another node can take over. Runs on the node's thread
+/// until the host stops.
 pub(super) async fn watchdog(
     presence: Weak<Presence>,
     inner: Arc<Inner>,

@@ -27,7 +27,7 @@ use crate::state::now;
 /// is half the number of requests that a message handler may have in flight.
 const MAX_HELD: usize = 32;
 
-/// The timeout for a request that arrives without a deadline.
+/// The timeout that applies to a request that arrives without a deadline.
 const NO_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A message type that the actors of a host handle.
@@ -49,7 +49,7 @@ impl RequestType {
     }
 }
 
-/// A request whose message type is erased.
+/// A type-erased request to a keyed actor, as received by a host.
 struct Incoming {
     from: NodeId,
     deadline: Instant,
@@ -75,7 +75,8 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
 }
 
 impl Host {
-    /// Queues a request for its key. Dropping `respond` tells the caller that an [`Answer`] will follow.
+    /// Adds a request to its key's queue, or rejects the request. If `respond` is dropped unused, the
+    /// request's sender is told that the outcome will arrive later in an [`Answer`].
     fn receive(&mut self, request: Incoming, respond: oneshot::Sender<Outcome>, ctx: &mut Context<Self>) {
         let slot = slot_of(&request.key);
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
@@ -144,8 +145,8 @@ impl Host {
     }
 }
 
-/// Sends the outcome of a request to its caller as a separate message. If sending fails, the caller times
-/// out.
+/// Sends the outcome of a request to the requesting node as a separate message. If sending fails, the request
+/// times out on that node.
 fn answer(node: &WeakCluster, budget: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
     let is_own = *to == node.view().local().id;

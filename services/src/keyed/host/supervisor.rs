@@ -1,7 +1,7 @@
-//! The task that runs a host, and replaces it after a panic or a hung thread.
+//! The supervisor task, which runs a host and replaces the host if it panics or its thread hangs.
 //!
-//! The replacement is a different host, with a new number and a new mailbox. Peers therefore treat the old
-//! host as ended, and none of its messages or actors can affect the replacement.
+//! The replacement is a different host, with a new ID and a new mailbox. Peers therefore treat the old host
+//! as stopped, and none of the old host's messages or actors can affect the replacement.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
