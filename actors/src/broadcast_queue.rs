@@ -36,8 +36,8 @@ mod relays;
 mod stream_fallback;
 
 /// Number of members to which a leaving node sends its leave message directly. If the gossip retransmit limit
-/// is higher, that limit is used instead. If the cluster has no more members than this, the leave message is
-/// sent to all of them.
+/// is higher, that limit is used instead. In a cluster with fewer members than this, every member receives
+/// the message.
 const LEAVE_RECIPIENTS: usize = 128;
 
 /// Number of packets sent to each gossip target per round while the node is leaving. A leaving node sends
@@ -270,7 +270,8 @@ impl BroadcastQueue {
         let packets = if self.state.borrow().flushing.is_some() { PACKETS_PER_FLUSH_ROUND } else { 1 };
         let targets = gossip::targets(&view, &node.config, now, &mut *node.rng.borrow_mut());
         if targets.is_empty() {
-            // Nodes that join later receive the full state instead.
+            // There are no gossip targets, so empty the queue. Nodes that join later receive the full state
+            // instead.
             node.gossip.borrow_mut().finish(QueuedBroadcast::ended);
         }
         // If a round reaches all members, send them all the same packet. With different packets, parts of a
@@ -303,7 +304,7 @@ impl BroadcastQueue {
             let _ = reply.send(());
         }
         if off && self.node.view.borrow().alive_count() == 1 {
-            // Nodes that join later receive the full state instead.
+            // This node is alone, so empty the queue. Nodes that join later receive the full state instead.
             gossip.finish(QueuedBroadcast::ended);
         }
         state.next_tick = match state.next_tick {

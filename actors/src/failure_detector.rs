@@ -48,8 +48,8 @@ pub(crate) struct FailureDetector {
     stalls: u64,
     /// The start time of the probe round that was in progress when the actor last ran, if any.
     probing: Option<Instant>,
-    /// The send time of the most recent ping that a peer answered. This time has already been reported to
-    /// [`Core::contact`](crate::runtime::Core::contact).
+    /// The send time of the most recent ping that a peer answered. It is stored so that each answered ping is
+    /// reported to [`Core::contact`](crate::runtime::Core::contact) only once.
     answered: Option<Instant>,
 }
 

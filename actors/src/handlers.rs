@@ -178,7 +178,7 @@ impl HandlerTable {
         typed.get(&name)
     }
 
-    /// Returns the queues of all handlers with this name.
+    /// Returns the queues of all handlers that are registered under `name`.
     fn queues<'a>(&'a self, name: HandlerName<'a>) -> impl Iterator<Item = &'a dyn MessageQueue> {
         let bytes = if name.kind.is_empty() { &self.bytes[..] } else { &[] };
         let typed = self.find(name).and_then(|route| route.queue.as_deref());
@@ -212,8 +212,8 @@ impl Handlers {
         true
     }
 
-    /// Returns whether the queues of all handlers with this name are at most half full. If not, `waker` is
-    /// woken when the caller should check again.
+    /// Returns whether the queues of all handlers registered under `name` are at most half full. If not,
+    /// `waker` is woken when a queue may have drained that far.
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         self.table.borrow().queues(name).all(|queue| queue.is_half_free(waker))
     }
@@ -234,7 +234,7 @@ impl Handlers {
     ) -> StartedUpload {
         let route = self.table.borrow().uploads.get(&name).cloned();
         if let (Some(route), Some(schema)) = (&route, schema) {
-            // Each upload has a dedicated connection, so it needs its own set of described types.
+            // Each upload has a dedicated connection, so it needs its own set of received schemas.
             let (types, sender) = (ReceivedTypes::default(), Sender::Member(from.clone()));
             let described = types.describe(name.write(&mut [0; MAX_KIND]), schema);
             if described.is_err() || !types.fit(node, &self.mismatches, 0, (&sender, name), &route.of, true) {
@@ -295,16 +295,16 @@ impl Handlers {
         !table.bytes.is_empty()
     }
 
-    /// Returns whether the caller can deliver `more` messages of this `kind` without waiting. That is the
-    /// case if every handler for `kind` has enough queue capacity, ignoring handlers that are marked as too
-    /// slow. If this returns false, `waker` is woken when capacity may be available.
+    /// Returns whether `more` additional messages of this `kind` can be delivered without waiting. That is
+    /// the case if every handler for `kind` has enough queue capacity, ignoring handlers that are marked as
+    /// too slow. If this returns false, `waker` is woken when capacity may be available.
     pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
         self.table.borrow().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
     }
 
-    /// Marks the handlers for `kind` as too slow if their queues have no room for `more` messages. Callers do
-    /// not wait for queue capacity in a marked handler. The mark is cleared once the handler has processed
-    /// half a queue's worth of messages.
+    /// Marks each handler for `kind` as too slow if its queue has no capacity for `more` additional messages.
+    /// Tasks that deliver messages do not wait for a marked handler. The mark is cleared once the handler has
+    /// processed half a queue's worth of messages.
     pub(crate) fn stop_waiting(&self, kind: &str, more: usize) {
         let table = self.table.borrow();
         let full =
@@ -338,7 +338,7 @@ impl Handlers {
         receipt
     }
 
-    /// Removes a handler immediately, and fails its queued messages.
+    /// Removes the handler whose subscription ID is `number`, and fails the messages in its queue.
     pub(crate) fn remove(&self, number: u64) {
         let mut table = self.table.borrow_mut();
         table.uploads.retain(|_, route| route.number != number);

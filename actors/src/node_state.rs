@@ -53,9 +53,10 @@ pub(crate) struct MembershipState {
     own_state: OwnState,
     admission: AdmissionControl,
     merging: VecDeque<Merging>,
-    /// The membership changes that have occurred since the last view was published.
+    /// The membership changes that have occurred since the last membership view was published.
     unpublished: Vec<(u64, Change)>,
-    /// The start times of the open suspicions, keyed by member name. Used for the suspicion duration metrics.
+    /// The start times of the unresolved suspicions, keyed by member name. Used for the metrics on how long
+    /// suspicions last.
     suspected: BTreeMap<Name, Suspected>,
     /// The version of the membership table from which the last published view was built.
     published: u64,
@@ -114,8 +115,8 @@ pub(crate) struct NodeState {
     timer: Timer,
     /// The source of the update that is being handled.
     source: Cell<UpdateSource>,
-    /// The highest incarnation of this node that peers have declared dead. It ensures that the warning about
-    /// being declared dead is logged only once per incarnation.
+    /// The highest incarnation of this node that peers have declared dead. It is stored so that the warning
+    /// about being declared dead is logged only once per incarnation.
     last_death: Cell<u32>,
 }
 

@@ -55,7 +55,7 @@ const MAX_CONCURRENT_DIALS: usize = 32;
 #[derive(Default)]
 struct ConnectionState {
     redial: RedialBackoff,
-    /// The time since which this connection has been unable to deliver any of the queued messages.
+    /// The time since which the peer has been unreachable over this connection while messages were queued.
     unreachable_since: Option<Instant>,
 }
 

@@ -37,7 +37,7 @@ impl BroadcastQueue {
         }
     }
 
-    /// Sends a broadcast to each member over its link.
+    /// Sends a large broadcast to every other live member, using the link to each member.
     pub(super) fn fan_out(
         &self,
         name: Option<Arc<str>>,

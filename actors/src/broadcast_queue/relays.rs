@@ -19,7 +19,7 @@ use crate::runtime::now;
 use crate::send_queues::delivery::QueuedBroadcast;
 
 impl BroadcastQueue {
-    /// Returns whether one of this node's broadcasts should be relayed rather than gossiped.
+    /// Returns whether a broadcast that this node created should be relayed rather than gossiped.
     pub(super) fn relays(&self, message: &UserBroadcast) -> bool {
         self.can_relay(message) && self.has_room()
     }
@@ -41,7 +41,7 @@ impl BroadcastQueue {
         has_room
     }
 
-    /// Relays one of this node's broadcasts.
+    /// Starts relaying a broadcast that this node created.
     pub(super) fn relay_own(&self, name: Option<Arc<str>>, message: UserBroadcast, waiting: QueuedBroadcast) {
         let id = BroadcastId::of(&message);
         stream_fallback::keep(&self.node, name, message);
@@ -50,8 +50,9 @@ impl BroadcastQueue {
         self.announce(id);
     }
 
-    /// Relays a received broadcast to the members in the ring segment that `relay_header` specifies. `is_new`
-    /// is false if this node has received the broadcast before.
+    /// Handles a relayed broadcast from a peer, and relays it to the next members. All members are ordered in
+    /// a ring, and `relay_header` specifies the segment of that ring that this node must cover. `is_new` is
+    /// false if this node has received the broadcast before.
     pub(super) fn on_relay(&self, broadcast: UserBroadcast, relay_header: RelayHeader, is_new: bool) {
         let (node, id, RelayHeader { seq, segment, sender }) =
             (&self.node, BroadcastId::of(&broadcast), relay_header);
@@ -99,7 +100,8 @@ impl BroadcastQueue {
         self.announce(id);
     }
 
-    /// Announces a broadcast by piggybacking its ID on other packets, if all members support announcements.
+    /// Announces a broadcast by piggybacking its ID on outgoing packets. Does so only if all members support
+    /// announcements.
     fn announce(&self, id: BroadcastId) {
         let (node, view) = (&self.node, self.node.view());
         let mut gossip = node.gossip.borrow_mut();

@@ -45,7 +45,7 @@ fn shortened(reason: &str) -> String {
     reason.chars().filter(|c| !c.is_control()).take(MAX_REASON).collect()
 }
 
-/// Sends the application's decision to the component that requested it.
+/// Sends the application's admission decision to the actor or stream task that requested it.
 fn answer(node: &Rc<NodeLocal>, asker: AdmissionOrigin, verdict: Result<(), String>) {
     match asker {
         AdmissionOrigin::State { name, number } => {

@@ -132,8 +132,8 @@ impl Delegates {
         }
     }
 
-    /// Registers an actor whose state is shared with peers. It replaces any actor that was registered under
-    /// the same key.
+    /// Registers an application actor whose state is shared with peers. The new actor replaces any actor that
+    /// was registered under the same key.
     pub(super) fn share(&self, mut sharing: SharedStateRegistration) {
         let mut state = self.state.borrow_mut();
         state.shares.retain(|share| !share.merges.is_closed());

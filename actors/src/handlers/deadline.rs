@@ -15,7 +15,7 @@ thread_local! {
     static SENDING: Cell<Option<Deadline>> = const { Cell::new(None) };
 }
 
-/// The time after which a request must not start.
+/// A request's deadline. The handler must not start processing the request after this time.
 #[derive(Clone, Copy)]
 pub(crate) struct Deadline(Instant);
 

@@ -17,7 +17,7 @@ pub(crate) struct PausedKinds {
     /// The paused message kinds. The flag of each entry is true once the pause frame has been sent over the
     /// current connection.
     paused: RefCell<Vec<(HandlerName<'static>, bool)>>,
-    /// Wakes the main connection's task, which sends the pause and resume frames.
+    /// Wakes the task that serves the link's main connection. That task sends the pause and resume frames.
     task: RefCell<Option<Waker>>,
 }
 
@@ -33,8 +33,8 @@ impl PausedKinds {
         }
     }
 
-    /// Marks all pause frames as unsent. Called when a new main connection starts, because a pause applies
-    /// only to the connection on which it was sent.
+    /// Marks all pause frames as unsent, so that they are sent again. Called when the link's main connection
+    /// is re-established, because a pause applies only to the connection on which it was sent.
     pub(crate) fn begin(&self) {
         self.paused.borrow_mut().iter_mut().for_each(|(_, sent)| *sent = false);
     }

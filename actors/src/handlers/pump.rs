@@ -55,13 +55,13 @@ struct Request {
     _span: HandlerSpan,
 }
 
-/// The state of a handler's pump.
+/// The state of a pump, the task that moves messages from a handler's queue into its mailbox.
 struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     about: HandlerLabel,
     to: Recipient<T>,
     source: S,
     core: Arc<Core>,
-    /// Messages that have been taken from the queue but not yet sent to the actor.
+    /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
     taken: VecDeque<HandlerItem<T>>,
     window: RequestWindow<T, Request>,
     /// Total size of `taken` and of the requests in flight, in bytes.

@@ -25,7 +25,8 @@ struct PumpChannelState<T> {
     feeder: Option<Waker>,
 }
 
-/// The channel from the node's thread to a pump on another thread.
+/// A channel that carries messages from the node's thread to a pump, the task that feeds them to a handler on
+/// another thread.
 pub(super) struct PumpChannel<T>(Mutex<PumpChannelState<T>>);
 
 impl<T: Handled> PumpChannel<T> {

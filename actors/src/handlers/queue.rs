@@ -70,9 +70,9 @@ pub(super) trait MessageQueue {
     /// condition holds.
     fn is_half_free(&self, waker: &Waker) -> bool;
 
-    /// Returns whether the caller can queue `more` messages without waiting. That is the case if the queue
-    /// has capacity or the handler has been marked as too slow. If this returns false, `waker` is woken once
-    /// the queue is closed or at most half full.
+    /// Returns whether `more` additional messages can be queued without waiting. That is the case if the
+    /// queue has capacity or is closed, or if the handler has been marked as too slow. If this returns false,
+    /// `waker` is woken once the queue is closed or at most half full.
     fn takes(&self, more: usize, waker: &Waker) -> bool;
 
     /// Marks the handler as too slow, so that receiving tasks no longer wait for capacity in its queue. The
@@ -86,7 +86,8 @@ pub(super) trait MessageQueue {
     fn cancel(&self);
 }
 
-/// A queue from which a pump takes messages for a handler.
+/// A queue of messages for a handler. The pump task takes messages from this queue and sends them to the
+/// handler's mailbox.
 pub(super) trait PumpSource<T: Handled> {
     /// Moves up to `max` messages to `taken`, stopping before the bytes in flight would exceed
     /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size.
@@ -141,7 +142,7 @@ impl<T> HandlerQueueState<T> {
     }
 }
 
-/// A handler's queue, which stays on the node's thread.
+/// The queue of messages that are waiting for one handler. The queue is used only on the node's thread.
 pub(super) struct HandlerQueue<T: Handled> {
     pub(super) to: Recipient<T>,
     waiting: RefCell<HandlerQueueState<T>>,

@@ -45,7 +45,8 @@ impl UnlinkedMessage {
     }
 }
 
-/// A cache of the schemas of peers' message types, looked up by type fingerprint.
+/// A cache of the schemas of peers' message types, looked up by type fingerprint. It also buffers the
+/// messages whose schemas are still being fetched.
 #[derive(Default)]
 pub(crate) struct RemoteTypes {
     /// The cached schemas, keyed by message KIND and type fingerprint. Senders that use the same fingerprint
@@ -87,8 +88,8 @@ impl RemoteTypes {
         schemas.insert(tagged.into(), RemoteType { schema, compared: None });
     }
 
-    /// Stores a message until its schema is known, and returns whether it is the first message stored under
-    /// `key`. If there is no capacity, returns the message as the error.
+    /// Buffers a message until its schema is known, and returns whether it is the first message buffered
+    /// under `key`. If the buffer is full, returns the message as the error.
     pub(crate) fn hold(
         &self,
         key: &LookupKey,

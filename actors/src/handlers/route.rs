@@ -138,8 +138,8 @@ pub(crate) fn name_of(from: &Sender) -> (Name, String) {
 }
 
 /// Returns whether a handler for the message type `of` may be registered. `first` is the type that is already
-/// registered, if any, and both types must have the same fields. If they differ, logs an error that names
-/// both types.
+/// registered under the same KIND, if any. If the two types have different fields, logs an error that names
+/// both types and returns false.
 pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &MessageType) -> bool {
     let Some(first) = first.filter(|first| !first.is_like(of)) else { return true };
     tracing::error!(
@@ -173,7 +173,8 @@ pub(crate) fn busy(core: &Core) {
     log!(core, LogLine::HandlerBusy, warn, "message dropped: handler queue is full");
 }
 
-/// Rejects a message by returning `receipt`. If the message is a request, no separate response is sent.
+/// Rejects a message and returns `receipt` unchanged. If the message is a request, its response handle is
+/// discarded, because the receipt already tells the sender the outcome.
 pub(crate) fn refused(answer: Option<Answer>, receipt: Receipt) -> Receipt {
     if let Some(answer) = answer {
         answer.discard();

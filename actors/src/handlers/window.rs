@@ -37,8 +37,8 @@ const WINDOW_SIZE: usize = u64::BITS as usize;
 /// cancellation is never late.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// Interval at which cancelled requests are removed from the in-flight count, one request at a time. They are
-/// removed gradually because the handler may still be running them.
+/// Interval at which cancelled requests are removed from the in-flight count, one request per interval. They
+/// are removed gradually because the handler may still be running them.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
@@ -48,8 +48,8 @@ thread_local! {
 }
 
 /// Calls `wake`, a closure that completes requests for a handler that is not tied to one thread. During the
-/// call, the task that feeds the handler is prevented from moving to the current thread's arbiter. This is
-/// necessary because the arbiter may stop before the handler does.
+/// call, the task that feeds the handler is prevented from moving to the current thread's arbiter, because
+/// that arbiter may stop before the handler does.
 pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
     struct RestoreGuard(bool);
     impl Drop for RestoreGuard {
@@ -118,15 +118,15 @@ enum SlotState {
     Pending,
     /// The request was cancelled, but the handler may still be running it.
     Cancelled,
-    /// The request was cancelled, and its slot can be reused.
+    /// The request was cancelled, and it no longer needs to count towards the in-flight limit.
     Releasable,
 }
 
 /// Storage for one in-flight request. It is reused after the request completes.
 struct RequestSlot<T: Handled, C> {
-    /// A `Recipient` that only this slot uses. Even when an actix mailbox is full, it accepts one message
-    /// from each `Recipient` that has no message queued. If the slots shared one `Recipient`, it would have
-    /// to be cloned for most messages.
+    /// A clone of the actor's `Recipient` that only this slot uses. Even when an actix mailbox is full, it
+    /// accepts one message from each `Recipient` that has no message queued. If the slots shared one
+    /// `Recipient`, it would have to be cloned for most messages.
     to: Recipient<T>,
     state: SlotState,
     request: Pin<Box<Option<RecipientRequest<T>>>>,
@@ -323,8 +323,8 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.state != SlotState::Pending)
     }
 
-    /// Returns whether any request so far has had a deadline. If so, the caller must poll the task that
-    /// cancels expired requests.
+    /// Returns whether any request so far has had a deadline. If so, the owner of this window must poll the
+    /// task that cancels expired requests.
     pub(super) fn has_deadlines(&self) -> bool {
         self.has_deadlines
     }

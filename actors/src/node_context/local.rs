@@ -37,7 +37,8 @@ pub(crate) struct NodeLocal {
     pub(crate) held_packets: RefCell<HeldPackets>,
     pub(crate) rng: RefCell<Xoshiro256PlusPlus>,
     pub(crate) supervisor: OnceCell<Supervisor>,
-    /// The number of tasks that forward events to subscribers.
+    /// The number of running tasks that forward events or messages to the application's subscribers and
+    /// handlers.
     pub(crate) pumps: Rc<Latest<usize>>,
     /// The gossip queue that BroadcastQueue manages. Outgoing packets piggyback messages from this queue.
     pub(crate) gossip: RefCell<Gossip<QueuedBroadcast>>,
@@ -102,7 +103,7 @@ impl NodeLocal {
         }
     }
 
-    /// Returns this node's instance number, which changes with each start.
+    /// Returns this node's instance number, which changes each time the node starts or rejoins the cluster.
     pub(crate) fn run(&self) -> u64 {
         self.view.borrow().local().id.run()
     }
@@ -127,8 +128,8 @@ impl NodeLocal {
         self.spawn(name, Restarts::new(&self.core, name).run_task(task));
     }
 
-    /// Spawns a task that forwards events to a subscriber. The task may briefly outlive the node to deliver
-    /// the last events.
+    /// Spawns a task that forwards events or messages to a subscriber or handler. The task may briefly
+    /// outlive the node to finish delivering them.
     ///
     /// The future is boxed to avoid monomorphizing the runtime's task code for each event type.
     pub(crate) fn spawn_pump(&self, pump: Pin<Box<dyn Future<Output = ()>>>) {

@@ -31,8 +31,8 @@ pub(crate) struct NodeShared {
     pub(crate) broadcasts: Arc<()>,
     /// The node's encryption keys, cluster labels and encryption mode.
     pub(crate) credentials: Credentials,
-    /// Dead members that are not in this node's membership table. Peers reported them the last time that this
-    /// node asked for their lists of dead members.
+    /// Dead members that peers know about but that are not in this node's membership table. The list is
+    /// refreshed whenever this node asks its peers for their dead members.
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
     /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
@@ -143,8 +143,8 @@ impl NodeShared {
         Ok(link)
     }
 
-    /// Returns the maximum size of a datagram message, in bytes. Not every network path can carry a datagram
-    /// of this size.
+    /// Returns the maximum size of a message that is sent in a single datagram, in bytes. Not every network
+    /// path can carry a datagram of this size.
     pub(crate) fn longest_datagram(&self) -> usize {
         self.max_broadcast.load(Relaxed) + self.config.udp_buffer_size - self.config.packet_size()
     }

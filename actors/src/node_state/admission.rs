@@ -33,9 +33,9 @@ impl NodeState {
         });
     }
 
-    /// Applies an update about a member. An update that introduces a new member is deferred until the
-    /// application admits that member. The exception is `admitted`, a node that the application has already
-    /// admitted. If `quiet` is true, the update is not gossiped.
+    /// Applies a membership update. If the application controls admission, an update that introduces a new
+    /// member is deferred until the application admits that member. `admitted` names a node that has already
+    /// been admitted, so its update is not deferred. If `quiet` is true, a member's join is not gossiped.
     pub(super) fn apply(&self, update: Remembered, quiet: bool, admitted: Option<&NodeId>, now: Instant) {
         if update.state == MemberState::Dead {
             self.report_own_death(&update.alive.id, update.alive.incarnation, None);

@@ -26,8 +26,8 @@ pub(super) struct Merging {
     /// The reason for the push/pull and its duration in milliseconds. `None` if the peer initiated the
     /// push/pull.
     why: Option<(PushPull, u32)>,
-    /// The member count, the digest of live members, and the version of the local membership table, all
-    /// recorded before the merge.
+    /// A snapshot of the local membership table from before the merge: its member count, its digest of live
+    /// members, and its version.
     before: (usize, u32, u64),
     reply: Option<Reply<Result<NodeId, Refusal>>>,
 }
@@ -108,8 +108,8 @@ impl NodeState {
                 push_pull::admit_name(&state.members, &sender.alive)?;
             }
         }
-        // If the wire protocol has no instances, a dialling peer's state may contain an outdated record of
-        // this node.
+        // If the wire protocol has no instance IDs, the state from a dialling peer may contain an outdated
+        // record of this node.
         if self.node.config.wire.has_instances() || why == Some(PushPull::Join) {
             push_pull::admit_state(state.members.local(), peer)?;
         }
@@ -121,7 +121,7 @@ impl NodeState {
         Err(Refusal::Vetoed("too many states are waiting to be merged".into()))
     }
 
-    /// Merges one batch of member records from the queued states.
+    /// Merges one batch of member records from the peers' membership states that are queued for merging.
     pub(super) fn merge_some(&self, now: Instant) {
         self.source.set(UpdateSource::State);
         let (mut left, mut learned) = (MERGED_PER_TURN, 0);

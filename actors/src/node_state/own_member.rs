@@ -80,13 +80,13 @@ impl NodeState {
         node.joining.forgotten.notify_one();
     }
 
-    /// Rejoins as a new instance, if the node has left.
+    /// Rejoins the cluster under a new instance ID, if this node has left.
     pub(super) fn rejoin(&self, now: Instant) {
         self.node.command(ToTransport::FormerRun(self.state.borrow().members.local().id.run()));
         if let Ok(decision) = self.decide(|members, rng| members.rejoin(now, rng)) {
             self.carry_out(decision, now);
         }
-        // Publish immediately, because all later messages must carry the new instance.
+        // Publish immediately, because all later messages must carry the new instance ID.
         self.publish();
     }
 

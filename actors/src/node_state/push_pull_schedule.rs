@@ -19,7 +19,7 @@ use crate::metrics::up;
 use super::{MembershipState, NodeState};
 
 /// Maximum number of follow-up push/pulls that a node performs after joining, to discover nodes that joined
-/// at the same time. Once a follow-up finds no new members, only one more follow-up is performed.
+/// at the same time. If a follow-up finds no new members, the node performs at most one more.
 const MAX_FOLLOW_UPS: u32 = 8;
 
 /// An early push/pull is triggered once this many suspected or dead members have become alive again. This
@@ -34,7 +34,7 @@ const MIN_FOLLOW_UP_ROUNDS: f64 = 1.0;
 /// is delayed by this many rounds, it finds only the updates that gossip missed.
 const SETTLE_ROUNDS: f64 = 10.0;
 
-/// Number of membership changes in one push/pull at which this node speeds up its catch-up push/pulls.
+/// Threshold for speeding up catch-up push/pulls, as a number of membership changes in one push/pull.
 ///
 /// Catch-up push/pulls run while gossip has a backlog. If a push/pull produces this many changes, the delay
 /// before the next one is multiplied by [`FAST_CATCH_UP_FACTOR`]. Speed matters because this node must learn

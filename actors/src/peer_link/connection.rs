@@ -77,8 +77,8 @@ pub(super) trait LinkEnd {
         false
     }
 
-    /// Called when nothing has been received for [`KEEPALIVE_INTERVAL`]. `silences` counts the consecutive silent
-    /// intervals.
+    /// Called when nothing has been received for [`KEEPALIVE_INTERVAL`]. `silences` is the number of
+    /// consecutive intervals without incoming data.
     fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError>;
 }
 

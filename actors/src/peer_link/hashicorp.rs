@@ -37,7 +37,7 @@ pub(super) async fn run(
     let mut connection = Some(connection);
     loop {
         link.purge(node, now());
-        // An idle link releases its permit for other links.
+        // Close an idle link, so that it no longer counts towards `max_links`.
         if timeout(IDLE_TIMEOUT, link.waits(carrier)).await.is_err() || link.is_ended() {
             return Err(StreamError::Unserved);
         }

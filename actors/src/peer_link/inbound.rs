@@ -108,7 +108,7 @@ pub(crate) struct Inbounds {
 
 impl Inbounds {
     /// Returns the receive-side state of the link from a peer, creating the state if necessary. Returns
-    /// `None` if the limit on the number of inbound links has been reached.
+    /// `None` if the limit on the number of inbound links has been reached and no idle link can be evicted.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Rc<Inbound>> {
         let mut all = self.all.borrow_mut();
         // The sender keeps its state for one `link_window`, so two windows are enough here.
@@ -229,8 +229,8 @@ impl AnswerBox {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prepares the response queue for a new connection. `hello` states which responses the peer has already
-    /// received, and the maximum response size that it accepts.
+    /// Prepares the response queue for a new connection. `hello`, the peer's handshake message, states which
+    /// responses the peer has already received and the maximum response size that the peer accepts.
     pub(super) fn begin(&self, hello: &Hello) -> Result<(), InvalidAck> {
         let mut now = self.lock();
         let next = hello.answers;

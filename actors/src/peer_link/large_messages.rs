@@ -93,8 +93,9 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// The next message to send on the bulk connection. The tuple contains the sequence number, kind and payload,
-/// followed by an optional type description to send first and an optional trace context.
+/// The next message to send on the bulk connection. The tuple contains the message's sequence number, kind
+/// and payload. The last two elements are an optional schema frame and an optional trace context, which are
+/// sent before the message.
 type NextMessage = (u64, MessageKind, Bytes, Option<Vec<u8>>, Option<TraceContext>);
 
 /// Takes the next message. If the queue is empty, `waker` is woken when a message is queued.

@@ -83,8 +83,8 @@ struct Loopback<'a> {
     answers: Arc<LoopbackAnswers>,
     /// The receive-side state, which the link's main and bulk connections share.
     inbound: Rc<Inbound>,
-    /// The message types that the sending side of the loopback link has described. The receiving side tracks
-    /// these types separately.
+    /// The message types whose schemas the sending side of the loopback link has sent. The receiving side
+    /// tracks these types separately.
     sent: RefCell<SentTypes>,
     types: ReceivedTypes,
 }

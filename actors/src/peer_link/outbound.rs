@@ -31,7 +31,7 @@ use crate::send_queues::link::types::SentTypes;
 use crate::streams::{FramedStream, StreamError, count, dial};
 
 /// Maximum size of the peer's reply in the link handshake (the welcome), in bytes. The limit is large because
-/// the reply lists the messages that the peer has rejected, for two priority classes.
+/// the reply lists the sequence numbers of the messages that the peer has rejected.
 const MAX_WELCOME: usize = 256 * 1024;
 
 /// Number of unacknowledged answers that triggers an immediate acknowledgement. The peer buffers answers

@@ -30,7 +30,7 @@ pub(crate) fn poll_first<A>(
     Poll::Pending
 }
 
-/// The result of a handler, or the reason why there is none.
+/// The result that a handler returned for a request, or the reason why no result can be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HandlerResult {
     /// The handler's encoded result.
