@@ -35,7 +35,7 @@ const DEATH_STEP: u64 = 1000;
 const MINORITY_PENALTY: u64 = 1000;
 const FIRST_MINORITY_PENALTY: u64 = 1 << 40;
 
-/// The maximum difference between the end times that two nodes record for the same claim.
+/// The maximum amount by which two nodes are assumed to disagree about the time at which a claim ended.
 pub(crate) const END_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// The maximum number of ended claims to remember. Each is remembered for at most `RETENTION`.
@@ -85,8 +85,8 @@ pub(crate) struct ReachabilityChange {
     /// The estimated start of a partition: the last time that any of the suspected or dead members responded
     /// to this node. Set only if this membership change leaves fewer than half of the members reachable.
     pub(crate) partitioned_since: Option<Instant>,
-    /// Set if a suspected or dead member is alive again. Holds the time at which that member was first
-    /// suspected or declared dead.
+    /// When a member that is alive again was first suspected or declared dead. `None` if this membership
+    /// change did not revive a member.
     pub(crate) returned: Option<Instant>,
 }
 
@@ -192,10 +192,10 @@ impl Reachability {
         (if self.has_half() && self.is_in_touch(last) { majority } else { minority }, minority)
     }
 
-    /// Returns whether this node still appears to have contact with its peers. The test is whether any peer
-    /// has responded since the node that held the previous claim (`last`) became unresponsive. If there are
-    /// peers and none has responded, this node is partitioned, even though its membership view does not show
-    /// that yet.
+    /// Returns whether any peer has responded since the node that held the previous claim (`last`) became
+    /// unresponsive. If no peer has, this node is partitioned, even though its membership view does not show
+    /// that yet. Always returns `true` if there are at most two members, or if it is not known when that node
+    /// became unresponsive.
     fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
         let unresponsive_since = last.and_then(|last| last.unresponsive_since);
         self.members <= 2

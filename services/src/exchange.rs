@@ -45,7 +45,7 @@ const STARTUP_TICKS: u32 = 12;
 /// the entries itself.
 const ANNOUNCE_TICKS: u32 = 3;
 
-/// The timeout for a request to a peer.
+/// The timeout for a registry replication request to a peer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A broadcast of changes to the sender's registry entries. The first change has version `first`.
@@ -182,10 +182,10 @@ pub(crate) struct Exchange {
     pulling: bool,
     catching_up: bool,
     ticks: u32,
-    /// The number of consecutive ticks in which at least one member had not yet announced its registry
-    /// entries.
+    /// The number of consecutive ticks in which the local copy of at least one member's registry entries was
+    /// not yet confirmed as up to date.
     unconfirmed_ticks: u32,
-    /// The total number of messages that the links to peers had dropped, as of the last check.
+    /// The total number of messages that the links to peers had dropped when the counter was last read.
     undelivered: u64,
     /// Set when a suspected or dead member is alive again. Holds that member and the time at which contact
     /// was lost (the earliest time, if several members have returned). On the next tick, this node asks the
@@ -283,8 +283,8 @@ impl Exchange {
         }
     }
 
-    /// Records whether this node has received the registry entries of all peers, and wakes the tasks that are
-    /// waiting for those entries.
+    /// Records whether this node has received the registry entries of all peers. When the flag changes to
+    /// `true`, wakes the tasks that are waiting for those entries.
     fn complete(&self, is_complete: bool) {
         let Some(inner) = self.inner.upgrade() else { return };
         if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)

@@ -31,7 +31,7 @@ pub(crate) struct Inner {
     pub(crate) changed: Notify,
     /// Whether [`Services::start`](crate::Services::start) may return.
     pub(crate) started_up: watch::Sender<bool>,
-    /// Whether this node has received the entries of its peers, or has stopped.
+    /// Set to `true` when this node has received the registry entries of its peers, or when the node stops.
     pub(crate) complete: watch::Sender<bool>,
     /// The hubs of the topics that have local subscribers. Lock order: `hubs` before `state`.
     pub(crate) hubs: Mutex<Hubs>,
@@ -39,7 +39,7 @@ pub(crate) struct Inner {
     pub(crate) types: Mutex<BTreeMap<&'static str, MessageType>>,
     pub(crate) turn: AtomicUsize,
     pub(crate) stopped: StoppedActors,
-    /// Whether this node may have missed changes while it had no contact with its peers.
+    /// Whether this node may have missed registry changes while it had no contact with its peers.
     pub(crate) behind: AtomicBool,
     /// The wakers of jobs that are paused until this node has caught up with its peers. Each tick wakes the
     /// jobs so that they check again.
@@ -211,7 +211,7 @@ impl Inner {
         }
     }
 
-    /// Waits until an entry ends.
+    /// Waits until a registry entry is removed, and returns the reason.
     pub(crate) fn ended(&self, entry: &Arc<Entry>) -> impl Future<Output = Ended> + Send + use<> {
         let mut state = self.write();
         let known = entry.ended.get().copied();

@@ -145,8 +145,8 @@ pub(crate) struct Leave {
     node: NodeId,
     /// The time at which the leaving node stops waiting for its jobs to finish.
     pub(crate) deadline: Instant,
-    /// If the node is still running as the same instance at this time, its graceful leave is assumed to have
-    /// been cancelled.
+    /// The time after which the graceful leave is assumed to have been cancelled, if the node is still
+    /// running with the same instance ID.
     cancelled_at: Instant,
 }
 
@@ -162,7 +162,7 @@ pub(crate) struct Jobs {
     /// Tracks the running jobs, each of which holds a receiver. A graceful leave waits until all receivers
     /// are dropped.
     pub(crate) running: watch::Sender<()>,
-    /// The names of the scheduled jobs.
+    /// The names of the jobs that are scheduled on this node.
     scheduled: Mutex<BTreeSet<Arc<str>>>,
 }
 

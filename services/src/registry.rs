@@ -53,7 +53,8 @@ struct NodeEntries {
     /// this flag.
     unreachable: Arc<AtomicBool>,
     version: u64,
-    /// The highest version of this node's entries that the node or any peer has announced.
+    /// The highest version of the described node's entries that has been announced, by that node or by any
+    /// peer.
     announced: u64,
     covered: Option<u64>,
     /// Whether this copy of the node's entries has been confirmed as up to date since the node last joined or
@@ -139,7 +140,8 @@ impl Registry {
         copy.is_some_and(|copy| copy.present && copy.covered.is_none() && copy.version >= number)
     }
 
-    /// Applies a change to this node's own registry entries, and gives the change the next version number.
+    /// Applies a change to the local node's own registry entries, and assigns the next version number to the
+    /// change.
     pub(crate) fn change_own(&mut self, own: &NodeId, change: Change, events: &mut Vec<Event>) {
         self.change(own, change, events);
         let copy = self.nodes.entry(own.clone()).or_default();
@@ -269,7 +271,7 @@ impl Registry {
         true
     }
 
-    /// Replaces an ended entry with a new entry for the same actor.
+    /// Replaces a registry entry that has ended with a new, live entry for the same actor.
     fn recreate(&mut self, entry: &Entry) -> Arc<Entry> {
         let new = Arc::new(entry.renewed(&entry.node));
         if let Some(copy) = self.nodes.get_mut(&entry.node) {

@@ -24,7 +24,7 @@ use crate::service::{Choice, Service};
 /// The capacity of the relay's mailbox. `Recipient::do_send` ignores this limit.
 const MAILBOX_CAPACITY: usize = 1024;
 
-/// The minimum time between two warnings about lost messages with the same kind of failure.
+/// The minimum time between two warnings about lost messages in the same failure category.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the relay on the node's thread. The relay stops when its last address is dropped.
@@ -158,13 +158,13 @@ fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losse
 }
 
 /// Logs the messages that a `Recipient` fails to deliver, because a `Recipient` cannot return the reason to
-/// the sender. The first failure of each kind is logged immediately. After that, at most one line per minute
-/// is logged, with the number of suppressed failures.
+/// the sender. The first failure in each category is logged immediately. After that, each category is logged
+/// at most once per minute, with the number of suppressed failures.
 struct Losses {
     node: NodeId,
     name: Box<str>,
     kind: &'static str,
-    /// For each kind of failure, when it was last logged and how many messages have been lost since then.
+    /// For each failure category, the time of its last log line and the number of messages lost since then.
     last: Mutex<BTreeMap<&'static str, (Instant, u64)>>,
 }
 

@@ -50,7 +50,7 @@ impl<M> fmt::Debug for Service<M> {
     }
 }
 
-/// A guard that counts a request as in flight.
+/// A guard that keeps a request included in the target actor's in-flight count until the guard is dropped.
 struct InFlightGuard(Arc<Entry>);
 
 impl InFlightGuard {

@@ -45,7 +45,7 @@ static RUNNING: Mutex<Vec<(WeakCluster, Weak<Inner>)>> = Mutex::new(Vec::new());
 #[derive(Clone)]
 pub struct Services {
     pub(crate) inner: Arc<Inner>,
-    /// Whether claims require this node to reach a quorum of the members.
+    /// Whether claims made through this handle require this node to reach a quorum of the members.
     pub(crate) needs_majority: bool,
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct RegistrationState {
 }
 
 impl RegistrationState {
-    /// Records why the registration ended. Later reasons are ignored.
+    /// Records why the registration ended. Only the first call has an effect.
     pub(crate) fn end(&self, why: Ended) {
         self.ended.send_if_modified(|ended| ended.is_none() && ended.replace(why).is_none());
     }
@@ -105,14 +105,15 @@ pub(crate) struct State {
     pub(crate) closed: bool,
     pub(crate) reachability: Reachability,
     pub(crate) ended_claims: EndedClaims,
-    /// A notifier for each claimed name. It wakes the name's standbys when the claim or the set of standbys
-    /// changes.
+    /// A notifier for each name that local standbys are waiting to claim. It wakes those standbys when the
+    /// name's claim or its set of standbys changes.
     claim_notifier: BTreeMap<ClaimKey, Arc<Notify>>,
     /// A channel for each named group of keyed actors. It notifies the group's local hosts and callers when
     /// the group's set of hosts changes.
     host_changes: BTreeMap<Arc<str>, watch::Sender<()>>,
     pub(crate) watchers: Watchers,
-    /// The tasks that are waiting for an entry to end.
+    /// The channels that notify waiting tasks when a registry entry ends, keyed by the entry's node and
+    /// registration number.
     pub(crate) ends: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
     pub(crate) publishers: Publishers,
     /// Round-trip times to other nodes.
@@ -175,8 +176,8 @@ impl State {
         (result, removed)
     }
 
-    /// Waits until a registry entry ends, and returns the reason. If the entry has already ended, the caller
-    /// passes that reason as `known`.
+    /// Waits until a registry entry ends, and returns the reason. If the entry has already ended, `known`
+    /// must hold the reason, which is then returned immediately.
     pub(crate) fn end_of(
         &mut self,
         entry: (NodeId, u64),
@@ -288,12 +289,13 @@ impl State {
         self.claim_notifier.get(key).iter().for_each(|notifier| notifier.notify_waiters());
     }
 
-    /// Wakes all standbys. Called once this node has received the registry entries of its peers.
+    /// Wakes all local standbys. Called once this node has received the registry entries of its peers.
     pub(crate) fn notify_all_claimants(&self) {
         self.claim_notifier.values().for_each(|notifier| notifier.notify_waiters());
     }
 
-    /// Drops expired and unused data.
+    /// Drops expired registry entries and ended claims, unused notifiers and publishers, and the measurements
+    /// of nodes that the registry no longer knows.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.registry.forget(at);
         self.ended_claims.forget(at);

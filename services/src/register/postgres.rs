@@ -155,8 +155,8 @@ impl Register for PostgresRegister {
     }
 }
 
-/// Prints no part of the connection string, because fragments of an unescaped password can be parsed as other
-/// fields.
+/// Omits the connection string entirely, because parts of an unescaped password can be parsed as other
+/// fields, such as the host.
 impl fmt::Debug for PostgresRegister {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresRegister").finish_non_exhaustive()

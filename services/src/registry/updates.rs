@@ -22,7 +22,7 @@ use crate::entry::Record;
 /// in less than a millisecond, and is within the limits of any node.
 const MAX_PAGE_BYTES: usize = 32 << 10;
 
-/// The size of a change in bytes, excluding its strings.
+/// The estimated size of one registry change in bytes, excluding its strings.
 const CHANGE_OVERHEAD: usize = 24;
 
 /// The base limit on the number of nodes whose registry entries are stored, whether or not they are members.
@@ -263,7 +263,7 @@ impl Registry {
         self.present_nodes().count()
     }
 
-    /// Returns this node's own registry changes from version `from` onwards, together with `from`. If there
+    /// Returns `from` and one page of this node's own registry changes, starting at version `from`. If there
     /// are no such changes, or the change log does not reach back that far, returns the next unused version
     /// and an empty list.
     pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {

@@ -86,8 +86,8 @@ impl Input {
     }
 }
 
-/// Removes surrounding quotes. The closing quote is optional, because stripping a comment inside the quotes
-/// also removes it.
+/// Removes surrounding quotes. The closing quote is optional, because it may already have been stripped as
+/// part of a trailing `#` comment.
 fn unquote(text: &str) -> &str {
     text.strip_prefix(QUOTES).map_or(text, |inner| inner.strip_suffix(QUOTES).unwrap_or(inner)).trim()
 }

@@ -15,7 +15,7 @@ use crate::schedule::Schedule;
 use crate::state::now;
 
 /// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
-/// bound. The bounds apply to the delay before an allowance for the job's running time is added.
+/// bound. Twice the duration of the job's last successful run is added after the bounds are applied.
 const MIN_ALLOWANCE: Millis = MINUTE;
 const MAX_ALLOWANCE: Millis = 15 * MINUTE;
 

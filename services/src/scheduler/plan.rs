@@ -8,7 +8,7 @@ use crate::schedule::Schedule;
 /// treated as downtime, unless the job is running.
 const MAX_HAND_OVER: Millis = MINUTE;
 
-/// The grace period for a new replica to start after a handoff of the job has begun. If the replica starts
+/// How long after the start of a job's handoff a new replica may schedule the job. If the replica does so
 /// within this time, as in a quick redeploy, the gap is not treated as downtime.
 const START_SLACK: Millis = 5 * SECOND;
 
@@ -62,7 +62,7 @@ impl SkipReason {
     }
 }
 
-/// A range of a job's occurrences that are skipped. The job is never completed for these occurrences.
+/// A range of a job's occurrences that are skipped and will never be completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Skip {
     pub(super) reason: SkipReason,
@@ -97,7 +97,8 @@ pub(super) enum Step {
     ChangeSchedule(Millis),
 }
 
-/// The schedule stored in the job's record, and whether this replica is configured with a different schedule.
+/// The schedule stored in the job's record, plus a flag that is set if this replica is configured with a
+/// different schedule.
 #[derive(Clone, Copy)]
 pub(super) struct InForce<'s> {
     pub(super) schedule: &'s Schedule,
@@ -135,7 +136,8 @@ fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule) -> Option<Skip
     Some(Skip { reason: SkipReason::Downtime, count: schedule.count(after, until), first, last })
 }
 
-/// Plans another run of an unfinished occurrence.
+/// Plans the next step for an occurrence whose last run failed or was interrupted: wait, retry, or skip the
+/// occurrence.
 fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Step {
     let (occurrence, now) = (latest.time, times.now);
     let (due, deadline) = match latest.failures {

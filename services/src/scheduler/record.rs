@@ -99,7 +99,9 @@ impl Occurrence {
         Self { time, state, attempts: 0, failures: 0, ended: 0, duration: 0, spans_downtime: false }
     }
 
-    /// Orders occurrences by time, and then by how far they have progressed.
+    /// Returns a sort key that orders occurrences by time, and then by execution progress. A completed
+    /// occurrence ranks highest, followed by a skipped one. Other occurrences are ordered by their number of
+    /// attempts.
     fn progress(self) -> impl Ord {
         let Self { time, state, attempts, .. } = self;
         (time, state == State::Completed, state == State::Skipped, attempts, state == State::Unfinished)
@@ -128,7 +130,7 @@ impl Record {
     /// Merges the job records written by several replicas.
     ///
     /// A replica that cannot reach any existing copy of the record creates a new record. If the new record
-    /// has progressed further than an older record, the period that neither record covers is stored as a gap.
+    /// wins the merge against an older record, the period that neither record covers is stored as a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
         let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;
         let after = records.iter().filter(|record| record.created < until).map(Self::handled_until).max();
@@ -137,8 +139,9 @@ impl Record {
         Some(Self { gap: gap.or(merged.gap), ..merged })
     }
 
-    /// Merges two records, preferring the one whose latest occurrence has progressed further. The times at
-    /// which the records were written are ignored.
+    /// Merges two job records. The record with the later occurrence wins. If both have the same occurrence,
+    /// the record with the more advanced execution state wins. The times at which the records were written
+    /// are ignored.
     pub(super) fn merge(self, other: Self) -> Self {
         let (created, last_success, term) = (
             self.created.min(other.created),
@@ -215,14 +218,14 @@ impl Record {
         self.handled_until().saturating_sub(now) > MAX_CLOCK_SKEW
     }
 
-    /// Returns a copy of this record with its timestamps rewound to `now`, for use when they are in the
-    /// future. Returns `None` if the local clock is more likely to be wrong than the record, because
+    /// Returns a copy of this record with its timestamps rewound to `now`. Used when the timestamps are in
+    /// the future. Returns `None` if the local clock is more likely to be wrong than the record, because
     /// rewinding would then repeat occurrences.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
         if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
             return Some(self.undo(jump));
         }
-        // If `now` is after the record's creation, the record may have real runs for this time, so a late
+        // If `now` is after the record's creation, the job may really have run at this time, so a slow local
         // clock is the more likely cause.
         let max_lateness = if now < self.created { DAY } else { 30 * DAY };
         (self.handled_until().saturating_sub(now) > max_lateness).then(|| {

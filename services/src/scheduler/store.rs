@@ -57,8 +57,9 @@ impl Store {
         }
     }
 
-    /// Saves a job record that shows more progress than the stored record. Returns `false` if another replica
-    /// has written the record since `version` was read. The call can safely be retried after an error.
+    /// Saves a job record that supersedes the stored record. Returns `false` if the record is stored in a
+    /// register and another replica has written it since `version` was read. The call can safely be retried
+    /// after an error.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.save(record).await.map(|()| true).map_err(|error| error.to_string()),
@@ -84,7 +85,8 @@ impl Store {
         }
     }
 
-    /// Frees this replica's copy of the record.
+    /// Closes the shared map that holds this replica's copy of the job's record. Does nothing if the record
+    /// is stored in a register.
     pub(super) async fn close(&self) {
         if let Self::Map(map) = self {
             map.close().await;

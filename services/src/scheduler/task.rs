@@ -33,14 +33,14 @@ pub(super) const MAX_JOBS: usize = 200;
 /// The initial and maximum backoff before the task restarts after a failure.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 
-/// The initial and maximum time for which this replica stops competing for a job after detecting clock skew,
-/// that is, a job record that is ahead of the local clock. The pause lets a replica with a different clock
-/// take over the job.
+/// The initial and maximum time for which this replica stops competing for a job after it detects clock skew.
+/// Clock skew is detected when the job's record is far ahead of the local clock. The pause lets a replica
+/// with a different clock take over the job.
 const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
-/// The time limit for concluding that no other replica can run the job. It applies after this replica has
-/// given up the job because of clock skew. If the replica wins the job back within this time of becoming a
-/// standby again, it assumes that it is the only candidate.
+/// The time limit for concluding that no other replica can run the job. After giving up the job because of
+/// clock skew, this replica pauses and then becomes a standby again. If it then wins the job back within this
+/// time, it assumes that it is the only candidate.
 const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum time reserved at the end of a graceful leave for saving the job's record and giving up
@@ -121,7 +121,7 @@ struct Task {
     unscheduled: StopSignal,
 }
 
-/// The reason why the task must restart or end.
+/// The reason why a scheduled job's task must restart or end.
 enum Fault {
     NodeStopped,
     Other(String),

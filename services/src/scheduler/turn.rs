@@ -115,8 +115,9 @@ impl<'j> Turn<'j> {
         Ok(None)
     }
 
-    /// Returns the timestamps that planning needs. Past timestamps are computed backwards from the current
-    /// wall-clock time, so that they stay consistent after the clock is adjusted.
+    /// Returns the timestamps that the scheduler needs to plan the next step. Past timestamps are computed
+    /// backwards from the current wall-clock time, so that they remain comparable with it after the clock is
+    /// adjusted.
     fn times(&self) -> Result<Times, Stopped> {
         let wall_clock = self.job.now()?;
         let at = |instant| wall_clock.saturating_sub(millis(now().saturating_duration_since(instant)));

@@ -27,8 +27,8 @@ pub(super) struct Confirmations {
 
 impl Confirmations {
     /// Flushes the session writes repeatedly until each replica has confirmed them, has left or is
-    /// unreachable. A single flush is not enough when a replica has just crashed or is leaving. The flush
-    /// reports such a replica as missing until the membership view is updated.
+    /// unreachable. A single flush is not enough, because a flush reports a replica that has just crashed or
+    /// is leaving as missing until the membership view is updated.
     pub(super) async fn wait(
         &self,
         node: &Cluster,

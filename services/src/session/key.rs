@@ -14,8 +14,8 @@ use std::ops::Range;
 use actix_session::storage::{SessionKey, generate_session_key};
 use sha2::{Digest, Sha256};
 
-/// The prefix of every session key that this store issues. Without it, part of a key from another store could
-/// be misread as a creation time.
+/// The prefix of every session key that this store issues. Without the prefix, part of a key from another
+/// store could be misread as a creation time.
 const MARKER: &str = "m1";
 
 const LINEAGE_LEN: usize = 20;

@@ -30,8 +30,9 @@ pub struct ClusterSessionStore {
     options: Arc<SessionOptions>,
     sessions: Records,
     revoked: SharedSet<Revocation>,
-    /// Tracks the last deletion to detect session renewals. Set only in the clone that the middleware uses.
-    /// For any other caller, a `save` after a `delete` is an unrelated login.
+    /// Tracks the most recently deleted session, to detect session renewals. Set only in the clone of the
+    /// store that the middleware uses. In other clones, a `save` after a `delete` is treated as an unrelated
+    /// login.
     deletion: Option<Arc<PendingDeletion>>,
     cookie_key: Arc<CookieKey>,
     confirmations: Arc<Confirmations>,
@@ -125,7 +126,8 @@ impl ClusterSessionStore {
         id.created.saturating_add(microseconds(self.options.max_lifetime))
     }
 
-    /// Returns the session that `key` identifies, unless the session has expired or ended.
+    /// Returns the session that `key` identifies, unless the session has expired, was deleted or has reached
+    /// its maximum lifetime.
     fn find(&self, key: &SessionKey) -> Option<(SessionId, Record)> {
         let (id, record) = (SessionId::of(key)?, Record::read(&self.sessions, key::hash(key))?);
         (now(&self.node) < record.expires && !self.has_ended(&id)).then_some((id, record))
@@ -160,7 +162,8 @@ impl ClusterSessionStore {
         if ttl.is_zero() {
             return 0;
         }
-        // The limit is stored, because a deploy may raise the maximum lifetime after a revocation has expired.
+        // The expiry is capped at the maximum lifetime here, because a deploy may raise that lifetime after a
+        // revocation has expired.
         now(&self.node).saturating_add(microseconds(ttl)).min(self.end_of_life(id))
     }
 
@@ -176,7 +179,8 @@ impl ClusterSessionStore {
 
     /// Writes the state of a session, and returns the session key that the client should use. The given `key`
     /// is returned if it is still valid. A new key is issued if `key` is missing or has expired. If the
-    /// session has ended, nothing is written and any given key is returned unchanged.
+    /// session was deleted or has reached its maximum lifetime, nothing is written and any given key is
+    /// returned unchanged.
     async fn store(
         &self,
         id: SessionId,
@@ -209,7 +213,8 @@ impl ClusterSessionStore {
         self.wait_until_synced().await?;
         let Some((id, record)) = self.find(key) else { return Ok(()) };
         let (now, expires) = (now(&self.node), self.expiry(&id, ttl));
-        // Most requests need not wait, because the session stays valid on all replicas while the extension travels.
+        // Most requests need not wait, because the session stays valid on all replicas while the extension is
+        // being replicated.
         let is_urgent = expires < record.expires
             || record.expires.saturating_sub(now) < microseconds(self.options.timeout);
         let is_longer = expires >= record.expires;

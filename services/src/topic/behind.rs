@@ -89,7 +89,7 @@ impl CatchUpTask {
     }
 
     /// Asks the hub's node how long the hub has been open, and determines the first message to replay.
-    /// Returns `false` if the node does not respond.
+    /// Returns `false` if the request fails or the hub has been removed.
     async fn begin(&self, node: &WeakCluster) -> bool {
         let (publisher, (id, hub)) = (&self.0, &self.1);
         let (Some(peer), asked) = (node.upgrade().and_then(|node| node.peer(id)), Instant::now()) else {
@@ -126,7 +126,7 @@ impl CatchUpTask {
     }
 
     /// Replays the next batch of messages to the hub, and returns a future for the batch's delivery. Returns
-    /// `None` if the hub has caught up or is unreachable, or if a send queue is full.
+    /// `None` if the hub has caught up, if its node is no longer a member, or if a message cannot be queued.
     fn send_some(&self, node: &Cluster) -> Option<Sent> {
         let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
         let state = &mut *guard;

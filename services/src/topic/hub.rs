@@ -113,7 +113,7 @@ impl<M: Send + Sync + 'static> Subscribers<M> {
 /// Receives the messages of a topic on behalf of all local subscribers.
 struct Hub<M: Send + Sync + 'static> {
     subscribers: Arc<Subscribers<M>>,
-    /// The sequence state for each publishing node.
+    /// The state of the received sequence numbers, for each node that publishes to the topic.
     received: BTreeMap<NodeId, SequenceState>,
     services: Weak<Inner>,
 }
@@ -123,7 +123,7 @@ struct SequenceState {
     epoch: u64,
     next: u64,
     /// The first sequence number that this hub received from the publisher. The value is cleared once the
-    /// publisher has reported where its sequence for this hub was meant to start.
+    /// publisher has reported the first sequence number that the hub should have received.
     began: Option<u64>,
     pieces: Option<Pieces>,
 }

@@ -79,8 +79,8 @@ const SHARED_BUFFER_SIZE: usize = 16 << 10;
 /// messages into a shared buffer.
 const BUSY_THRESHOLD: u64 = 64;
 
-/// Encodes a message for sending, in pieces of at most `longest` bytes. A message that fits in one piece is
-/// written to `buffer`.
+/// Encodes a published message for sending, and splits it into pieces if it exceeds the link's size limit,
+/// `longest`. A message that fits in one piece is written to `buffer`.
 pub(super) fn publications(
     at: Position,
     message: &Bytes,

@@ -56,8 +56,8 @@ pub(super) struct CatchUpState {
     pub(super) next: Option<u64>,
     /// Whether a catch-up task is running.
     pub(super) has_task: bool,
-    /// The callers of `publish` whose messages are held back for this hub and who are waiting for the
-    /// delivery result. Each caller is paired with the sequence number of its message.
+    /// The channels that report delivery results to pending `publish` calls whose messages are held back for
+    /// this hub. Each channel is paired with the sequence number of its message.
     pub(super) waiting: VecDeque<(u64, oneshot::Sender<SentLater>)>,
 }
 
@@ -67,8 +67,8 @@ impl CatchUpState {
         Self { next: Some(next), ..Self::default() }
     }
 
-    /// Reports an error to the callers that are waiting for messages before sequence number `first`, because
-    /// those messages are no longer buffered.
+    /// Fails the pending `publish` calls whose messages have a sequence number below `first`, because those
+    /// messages are no longer buffered.
     pub(super) fn give_up(&mut self, first: u64) {
         while self.waiting.front().is_some_and(|(number, _)| *number < first)
             && let Some((_, caller)) = self.waiting.pop_front()
@@ -77,8 +77,8 @@ impl CatchUpState {
         }
     }
 
-    /// Passes the delivery futures for message `number`, one per piece, to the caller that published the
-    /// message.
+    /// Passes the delivery futures for the message with sequence number `number` to the `publish` call that
+    /// is waiting for them. There is one future per piece of the message.
     pub(super) fn report(&mut self, number: u64, sent: Vec<Sent>) {
         self.give_up(number);
         if self.waiting.front().is_some_and(|(waiting, _)| *waiting == number)
@@ -95,7 +95,7 @@ pub(super) struct Destination {
     pub(super) node: NodeId,
     /// The hub's registration number.
     pub(super) hub: u64,
-    /// The sequence number of the first message that is meant to be sent to this hub.
+    /// The sequence number of the first message that this hub should receive.
     pub(super) first: u64,
     /// The sequence number of the first message published after the hub opened.
     pub(super) live: u64,

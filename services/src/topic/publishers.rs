@@ -21,7 +21,8 @@ type EntryTopicKey = (Arc<str>, Arc<str>);
 #[derive(Default)]
 pub(crate) struct Publishers {
     all: BTreeMap<TopicKey, Arc<Publisher>>,
-    /// The number of publishers created so far.
+    /// The number of publishers created so far on this node. Each new publisher uses the incremented count as
+    /// its epoch.
     epoch: u64,
     /// The hubs of all nodes by topic, including topics to which this node has not published.
     hubs: BTreeMap<EntryTopicKey, Vec<Arc<Entry>>>,
@@ -29,7 +30,7 @@ pub(crate) struct Publishers {
     kept: Arc<AtomicUsize>,
     /// When a KIND mismatch was last logged.
     warned: Arc<Mutex<Option<Instant>>>,
-    /// The publishers that must send something to a new hub.
+    /// The publishers that need a call to `sync_hubs`, because a hub of their topic has opened or reappeared.
     pub(crate) due: Vec<Arc<Publisher>>,
 }
 
@@ -121,7 +122,7 @@ impl Publishers {
     }
 
     /// Discards the state of nodes that are no longer in the registry. Also discards the topics that have no
-    /// local handle and no subscribers.
+    /// local handle, no subscribers and no buffered messages, unless they are configured to retain messages.
     pub(crate) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
             let mut state = publisher.lock();

@@ -97,7 +97,7 @@ impl Recent {
         self.pieces.front().map(|piece| piece.number) < self.pieces.back().map(|piece| piece.number)
     }
 
-    /// Updates the size of this buffer, and the node's total.
+    /// Applies `change` to the byte count of this buffer, and adjusts the node's total by the same amount.
     fn count(&mut self, change: impl Fn(usize) -> usize) {
         let before = self.bytes;
         self.bytes = change(before);
@@ -132,7 +132,8 @@ impl Recent {
         }
     }
 
-    /// Drops messages that are too old.
+    /// Drops the messages that are older than `RETENTION`, except those that are retained for new
+    /// subscribers.
     pub(super) fn forget(&mut self, now: Instant) {
         let kept = self.pieces.back().map_or(0, |last| (last.number + 1).saturating_sub(self.keep));
         let is_old =

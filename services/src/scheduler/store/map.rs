@@ -22,7 +22,7 @@ use crate::state::now;
 /// nodes that hold the shared map, and saves it to the map's file.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a replica that takes over the job waits for unresponsive peers to send their copies of the
+/// How long a replica that takes over the job waits for unresponsive peers to send their copies of the job's
 /// record.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,7 +31,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_ROUND: Duration = Duration::from_millis(2500);
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The name and instance of the node that wrote a value.
+/// The name and instance ID of the node that wrote a copy of the job's record.
 type Writer = (String, u64);
 
 type Records = SharedMap<Writer, Json<Record>>;
