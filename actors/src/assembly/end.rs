@@ -39,13 +39,13 @@ pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state
     }
 }
 
-/// A guard that closes the node's queues, so that waiting callers and subscribers are notified regardless of
-/// why the node stops.
+/// A guard that closes the node's queues when it is dropped. This notifies waiting callers and subscribers,
+/// regardless of why the node stopped.
 pub(crate) struct CloseGuard {
     node: Arc<HandleNode>,
     delegates: Rc<RefCell<delegates::DelegatesState>>,
     handlers: Rc<Handlers>,
-    /// Whether the reason for the stop has been logged.
+    /// Whether the reason why the node stopped has already been logged.
     is_reason_logged: bool,
 }
 

@@ -34,9 +34,9 @@ const HOSTNAME: &str = "HOSTNAME";
 
 const PREFIX: &str = "MEMBERLIST_";
 
-/// The `MEMBERLIST_` environment variables (without that prefix) that are read outside this module, and that
-/// therefore cause no "unknown variable" warning. They hold the CLI's connection settings and the random seed
-/// for tests.
+/// The `MEMBERLIST_` environment variables that are read outside this module, listed without their prefix.
+/// They cause no "unknown variable" warning. They hold the CLI's connection settings and the random seed for
+/// tests.
 const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
 
 /// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes, and the limit protects
@@ -130,8 +130,8 @@ pub(super) fn name_variable(error: ConfigError) -> ConfigError {
     ConfigError::new(error.field, error.value, format!("{} (see {variable})", error.limit))
 }
 
-/// The state of parsing the environment: the variables that have not been read yet, and the errors found so
-/// far.
+/// A parser for environment variables. It holds the variables that have not been read yet, and the errors
+/// found so far.
 struct Variables {
     unread: BTreeMap<String, OsString>,
     problems: Vec<(&'static str, String)>,

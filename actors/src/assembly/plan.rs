@@ -134,8 +134,8 @@ impl StartPlan {
         Ok(())
     }
 
-    /// Checks that encryption is required if other hosts can reach this node. The check is skipped if the
-    /// application has explicitly allowed plaintext.
+    /// Returns an error if other hosts can reach this node and the node would accept unencrypted traffic. The
+    /// check is skipped if the application has explicitly allowed plaintext.
     fn check_encryption(&self, advertised: SocketAddr) -> Result<(), ConfigError> {
         // Other hosts can reach the node if either address is not loopback.
         let open = [advertised, self.bind].into_iter().find(|addr| !canonical(*addr).ip().is_loopback());
@@ -159,7 +159,8 @@ impl StartPlan {
         Ok(())
     }
 
-    /// Wraps the network for fault injection, so that the application under test needs no changes.
+    /// Wraps the node's network in a fault-injection layer, so that tests can inject faults without changing
+    /// the application.
     #[cfg(feature = "testing")]
     pub(crate) fn with_faults(mut self) -> Self {
         use crate::network::faulty::Faulty;

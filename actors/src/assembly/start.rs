@@ -179,7 +179,8 @@ pub(crate) async fn start(
     Ok(StartedNode(Some((handle, actor))))
 }
 
-/// Attaches the `Shared` values, and appends their actors' registrations to `registrations`.
+/// Attaches the builder's `Shared` values to the node. Returns `registrations`, extended with the
+/// registrations of the actors that replicate those values.
 fn share_values(
     shared: &Arc<HandleNode>,
     mut registrations: Vec<Registration>,
@@ -198,7 +199,8 @@ fn share_values(
     Ok(registrations)
 }
 
-/// Returns the advertised address. Logs how it was chosen, and warns if peers are unlikely to reach it.
+/// Returns the address that this node advertises to peers. Logs how the address was chosen, and warns if
+/// peers are unlikely to reach it.
 fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     let mut addr = advertised.addr;
     if addr.port() == 0 {

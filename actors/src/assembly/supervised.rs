@@ -36,7 +36,7 @@ use crate::transport::{Transport, TransportNode, TransportState};
 use crate::user_messages::broadcasts::SeenBroadcasts;
 use crate::user_messages::senders::Senders;
 
-/// The actor state that is created before the actors start.
+/// The state of the node's actors. It is created before the actors start, and survives their restarts.
 pub(super) struct ActorStates {
     pub(super) handle: Arc<HandleNode>,
     pub(super) membership: Rc<RefCell<MembershipState>>,
@@ -47,8 +47,8 @@ pub(super) struct ActorStates {
     pub(super) last_run: Option<u64>,
 }
 
-/// Starts the node's actors under a supervisor. When the supervisor restarts all actors, it follows the order
-/// in which they were started here. It stops them in reverse order.
+/// Starts the node's actors under a supervisor. The start order matters, because the supervisor restarts the
+/// actors in the same order and stops them in reverse order.
 pub(super) fn start_actors(
     node: &Rc<NodeLocal>,
     ActorStates { handle, membership, delegates, detector, handlers, last_run }: ActorStates,

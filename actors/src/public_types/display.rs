@@ -126,7 +126,7 @@ impl Display for JoinState {
 }
 
 /// Formats an explanation of why this node is unreachable. The text names the members that declared this node
-/// dead, and their evidence.
+/// dead, and gives the evidence for that decision.
 pub(crate) struct Unreachable<'a>(pub(crate) &'a Accusation);
 
 impl Display for Unreachable<'_> {

@@ -134,7 +134,7 @@ pub(crate) fn why(seed: &str, reason: &str) -> String {
     }
 }
 
-/// Formats the first few seeds and their errors, truncated to fit into a log line.
+/// Formats the first few failed seeds with their join errors. The text is truncated to fit into a log line.
 pub(crate) fn failures(failed: &[(String, JoinError)]) -> String {
     /// Maximum number of seeds to list.
     const MAX_SEEDS: usize = 10;
@@ -300,7 +300,7 @@ pub enum ShareError {
     OtherTypes {
         /// The name of the map.
         name: String,
-        /// A member that has the incompatible types.
+        /// The member that has the map open with incompatible types.
         holder: String,
         /// A description of the first difference between that member's types and this node's types.
         why: String,

@@ -115,8 +115,8 @@ pub enum MemberEvent {
 }
 
 impl MemberEvent {
-    /// Returns the sequence number of the event. For a snapshot, this is the number of the last event that it
-    /// covers.
+    /// Returns the sequence number of the event. For a snapshot, returns the sequence number of the last
+    /// event that the snapshot includes.
     pub fn rev(&self) -> u64 {
         match self {
             Self::Snapshot(view) => view.rev(),
@@ -235,8 +235,8 @@ pub enum NodeEvent {
         /// The oldest member, or `None` if it is unknown.
         member: Option<Arc<Member>>,
     },
-    /// A state shared by the application is too large to include in a push/pull, so joining nodes will not
-    /// receive it. The event is emitted again only if the state shrinks enough to fit and then exceeds the
+    /// One of the application's shared states is too large to include in a push/pull, so joining nodes will
+    /// not receive it. The event is repeated only if the state shrinks below the limit and later exceeds the
     /// limit again.
     NotShared {
         /// The key that identifies the shared state.

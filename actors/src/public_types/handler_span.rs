@@ -26,7 +26,8 @@ impl HandlerSpan {
         Self((!span.is_disabled()).then(|| Arc::new(AssertUnwindSafe(span))))
     }
 
-    /// Returns the span of the message that this thread is putting into a mailbox.
+    /// Returns the tracing span of the message that this thread is currently sending to a mailbox. The span
+    /// is read from a thread-local variable.
     pub(crate) fn offered() -> Self {
         OFFERED.try_with(|offered| offered.borrow().clone()).unwrap_or(Self::NONE)
     }

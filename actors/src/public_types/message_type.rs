@@ -51,14 +51,14 @@ struct Described {
     tagged_kind: Option<String>,
 }
 
-/// The descriptions of all types that this process has used.
+/// A process-wide cache of the message type descriptions that have been created so far.
 static KNOWN: Mutex<Option<HashMap<TypeId, MessageType>>> = Mutex::new(None);
 
 fn known() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
     lock(&KNOWN)
 }
 
-/// A function that looks up a previously [described](MessageType::of) type.
+/// A function that looks up the cached [description](MessageType::of) of a message type.
 pub(crate) type FindType = fn() -> Option<MessageType>;
 
 impl MessageType {
@@ -99,8 +99,8 @@ impl MessageType {
         known().as_ref()?.values().find(|of| of.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
     }
 
-    /// Returns the `KIND` with a fingerprint of the fields appended, or `None` if the `KIND` is too long for
-    /// that.
+    /// Returns the type's `KIND` followed by a fingerprint of the type's fields. Returns `None` if the `KIND`
+    /// is too long to leave space for the fingerprint.
     pub(crate) fn tagged_kind(&self) -> Option<&str> {
         self.0.tagged_kind.as_deref()
     }
@@ -154,8 +154,8 @@ impl MessageType {
         self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
     }
 
-    /// Compares the sender's schema for this type (`sent`) with the receiver's schema (`served`), and returns
-    /// the differences. One of the two arguments must be the local schema.
+    /// Compares the sender's schema for this message type (`sent`) with the receiver's schema (`served`), and
+    /// returns the differences. Either `sent` or `served` must be this node's own schema for the type.
     pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
         let mut mismatch = sent.against(served);
         // Compare an envelope's payload types separately. They are declared in an `Option` that is always
@@ -183,8 +183,8 @@ impl fmt::Debug for MessageType {
     }
 }
 
-/// Returns the schema of the payloads that an [envelope](PeerMessage::IS_ENVELOPE) message and its result
-/// wrap.
+/// Returns the schema of the payloads inside an [envelope](PeerMessage::IS_ENVELOPE). The schema describes
+/// both the wrapped message and the wrapped result.
 fn payloads(envelope: &Schema) -> Option<Schema> {
     let payload = |shape: &Shape| match shape {
         Shape::Fields(fields) => match fields.last()? {

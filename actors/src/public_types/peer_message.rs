@@ -64,8 +64,8 @@ pub trait PeerMessage:
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
     const LANE: Lane = Lane::Ordered;
 
-    /// Whether this type is an envelope. An envelope is a message that only wraps an already encoded payload,
-    /// as does its result.
+    /// Whether this type is an envelope. An envelope is a message that only wraps an already encoded payload.
+    /// The envelope's result type wraps an encoded response in the same way.
     ///
     /// The last field of an envelope, and of its result, is an `Option` that is always `None`. That field
     /// exists only to declare the payload's type. Peers check the payload types for compatibility as if the
@@ -157,8 +157,8 @@ pub(crate) const fn check<M: PeerMessage>() {
     const { assert!(!M::KIND.is_empty() && M::KIND.len() <= MAX_KIND, "KIND must be 1 to 64 bytes long") };
 }
 
-/// Checks at compile time that the message's `KIND` is short enough for use with a numbered handler, whose
-/// number is added to the `KIND`.
+/// Checks at compile time that the message's `KIND` is short enough for a handler that is registered under a
+/// numeric ID. The limit is lower for such handlers, because the ID is sent as part of the `KIND`.
 pub(crate) const fn check_numbered<M: PeerMessage>() {
     const {
         assert!(

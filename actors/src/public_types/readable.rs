@@ -49,8 +49,9 @@ impl Hasher for TypeIdHasher {
 }
 
 thread_local! {
-    /// Records which kinds of messages this thread has already decoded as a test. Each message type has a
-    /// bitmask, with one bit for each of the `SAMPLE_CLASSES` groups of similar messages.
+    /// Records which sample classes this thread has already test-decoded. A sample class is a group of
+    /// messages of one type with a similar first byte and length. Each message type has a bitmask with one
+    /// bit per class.
     static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> = RefCell::default();
 }
 
@@ -82,7 +83,7 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
     Ok(known == Ok(0))
 }
 
-/// Records that this thread has seen the type `T`, and returns `true` if it had not seen the type before.
+/// Records that this thread has used the message type `T`. Returns `true` on the first use of the type.
 pub(crate) fn is_new<T: 'static>() -> bool {
     let add = |types: &RefCell<HashMap<_, _, _>>| match types.borrow_mut().entry(TypeId::of::<T>()) {
         Entry::Vacant(new) => *new.insert(0) == 0,

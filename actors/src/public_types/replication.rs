@@ -3,8 +3,8 @@
 use memberlist_protocol::membership::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Whether the local copy of a shared value has completed its initial sync. This distinguishes an empty value
-/// from a value that has not been received yet.
+/// Whether the local replica of a shared value has completed its initial sync. Use this to tell whether a
+/// value is really empty or has just not been received yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncState {

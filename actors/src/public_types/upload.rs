@@ -15,9 +15,8 @@ use crate::public_types::peer_message::PeerMessage;
 /// Maximum number of chunks buffered between the stream and the application.
 pub(crate) const MAX_BUFFERED_CHUNKS: usize = 4;
 
-/// Maximum size of a chunk of an upload body, in bytes. A small message may have to wait while one chunk is
-/// processed on the sending node, and again on the receiving node. Larger chunks are split to keep that delay
-/// short.
+/// Maximum size of a chunk of an upload body, in bytes. Processing a chunk can delay other messages on both
+/// the sending and the receiving node, so larger chunks are split to keep that delay short.
 pub(crate) const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
 /// An incoming upload, as received by a [`Cluster::serve_upload`](crate::Cluster::serve_upload) handler.
@@ -45,7 +44,7 @@ pub struct Body {
     pub(crate) over: bool,
 }
 
-/// A chunk of a body, or the end marker.
+/// A chunk of an upload body, or the marker for the end of the body.
 #[derive(Debug)]
 pub(crate) enum BodyPiece {
     Bytes(Bytes),
