@@ -34,7 +34,7 @@ pub enum MemberEvent {
         /// The member.
         member: Arc<Member>,
     },
-    /// A member has changed its metadata, its tags or its protocol versions.
+    /// A member has changed its address, metadata, tags or protocol versions.
     Updated {
         /// The sequence number of the event.
         rev: u64,
