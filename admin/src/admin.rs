@@ -19,7 +19,8 @@ use crate::refused::Refused;
 use crate::state::AdminState;
 use crate::{history, reports, routes};
 
-/// Maximum number of concurrent event streams.
+/// Maximum number of concurrent event streams. The limit applies separately to trusted Unix socket clients
+/// and to all other clients.
 const MAX_STREAMS: usize = 32;
 
 /// Maximum number of requests in flight, excluding event streams.

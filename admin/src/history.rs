@@ -14,7 +14,7 @@ const RETENTION: Duration = Duration::from_secs(3600);
 /// rejoining.
 const MAX_EVENTS: usize = 2500;
 
-/// A join, leave or death.
+/// A recorded membership event, in which a member joined, left or was declared dead.
 #[derive(Debug)]
 struct PastEvent {
     at: Instant,
@@ -27,7 +27,7 @@ struct PastEvent {
 /// The joins, leaves and deaths of the last hour.
 #[derive(Debug)]
 pub(crate) struct History {
-    /// The start of the period for which no events are missing.
+    /// The time since which the history is complete. Earlier events may be missing.
     from: Instant,
     /// The revision of the membership view at the most recent membership event. It advances even for events
     /// that the history does not store.
@@ -77,7 +77,7 @@ impl History {
     }
 }
 
-/// The actor that records the events of a node.
+/// The actor that records a node's membership events in its history.
 struct Recorder(watch::Sender<History>);
 
 impl Actor for Recorder {
@@ -91,7 +91,7 @@ impl Handler<MemberEvent> for Recorder {
     }
 }
 
-/// Starts recording the history of a node.
+/// Starts recording a node's membership events, and returns a receiver for the resulting history.
 pub(crate) fn record(node: &Cluster) -> Result<watch::Receiver<History>, Stopped> {
     let (sender, history) = watch::channel(History::new(Instant::now()));
     node.subscribe(Recorder(sender).start().recipient(), Replay::Snapshot)?.detach();

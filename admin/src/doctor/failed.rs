@@ -6,8 +6,8 @@ use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
 
 use super::finding::{Finding, Kind, finding, list_names};
 
-/// If two members are declared dead within this interval, they are assumed to have been lost in the same
-/// network partition. The interval includes a margin, because a node with a poor health score takes longer to
+/// If two members are declared dead within this interval, `doctor` assumes that the same network partition
+/// caused both failures. The interval is generous because a node with a poor health score takes longer to
 /// declare a member dead.
 const PARTITION_WINDOW: Duration = Duration::from_secs(30);
 

@@ -1,4 +1,4 @@
-//! The findings that `doctor` reports, and their kinds.
+//! The findings that `doctor` reports, and their categories.
 
 use std::collections::BTreeMap;
 
@@ -28,19 +28,20 @@ pub(crate) struct OverdueJob {
     pub(crate) has_failures: bool,
 }
 
-/// The kind of a finding. The serialized names appear in reports and in the JSON output, and must not change.
+/// The category of a finding. The serialized names appear in reports and in the JSON output, and must not
+/// change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Kind {
     /// No peer responds to the reporting node.
     Alone,
-    /// Several members died together, which suggests a partition.
+    /// Several members were declared dead at about the same time, which suggests a network partition.
     Cut,
     /// A member is dead.
     Dead,
     /// A member is unreachable but has not been declared dead yet.
     Unreachable,
-    /// The reporting node has not joined, or has no peers left.
+    /// The reporting node has not joined the cluster, or has lost all its peers.
     Join,
     /// Network paths between live members are blocked.
     Reach,
@@ -82,10 +83,10 @@ pub(crate) enum Kind {
     Health,
     /// A member's clock differs from the clock of the node that runs the diagnosis.
     Clock,
-    /// A warning in the node's log that does not belong to any other kind of finding.
+    /// A warning in the node's log that no other finding category covers.
     Log,
-    /// A kind of finding that this version does not recognize, reported by a node that runs another version.
-    /// The kind's name is passed on unchanged.
+    /// A finding category that this version does not recognize, reported by a node that runs another version.
+    /// The category's name is preserved.
     #[serde(untagged)]
     Unknown(String),
 }
@@ -109,19 +110,19 @@ impl Kind {
         }
     }
 
-    /// Returns whether this kind of finding identifies a faulty member (a culprit). Such a member can cause
-    /// other nodes to report further findings.
+    /// Returns whether findings of this category identify a faulty member (a culprit). A faulty member can
+    /// cause other nodes to report further findings.
     pub(super) fn identifies_culprit(&self) -> bool {
         self.blames_peers() || matches!(self, Self::Alone | Self::Reach | Self::Loss | Self::Paused)
     }
 
-    /// Returns whether this kind of finding blames the peers named in its text, rather than the node that
-    /// reported it.
+    /// Returns whether findings of this category blame the peers named in their text, rather than the
+    /// reporting node.
     pub(super) fn blames_peers(&self) -> bool {
         matches!(self, Self::Cut | Self::Dead | Self::Unreachable | Self::Probation)
     }
 
-    /// Returns whether this kind of finding can be a mere side effect of a faulty member that is reported
+    /// Returns whether a finding of this category can be a side effect of a faulty member that is reported
     /// separately.
     pub(super) fn can_be_side_effect(&self) -> bool {
         matches!(self, Self::Health | Self::Log | Self::Silent | Self::Views)
@@ -144,7 +145,8 @@ pub(super) fn for_each_name<T>(
     first_few(problems.map(|text| finding(about.clone(), text)))
 }
 
-/// Keeps the first few findings of one kind, and replaces the rest with a finding that counts them.
+/// Keeps the first `MAX_NAMES` findings. Any remaining findings are replaced by a single finding that states
+/// how many were omitted.
 pub(super) fn first_few(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
     let mut findings = findings.fuse();
     let mut found: Vec<_> = findings.by_ref().take(MAX_NAMES).collect();

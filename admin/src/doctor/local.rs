@@ -20,9 +20,9 @@ use crate::state::AdminState;
 /// Health score above which the node's failure detection is unreliable.
 const MAX_HEALTHY_SCORE: u8 = 3;
 
-/// Minimum number of probes in the last minute that must have been answered only over TCP before UDP loss is
-/// reported. Lower counts are ignored, because every network loses a few datagrams, especially when a host
-/// comes back online.
+/// `doctor` reports UDP loss only if at least this many probes in the last minute were answered over TCP but
+/// not over UDP. Lower counts are ignored, because every network loses a few datagrams, especially when a
+/// host comes back online.
 const MIN_UDP_LOST: u64 = 3;
 
 /// Maximum number of distinct log warnings reported, newest first.
@@ -146,8 +146,8 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     found
 }
 
-/// Returns one finding for each kind of recent log warning, unless another finding already reports the same
-/// problem.
+/// Returns one finding for each distinct recent log warning, unless another finding already reports the same
+/// problem. Warnings that differ only in counts and durations are treated as duplicates.
 fn log_findings(warnings: &[LogLine], has_joined: bool) -> Vec<Finding> {
     let is_reported = |line: &LogLine| match line.cause {
         None => true,

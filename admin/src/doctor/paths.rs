@@ -15,12 +15,12 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// does not grow with the cluster.
 const DIALS_PER_CHECK: usize = 6;
 
-/// Maximum number of blocked network paths that are tested again in each check. A node's report also lists at
-/// most this many blocked paths.
+/// Maximum number of blocked TCP paths that are retested in each periodic check. A node's report also lists
+/// at most this many blocked paths.
 const MAX_BLOCKED: usize = 16;
 
-/// Number of consecutive lost pings after which the UDP path to a peer is considered blocked. On a path that
-/// merely loses a third of its pings, such a streak has a chance of about 1 in 250.
+/// Number of consecutive lost pings after which the UDP path to a peer is considered blocked. If a working
+/// path loses a third of its pings, the probability of losing this many in a row is about 1 in 250.
 const MIN_MISSED_PINGS: u32 = 5;
 
 /// The protocol of a path. Firewalls have separate rules for TCP and UDP.
@@ -64,8 +64,8 @@ impl Paths {
         reported.collect()
     }
 
-    /// Chooses the peers to which the next check opens test connections. It takes the next few peers in name
-    /// order, plus every peer whose last test connection failed.
+    /// Chooses the peers to which the next check opens test connections. Returns the next few peers in name
+    /// order, plus up to `MAX_BLOCKED` peers whose last test connection failed.
     pub(super) fn next(&mut self, view: &View) -> Vec<(String, SocketAddr)> {
         let others = view.all().filter(|m| m.state == MemberState::Alive && m.id != view.local().id);
         let mut others: Vec<_> = others.collect();

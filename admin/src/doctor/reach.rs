@@ -33,7 +33,7 @@ pub(crate) struct Reach {
 /// kind of finding, and the message to print after the member's name.
 pub(super) type Unreached = (String, Kind, String);
 
-/// Two nodes with a blocked path between them.
+/// The details of a blocked network path between two nodes.
 #[derive(Default)]
 struct Pair {
     over: BTreeSet<Over>,
@@ -114,8 +114,8 @@ fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) ->
     (culprit.to_owned(), Kind::Reach, format!("{what} over {over} for {seconds} s{rest}"))
 }
 
-/// Finds the members that are losing packets, judged by whether most of their peers report lost pings to
-/// them.
+/// Finds the members that are losing packets. A member is included if most of its peers report lost pings to
+/// that member.
 fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     let loss = |by: &str, of: &str| {
         nodes.get(by).and_then(|reach| reach.losses.get(of)).copied().unwrap_or_default()

@@ -18,7 +18,7 @@ pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// just busy.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// The counters that findings are derived from.
+/// The subset of a node's metric counters from which `doctor` derives findings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counters {
     /// Number of probes that were answered only over TCP.
@@ -52,7 +52,7 @@ pub(crate) struct Recent {
     failed_at: Option<u64>,
     /// The time of the last tick.
     ticked: Option<Instant>,
-    /// The time of the last tick that triggered a check.
+    /// The time of the last timer tick that triggered the node's periodic self-check.
     checked: Option<Instant>,
     /// The duration and end time of the last pause of the process.
     last_pause: Option<(Duration, Instant)>,
@@ -62,7 +62,8 @@ pub(crate) struct Recent {
 }
 
 impl Recent {
-    /// Records that the process is running. Returns whether the next check is due.
+    /// Records a timer tick, and detects a process pause if the previous tick was too long ago. Returns
+    /// whether the node's periodic self-check is due.
     pub(crate) fn tick(&mut self, now: Instant) -> bool {
         let gap = self.ticked.replace(now).map(|last| now.saturating_duration_since(last));
         if let Some(gap) = gap.filter(|gap| *gap > PAUSE_THRESHOLD) {

@@ -37,7 +37,7 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of open connections per server.
 const MAX_CONNECTIONS: usize = 256;
 
-/// Time that in-flight requests get to finish at shutdown, in seconds.
+/// How long in-flight requests may take to finish at shutdown, in seconds.
 const SHUTDOWN_TIMEOUT_SECS: u64 = 3;
 
 /// The conventional exit status of a process terminated by SIGINT.

@@ -9,7 +9,8 @@ use actix_memberlist::tls::TlsError;
 
 use crate::file::TlsFiles;
 
-/// A file's change time and inode, which together identify a version of the file.
+/// A file's ctime (seconds and nanoseconds) and inode number, which together identify a version of the file.
+/// `None` if the file's metadata cannot be read.
 type Stamp = Option<(i64, i64, u64)>;
 
 /// The certificates in use and the files that they were read from.

@@ -64,8 +64,8 @@ impl Target {
         self.node.is_some() || self.socket.is_some() || self.url.is_some()
     }
 
-    /// Fails if an option such as `--node` or `--url` was given. Call this for commands that do not contact a
-    /// running node.
+    /// Fails if an option that selects a node, such as `--node` or `--url`, was given. Call this for commands
+    /// that do not contact a running node.
     pub(crate) fn check_unused(&self, allows_socket: bool) -> Result<(), Failure> {
         let socket = self.socket.as_ref().filter(|_| !allows_socket).map(|_| "--socket");
         match self.node.as_ref().map(|_| "--node").or(self.url.as_ref().map(|_| "--url")).or(socket) {

@@ -370,7 +370,8 @@ fn print_rollout(answer: &Value, json: bool, what: &str) -> Result<(), Failure> 
     )))
 }
 
-/// Reads a stream from the node until it ends. If `reconnects` is set, reconnects indefinitely.
+/// Reads an event stream from the node until the stream ends. If `reconnects` is set, reconnects whenever the
+/// connection is lost.
 async fn read_stream(
     node: &Client,
     path: &str,
@@ -417,8 +418,8 @@ async fn events(
     .await
 }
 
-/// Returns the state to display for a member. An unreachable member needs special handling, because the
-/// node's JSON lists it as a suspect with an extra flag.
+/// Returns the membership state to display for a member. The node's JSON represents an unreachable member as
+/// a suspect with an `unreachable` flag, so this function checks that flag first.
 fn state_of(member: &Value) -> String {
     if member["unreachable"] == true { "unreachable".to_owned() } else { text(&member["state"]) }
 }

@@ -18,8 +18,8 @@ use crate::output::Failure;
 /// Maximum number of problems reported.
 const MAX_PROBLEMS: usize = 50;
 
-/// Reads a settings file. Returns the settings that are valid, the raw TOML table, and a list of the problems
-/// in the remaining settings.
+/// Reads a settings file. Returns the valid settings, the raw TOML table, and a list of the problems with the
+/// invalid settings.
 pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Problems), Failure> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
@@ -119,8 +119,8 @@ impl Problems {
         self.found.push((line, why));
     }
 
-    /// Records a deserialization error and removes the offending setting from the table. Returns whether the
-    /// caller should look for more errors.
+    /// Records a deserialization error and removes the offending setting from the TOML table. Returns whether
+    /// deserialization should be retried to find more errors.
     fn add_invalid(&mut self, table: &mut DeTable<'_>, error: &Error) -> bool {
         let at = error.span().unwrap_or_default().start;
         let (line, setting) = (self.line(at), remove_at(table, at));
@@ -132,8 +132,8 @@ impl Problems {
         setting.is_some() && self.found.len() < MAX_PROBLEMS
     }
 
-    /// Records that a cluster setting is out of range and removes it from the table. Returns whether the
-    /// caller should look for more errors.
+    /// Records that a cluster setting is out of range and removes the setting from the TOML table. Returns
+    /// whether validation should be repeated to find more errors.
     fn add_out_of_range(&mut self, table: &mut DeTable<'_>, error: &ConfigError) -> bool {
         // If two settings conflict, the file may contain only one of them, so try every name in the message.
         let text = error.to_string();

@@ -104,8 +104,8 @@ impl Reload {
         }
     }
 
-    /// Logs a warning if a reload has changed the configured encryption key to a key that the node is not
-    /// using.
+    /// Logs a warning if the reloaded settings contain a new encryption key that the node does not use for
+    /// encryption.
     fn warn_if_key_changed(&mut self, node: &Cluster, new: Option<Key>) {
         let used = node.keyring().and_then(|ring| ring.list().into_iter().next());
         if let (Some(used), Some(new)) = (used, new.as_ref().filter(|new| self.key.as_ref() != Some(*new)))

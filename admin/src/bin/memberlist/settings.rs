@@ -114,8 +114,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Reads the agent's settings. Returns the settings that are valid, together with a list of the problems
-    /// in the remaining settings.
+    /// Reads the agent's settings. Returns the valid settings, together with a list of the problems with the
+    /// invalid settings.
     fn read(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
         let (file, table, mut problems) = match &options.config {
             Some(path) => problems::read(path, options.preset)?,

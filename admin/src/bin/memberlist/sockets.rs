@@ -30,8 +30,8 @@ pub(crate) fn directory() -> PathBuf {
     directories().remove(0)
 }
 
-/// Returns the directories to search for agent sockets. These are the current user's directories and, under
-/// sudo, also the directories of the user who ran sudo.
+/// Returns the directories to search for agent sockets: the current user's socket directory and, under sudo,
+/// the socket directory of the user who ran sudo.
 fn directories() -> Vec<PathBuf> {
     let caller = std::env::var("SUDO_UID").ok().and_then(|id| id.parse().ok());
     directories_of(nix::unistd::geteuid(), caller.map(Uid::from_raw), std::env::var_os("XDG_RUNTIME_DIR"))
@@ -127,8 +127,8 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener, Failure> {
     bound().map_err(to_failure)
 }
 
-/// The path of a socket file, with the file's device and inode numbers. The numbers are checked before the
-/// file is removed, so that another agent's socket is never deleted.
+/// The path of a socket file, with the file's device and inode numbers. The device and inode are compared
+/// before the file is removed, so that another agent's socket is never deleted.
 pub(crate) struct SocketFile(PathBuf, Option<(u64, u64)>);
 
 impl SocketFile {
