@@ -14,7 +14,7 @@ use crate::messages::{Inquiry, State};
 pub(crate) struct Group {
     node: WeakCluster,
     pub(crate) name: Arc<str>,
-    /// The id under which the group's handlers are registered, derived from the group name.
+    /// The ID under which the Raft group's message handlers are registered. It is a hash of the group name.
     pub(crate) number: u64,
 }
 

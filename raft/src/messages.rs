@@ -26,7 +26,7 @@ impl PeerMessage for Call {
 /// The response to a [`Call`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Reply {
-    /// The leader's [`State::membership_index`], which lets the caller detect a membership change.
+    /// The leader's [`State::membership_index`], which lets the requesting node detect a membership change.
     #[serde(rename = "seats_index")]
     pub(crate) membership_index: u64,
     pub(crate) result: Result<Bytes, Failure>,
@@ -82,7 +82,8 @@ pub(crate) struct State {
     pub(crate) voters: Vec<VoterEntry>,
     #[serde(rename = "seats_index")]
     pub(crate) membership_index: u64,
-    /// The problem that affects this voter, if any.
+    /// A description of the problem that currently affects this voter, such as a failure to save a snapshot,
+    /// or `None` if there is no problem.
     pub(crate) problem: Option<String>,
 }
 

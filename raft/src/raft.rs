@@ -68,7 +68,8 @@ impl<S: StateMachine> Raft<S> {
         decode(&outcome).map_err(|why| RaftError::Unknown(unreadable(why)))
     }
 
-    /// Runs a query against a state that includes every write that succeeded before this call.
+    /// Runs a query against the state machine. The answer reflects every write that succeeded before this
+    /// call.
     ///
     /// # Errors
     /// Returns the same errors as [`write`](Self::write), except [`RaftError::Unknown`].

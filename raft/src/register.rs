@@ -17,7 +17,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum total size of all rows, in bytes.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The number of bytes that each row counts towards `MAX_BYTES`, in addition to its name and value.
+/// The per-row overhead, in bytes. It is added to the size of each row's name and value when the `MAX_BYTES`
+/// limit is checked.
 const ROW_OVERHEAD: u64 = 64;
 
 /// A [`Register`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its

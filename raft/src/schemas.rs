@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::state_machine::StateMachine;
 
-/// One of the types of a state machine. Schemas are sent in the order of these variants.
+/// Identifies one of the five types that a state machine uses. Their schemas are sent in the order of these
+/// variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Command,

@@ -14,7 +14,7 @@ use crate::group::{Group, inquire};
 use crate::messages::State;
 use crate::status::Role;
 
-/// Timeout for one voter's response.
+/// How long leader discovery waits for one voter's response.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The initial delay between two requests that ask a voter whether it is the leader. The delay grows up to
@@ -22,7 +22,8 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How long a call may go unanswered before the caller checks for a new leader.
+/// How long a request to the leader may go unanswered before this node checks whether a new leader has been
+/// elected.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Maximum number of voter names to track.
@@ -50,8 +51,8 @@ pub(crate) struct Search {
     /// membership changes.
     pub(crate) given: BTreeSet<String>,
     known: Mutex<Known>,
-    /// A lock that lets only one caller poll the voters at a time. Other callers wait for that caller's
-    /// result.
+    /// A lock that lets only one task poll the voters at a time. Other tasks that need the leader wait for
+    /// that task's result.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -63,7 +64,7 @@ struct Known {
     leader: Option<Leader>,
     /// When the current search for a leader began.
     since: Option<Instant>,
-    /// The number of completed polling rounds.
+    /// The number of completed rounds of polling the voters for a leader.
     rounds: u64,
 }
 
@@ -111,7 +112,7 @@ impl Search {
         }
     }
 
-    /// Forgets `leader`, so that the next call searches again.
+    /// Removes `leader` from the cache, so that the next request starts a new leader search.
     pub(crate) fn invalidate_leader(&self, leader: &Leader) {
         self.known().leader.take_if(|known| known.is(leader));
     }
@@ -124,8 +125,8 @@ impl Search {
         format!("no leader of group {:?} found among {}", self.group.name, text::list(reasons))
     }
 
-    /// Polls the voters until it finds the leader or learns of a new voter. If another caller is already
-    /// polling, waits for that caller to finish instead.
+    /// Polls the voters until it finds the leader or learns of a new voter. If another task is already
+    /// polling, waits for that task to finish instead.
     async fn round(&self, since: Instant) {
         let round = self.known().rounds;
         let _turn = self.turn.lock().await;

@@ -18,7 +18,7 @@ use crate::schemas::{Part, Schemas};
 /// The reason why messages cannot be sent to a voter.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TypeError {
-    /// The voter's types could not be obtained. A later attempt may succeed.
+    /// The schemas of the voter's types could not be fetched. A retry may succeed.
     #[error("{0}")]
     NoAnswer(String),
     #[error("{0}")]

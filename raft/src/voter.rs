@@ -67,7 +67,7 @@ pub enum VoterError {
     File {
         /// The path of the file.
         file: PathBuf,
-        /// The reason.
+        /// The reason why the file cannot be used.
         why: String,
     },
     /// The voter's thread could not be started.
@@ -235,7 +235,7 @@ impl Timing {
         5 * self.heartbeat
     }
 
-    /// Returns how long a voter may be unresponsive before it is considered absent.
+    /// Returns how long a voter may go without responding before it is considered unresponsive.
     fn absence(self) -> Duration {
         10 * self.heartbeat
     }

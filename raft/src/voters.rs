@@ -16,7 +16,7 @@ use crate::search::{Leader, Search};
 use crate::status::Status;
 use crate::type_check::{TypeCheck, TypeError};
 
-/// Delay before a call is retried.
+/// The delay before a failed request to the leader is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// How long to poll the leader to find out whether a voter was removed. Polling is needed when a removal
@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Upper bound for timeouts. A longer timeout could overflow the clock.
+/// The upper limit for timeouts that the application passes in. A longer timeout could overflow `Instant`
+/// when the deadline is computed.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A handle to the voters of one Raft group, usable from any node of the cluster.
@@ -35,7 +36,7 @@ pub struct Voters {
     pub(crate) search: Arc<Search>,
 }
 
-/// The failure of one attempt at a call.
+/// An error from a single attempt to send a request to the leader.
 enum AttemptError {
     /// The call was not executed.
     Never(String),

@@ -57,8 +57,9 @@ pub fn summary(members: &MemberMap) -> Bytes {
 
 /// Compares the local member table with a peer's [`summary`], and returns the encoded comparison.
 ///
-/// The comparison contains the bucket count (2 bytes), a bitmap of the buckets that differ, and the name hash
-/// and fingerprint of each member in those buckets (8 bytes per member).
+/// The comparison contains the bucket count (2 bytes) and a bitmap of the buckets that differ. These are
+/// followed by the name hash and fingerprint of each alive or suspect member in those buckets (8 bytes per
+/// member).
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if `summary` is invalid.

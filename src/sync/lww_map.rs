@@ -44,7 +44,8 @@ const CACHE_SUMS_FROM: usize = 64 << 10;
 /// the entries it has visited total this multiple of the page size, even if the page is not full.
 const SCAN_FACTOR: usize = 8;
 
-/// A timestamped value. If two versions conflict, the greater version wins.
+/// A value together with the timestamp of its write. If two versions of a key conflict, the later timestamp
+/// wins, and ties are broken by comparing the values.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Version {
     /// The time of the write, in microseconds since the Unix epoch.
@@ -196,7 +197,7 @@ impl PartialEq for LwwMap {
 
 impl Eq for LwwMap {}
 
-/// Sums over all entries of a map.
+/// Running totals over all entries of a map, such as their size and checksum.
 #[derive(Clone, Debug, Default)]
 struct Totals {
     usage: Usage,

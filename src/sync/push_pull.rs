@@ -120,10 +120,11 @@ pub fn admit_address(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     if members.config().allows(ip) || peer.id == members.local().id { Ok(()) } else { Err(Refusal::Address) }
 }
 
-/// Checks that the peer's name is not in use.
+/// Checks that no other node already uses the peer's name.
 ///
 /// # Errors
-/// Returns [`Refusal::NameTaken`] if another instance with that name is present at a different address.
+/// Returns [`Refusal::NameTaken`] if another instance with that name is alive or suspect at a different
+/// address.
 pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     let taken = members.members().get(peer.id.name()).is_some_and(|held| {
         held.state.is_present()

@@ -47,8 +47,8 @@ const ATTEMPT_CYCLE: u32 = 4;
 const MAX_RECENT_DEATHS: usize = 16;
 
 /// Scales the random delay between a successful reconnection attempt and its push/pull. The maximum delay is
-/// this duration multiplied by the number of live members. The delay keeps nodes from all starting a
-/// push/pull at once when a partition heals.
+/// this duration multiplied by the number of live members, capped at `heal_interval`. The delay keeps nodes
+/// from all starting a push/pull at once when a partition heals.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// The target of a reconnect attempt.

@@ -21,10 +21,10 @@ pub(crate) struct ActiveRotations {
 }
 
 impl ActiveRotations {
-    /// Records a command that is about to be applied.
+    /// Records that a rotation command is about to be applied.
     ///
     /// # Errors
-    /// Fails if another rotation is in progress.
+    /// Fails if a rotation to a different key or label is in progress.
     pub(crate) fn begin(&mut self, command: &RotationCommand, now: Instant) -> Result<(), String> {
         match command {
             RotationCommand::Install(key) => enter(&mut self.key, key.id(), now),
@@ -36,7 +36,8 @@ impl ActiveRotations {
         }
     }
 
-    /// Records that a command was applied. The final command of a rotation completes that rotation.
+    /// Records that a rotation command was applied. If it was the final command of a rotation, that rotation
+    /// is no longer in progress.
     pub(crate) fn applied(&mut self, command: &RotationCommand) {
         match command {
             RotationCommand::Keep(_) => self.key = None,

@@ -143,7 +143,7 @@ pub enum TlsError {
     /// A CA certificate is invalid.
     #[error("invalid CA certificate: {0}")]
     Authority(#[source] Error),
-    /// The key has an unknown type, or does not match the certificate.
+    /// The private key has an unsupported type, or does not match the certificate.
     #[error("cannot use the private key with the certificate: {0}")]
     Key(#[source] Error),
     /// This node's own certificate is not valid under these TLS settings, so peers that use the same settings
@@ -364,7 +364,7 @@ impl Tls {
         lock(&self.0).clone()
     }
 
-    /// Returns the acceptor and the mode for an incoming stream.
+    /// Returns the TLS acceptor and the TLS mode to use for an incoming stream.
     pub(crate) fn server(&self) -> (TlsAcceptor, TlsUse) {
         let settings = self.settings();
         (settings.server.into(), settings.how)

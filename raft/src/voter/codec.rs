@@ -39,7 +39,7 @@ fn guard<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 type Loaded = Result<Box<dyn State>, String>;
 
 /// Type-erased functions that create, decode and describe the application's state machine. None of them needs
-/// an existing state.
+/// an instance of the state machine.
 #[derive(Clone, Copy)]
 pub(crate) struct Codec {
     pub(super) initial: fn() -> Box<dyn State>,
@@ -59,7 +59,7 @@ impl Codec {
         }
     }
 
-    /// Checks that the initial state can be saved and loaded.
+    /// Checks that the state machine's default value can be encoded and decoded again.
     pub(super) fn check_state(&self) -> Result<(), String> {
         (self.load)(&(self.initial)().save()?).map(drop)
     }

@@ -11,7 +11,7 @@ use super::log::Log;
 use super::machine::Machine;
 use super::types::Types;
 
-/// The default size of the log, in bytes.
+/// The default log size at which compaction starts, in bytes.
 pub(super) const LOG_SIZE: usize = 4 << 20;
 
 /// Interval between checks of the log size.

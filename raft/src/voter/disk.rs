@@ -68,9 +68,9 @@ pub(super) enum Write {
     Types(StoredTypes),
     Vote(Vote),
     Append(Vec<Entry>),
-    /// Removes the entries from this index onwards.
+    /// Removes the log entries from the given index onwards.
     Truncate(u64),
-    /// Removes the entries up to and including this entry.
+    /// Removes the log entries up to and including the given entry.
     Purge(LogId),
     Chunk((u64, u64), Bytes),
     /// Makes a new snapshot the current one. All of the snapshot's chunks must already have been written.

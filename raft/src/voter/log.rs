@@ -18,7 +18,7 @@ const OVERHEAD: usize = 256;
 /// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
 const BATCH: usize = 256 << 10;
 
-/// The log of a voter. Clones share it.
+/// A handle to a voter's Raft log. Clones share the same log.
 #[derive(Clone)]
 pub struct Log {
     memory: Arc<Mutex<Memory>>,

@@ -22,7 +22,8 @@ pub(super) const MAX_SNAPSHOT: usize = 256 << 20;
 /// Delay before a failed snapshot is retried.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// The state machine of a voter, with its snapshot. Clones share both.
+/// A handle to a voter's state machine and its latest snapshot. Clones share the same state machine and
+/// snapshot.
 #[derive(Clone)]
 pub struct Machine {
     codec: Codec,
@@ -38,7 +39,7 @@ pub struct Machine {
 
 struct Applied {
     state: Box<dyn State>,
-    /// The last applied entry and membership.
+    /// The ID of the last applied log entry, and the last applied membership.
     meta: SnapshotMeta,
 }
 
@@ -171,7 +172,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// An encoded state that is yet to be written to disk.
+/// A builder that holds an encoded snapshot of the state machine until the snapshot is written to disk.
 pub struct SnapshotBuilder {
     saved: Result<Snapshot, String>,
     machine: Machine,

@@ -33,7 +33,7 @@ const PIPELINE: usize = 6;
 /// disk or a slow network.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates the clients for other voters.
+/// A factory that creates the RPC clients with which openraft contacts other voters.
 pub(super) struct Network {
     pub(super) group: Group,
     pub(super) log: Log,

@@ -42,7 +42,8 @@ impl From<Vote> for types::Vote {
     }
 }
 
-/// The voters and learners. A joint configuration has two voter sets.
+/// The membership of a Raft group, consisting of its voters and learners. During joint consensus, there are
+/// two sets of voters.
 #[derive(Serialize, Deserialize)]
 struct Membership {
     voters: Vec<BTreeSet<u64>>,

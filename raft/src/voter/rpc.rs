@@ -65,9 +65,9 @@ impl PeerMessage for Heartbeat {
 /// The response to an [`Append`].
 #[derive(Serialize, Deserialize)]
 pub enum Appended {
-    /// The entries are on disk.
+    /// The follower has written all entries of the request to disk.
     All,
-    /// The entries up to and including this entry are on disk.
+    /// The follower has written the entries up to and including the given entry to disk.
     UpTo(Option<LogId>),
     /// The follower does not have the log entry that precedes the entries in the request.
     Conflict,

@@ -24,7 +24,7 @@ use crate::messages::{Call, Describe, Failure, Inquiry, Reply, State};
 use crate::schemas::Part;
 use crate::status::Role;
 
-/// Timeout for a call that has no deadline.
+/// The timeout for a client request that arrives without a deadline.
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default capacity of an actor's mailbox.

@@ -76,7 +76,7 @@ pub(super) struct Session {
     codec: Codec,
     pub(super) peer_types: Arc<PeerTypes>,
     pub(super) panics: TaskPanics,
-    /// Held during a membership change.
+    /// A lock that is held during a membership change, so that only one change runs at a time.
     pub(super) changing: Mutex<()>,
     /// Notified when a new incoming snapshot transfer begins, which cancels the previous transfer.
     pub(super) next_snapshot: Notify,

@@ -9,7 +9,8 @@ use super::codec::Codec;
 use super::disk::Contents;
 use crate::schemas::Part;
 
-/// The types of the commands in the log, and of the state in the snapshot.
+/// The schemas that are stored in a voter's file. They describe the commands in the log and the state in the
+/// snapshot.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct StoredTypes {
     command: Bytes,

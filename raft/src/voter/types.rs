@@ -46,7 +46,7 @@ impl fmt::Debug for Outcome {
     }
 }
 
-/// The data that the membership stores for each voter id.
+/// The information that a Raft group's membership stores about each voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// The member name, which is used to look up the voter's address.

@@ -121,7 +121,7 @@ impl Table {
         }
     }
 
-    /// Iterates over all entries, in an order that depends on the table's history.
+    /// Iterates over all entries, in an unspecified order that depends on earlier insertions and removals.
     pub(super) fn unordered(&self) -> impl Iterator<Item = (&EcoBytes, &Version)> {
         self.leaves.iter().flat_map(|leaf| &leaf.entries).map(as_refs)
     }

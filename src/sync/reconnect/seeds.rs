@@ -49,8 +49,8 @@ impl Seeds {
     }
 
     /// Updates the seeds after a DNS lookup of `host` has returned `addrs`. Seed addresses from earlier
-    /// lookups of `host` are removed if they are not in `addrs`. If the host then has no seed address left,
-    /// the first address in `addrs` is added.
+    /// lookups of `host` are removed if they are not in `addrs`. If this removes the host's last seed
+    /// address, the first address in `addrs` is added in its place.
     pub fn looked_up(&mut self, host: &str, port: u16, addrs: &[SocketAddr]) {
         let host = SeedIdentity::Host(host.into(), port);
         let before = self.0.len();
@@ -75,7 +75,8 @@ impl Seeds {
 
     /// Returns the seed addresses that this node should try to reconnect to. An address is included if no
     /// member is known at it, or if the member at it is dead. The address of a member that has left is
-    /// excluded, because that member rejoins on its own.
+    /// excluded, because that member rejoins on its own. An address that was recorded for a specific member
+    /// is excluded while that member is in the member table.
     ///
     /// `cached` holds the members that were previously found at seed addresses. Checking them first usually
     /// avoids a scan of the member table.
