@@ -50,7 +50,7 @@ fn addr(octets: Option<&[u8]>, port: u16) -> Result<SocketAddr, WireError> {
         .map_err(|_| WireError::Malformed)
 }
 
-/// Returns the octets of an address and their count.
+/// Returns the octets of an IP address in a 16-byte buffer, and the number of octets used (4 or 16).
 fn octets(addr: SocketAddr) -> ([u8; 16], usize) {
     match addr {
         SocketAddr::V6(addr) => (addr.ip().octets(), 16),
@@ -104,7 +104,7 @@ fn record<T>(alive: &Alive, then: impl FnOnce(MemberRecord<'_>) -> T) -> T {
 }
 
 /// Converts a HashiCorp member record to an alive message. The metadata is kept byte for byte, even if it
-/// encodes tags, because the member itself compares those bytes with its own metadata.
+/// encodes tags, because the member compares gossiped metadata with its own metadata byte by byte.
 fn alive(record: &MemberRecord<'_>) -> Result<Alive, WireError> {
     let meta = record.meta.unwrap_or_default();
     if meta.len() > MAX_META {

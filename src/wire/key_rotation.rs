@@ -16,7 +16,8 @@ pub const MAX_ORDER: usize = 2048;
 /// Maximum size of an encoded status, in bytes. This is enough for a status with 16 keys and 17 labels.
 pub const MAX_STANDING: usize = 8192;
 
-/// One step of a key, label or encryption mode change, to be applied by one node.
+/// A command that tells one node to apply one step of a change to its encryption keys, cluster label or
+/// encryption mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RotationCommand {
     /// Report the status without changing anything.
@@ -31,7 +32,7 @@ pub enum RotationCommand {
     Hear(String),
     /// Use this label for outgoing traffic.
     Say(String),
-    /// Stop accepting all cluster labels except this one. The node must already use this label for outgoing
+    /// Accept only this cluster label on incoming traffic. The node must already use this label for outgoing
     /// traffic.
     HearOnly(String),
     /// Change the encryption mode. The mode can only become stricter.
@@ -39,7 +40,7 @@ pub enum RotationCommand {
 }
 
 impl RotationCommand {
-    /// Returns the name of the step, for logs and reports.
+    /// Returns the name of the rotation step that this command performs, for use in logs and reports.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Tell => "tell",

@@ -41,7 +41,7 @@ old_names!(wire::link);
 /// Size of a frame's length prefix, in bytes.
 pub const LENGTH: usize = 4;
 
-/// Maximum size of a frame without its payload, in bytes. The size includes the length prefix.
+/// Maximum size of a link frame in bytes, including its length prefix but excluding its payload.
 pub const MAX_AROUND: usize = LENGTH + 1 + 1 + 8 + 1 + MAX_KIND + 8;
 
 /// A frame on a link connection.
@@ -104,14 +104,14 @@ pub enum MessageKind<'a> {
     Broadcast,
 }
 
-/// The kind of a response.
+/// The outcome that a response reports: a result from the handler, or a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
     /// The handler's result.
     Reply,
     /// There is no result, because the handler stopped or panicked.
     HandlerGone,
-    /// The result could not be sent. The payload holds the reason.
+    /// The handler's result could not be sent. The response's payload holds the reason.
     Unfit,
 }
 
@@ -242,7 +242,8 @@ impl<'a> TypeFrame<'a> {
     }
 }
 
-/// Appends a frame that consists of the frame type `byte`, the message `kind`, and `rest`.
+/// Appends a frame that consists of the frame type code `byte`, the message type name `kind`, and the
+/// remaining content `rest`.
 fn write_kind_frame(kind: &str, byte: u8, rest: &[u8], out: &mut Vec<u8>) {
     let at = out.len();
     out.extend_from_slice(&[0; LENGTH]);

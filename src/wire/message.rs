@@ -47,7 +47,7 @@ impl Message {
     pub const NAMES: [&'static str; Self::KINDS] =
         ["ping", "indirect_ping", "ack", "nack", "suspect", "alive", "dead", "user", "direct", "wait"];
 
-    /// The kind of [`Message::User`].
+    /// The numeric kind code of [`Message::User`].
     pub const USER: usize = 7;
 
     /// Returns the numeric code of this message's kind in the native format.
@@ -200,7 +200,7 @@ pub struct Dead {
     pub id: NodeId,
     /// The member's incarnation.
     pub incarnation: u32,
-    /// The sender. In a leave message, this is the member itself.
+    /// The node that declared the member dead. In a leave message, this is the member itself.
     pub from: Name,
     /// The node that first raised the suspicion.
     pub by: Name,
@@ -227,7 +227,7 @@ impl Dead {
         Self::by(local.id.shared_name(), &local.id, local.incarnation, Evidence::Announced)
     }
 
-    /// Creates a message in which `node` alone declares the member `id` dead. The message lists no confirming
+    /// Creates a message in which `node` declares the member `id` dead, without any confirmations from other
     /// members.
     pub(crate) fn by(node: &Name, id: &NodeId, incarnation: u32, evidence: Evidence) -> Self {
         let (from, by) = (node.clone(), node.clone());

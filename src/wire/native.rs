@@ -229,8 +229,9 @@ impl WireAlive<'_> {
     }
 }
 
-/// The wire representation of a message in the native format. The variant order is part of the wire format.
-/// The message kind codes that follow the last variant are used by [relayed broadcasts](super::relay).
+/// The wire representation of a message in the native format. The variant order is part of the wire format,
+/// because each variant's index is its kind code. The next kind codes after the last variant are reserved for
+/// [relayed broadcasts](super::relay).
 #[derive(Encode, BorrowDecode)]
 enum WireMessage<'a> {
     Ping {

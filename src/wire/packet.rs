@@ -64,7 +64,7 @@ impl Labels {
     }
 }
 
-/// The content of a received packet.
+/// The content of a received packet, after decryption and decompression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unwrapped<'a> {
     /// The message count followed by the messages. See [`PacketMessages`](packing::PacketMessages).
@@ -102,8 +102,8 @@ pub struct PacketCodec {
 }
 
 impl PacketCodec {
-    /// Creates a codec from a node's settings. `ring` holds the node's keys. It must be `Some` if the node
-    /// may use keys at any later time, so that packets leave space for the encryption overhead.
+    /// Creates a codec from a node's settings. `ring` holds the node's encryption keys. If the node may
+    /// install keys later, `ring` must be `Some`, so that packets reserve space for the encryption overhead.
     ///
     /// # Errors
     /// Returns the error of [`Labels::check`].
@@ -271,8 +271,8 @@ impl PacketCodec {
     }
 
     /// Returns whether a packet that [failed to decrypt](WireError::Seal) was encrypted for the instance ID
-    /// `run`. Callers usually pass the ID of an earlier instance of this node. The packet's content must not
-    /// be used after this call.
+    /// `run`. This is typically used to recognize packets that were meant for this node before it restarted.
+    /// The packet's content must not be used after this call.
     pub fn is_for(&self, run: u64, packet: &mut [u8]) -> bool {
         let head = PacketHeader::of(packet).ok().filter(|head| head.flags & SEALED != 0).map(|head| head.len);
         self.hashicorp.is_none() && head.is_some_and(|head| self.encryption.is_for(run, head, packet))

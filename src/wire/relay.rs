@@ -32,8 +32,8 @@ pub enum RelayMessage {
     Graft(BroadcastIds),
 }
 
-/// A broadcast, together with the members to which the receiver must forward it. Those members are specified
-/// as a contiguous segment of the ring in which all members are ordered.
+/// A broadcast, together with the members to which the receiver must forward it. All members are arranged in
+/// a ring, and the forwarding targets are a contiguous segment of that ring.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Relay {
     /// The sequence number that the receiver's [`Ack`](crate::wire::message::Ack) echoes, or 0 if no ack is

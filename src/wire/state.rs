@@ -47,8 +47,8 @@ pub struct State {
 /// A request, sent with a push/pull, for the peer to respond with only part of its membership state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Question {
-    /// Lists the members that the sender already [knows](crate::sync::push_pull::known), and requests all
-    /// other members.
+    /// Lists the members that the sender already [knows](crate::sync::push_pull::known), and requests the
+    /// records of all other members.
     Known(Bytes),
     /// Holds a [summary](crate::sync::differences::summary) of the sender's member table, and asks the peer
     /// to compare it with its own table.
@@ -57,8 +57,8 @@ pub enum Question {
     Wanted(Bytes),
 }
 
-/// Maximum number of member records that are collected from a received state because they have the same name
-/// as the receiving node. A valid state has at most one such record.
+/// Maximum number of records with the receiving node's own name that are collected from a received push/pull
+/// state. A valid state has at most one such record.
 const MAX_NAMESAKES: usize = 4;
 
 /// A push/pull state that was received from a peer and is still being validated. Validation is incremental,
@@ -70,8 +70,8 @@ pub struct Unchecked {
     /// identify the sender. Port 0 matches any port.
     at: Option<SocketAddr>,
     read: usize,
-    /// The byte offset of the first record in the current run of consecutive member records that the receiver
-    /// does not know yet.
+    /// The byte offset at which the current sequence of unknown member records starts. A record is unknown if
+    /// the receiver does not have its information yet.
     unknown: usize,
     left: u32,
 }
@@ -138,8 +138,8 @@ impl Unchecked {
         }
     }
 
-    /// Queues the current run of member records that the receiver does not know yet, so that they can be read
-    /// later. The run ends at byte offset `end`. The next run starts at the current read position.
+    /// Queues the current sequence of member records that are new to the receiver, so that they can be read
+    /// later. The sequence ends at byte offset `end`. The next sequence starts at the current read position.
     fn keep_unknown(&mut self, end: usize) {
         if self.unknown < end {
             self.state.unread.push_back(self.state.members.slice(self.unknown..end));
@@ -185,8 +185,8 @@ impl State {
         out.into()
     }
 
-    /// Encodes only the header of a state. The caller appends the encoded members and an application state of
-    /// `user_len` bytes.
+    /// Encodes only the header of a push/pull state. The header must be followed by the encoded members and
+    /// then by an application state of `user_len` bytes.
     pub fn head(header: &StateHeader, user_len: usize) -> Vec<u8> {
         let user_len = u32::try_from(user_len).unwrap_or(u32::MAX);
         let mut out = Vec::with_capacity(64);
@@ -324,12 +324,13 @@ impl State {
     }
 
     /// Returns the list of members that the sender already [knows](crate::sync::push_pull::known). The list
-    /// is present only if the sender asked for just the members that it does not know.
+    /// is present only if the sender requested just the members that are missing from its view.
     pub fn known(&self) -> Option<&[u8]> {
         if let Some(Question::Known(known)) = &self.question { Some(known) } else { None }
     }
 
-    /// Returns the sender's request, if it asked for less than the full state.
+    /// Returns the sender's request for a partial membership state, if this push/pull includes such a
+    /// request.
     pub fn question(&self) -> Option<&Question> {
         self.question.as_ref()
     }

@@ -22,8 +22,8 @@ pub const REFUSED: [u8; 4] = [0xFE, 0xFF, 0xFF, 0xFF];
 
 /// Returns whether the first four bytes of a response could be a TLS alert from a node that accepts only TLS.
 ///
-/// The same four bytes could also be a valid length prefix. The two cases can be told apart later, because an
-/// alert is only seven bytes long in total.
+/// The same four bytes could also be a valid length prefix. Reading further distinguishes the two cases,
+/// because a TLS alert is only seven bytes long in total.
 pub fn may_be_alert(answer: [u8; 4]) -> bool {
     matches!(answer, [0x15, 3, _, 0])
 }
@@ -37,7 +37,7 @@ pub enum StreamKind {
     Ping,
     /// A connection of a [link](crate::link).
     Link,
-    /// A command of a [key rotation](super::key_rotation).
+    /// A stream that carries a [key rotation](super::key_rotation) command.
     Order,
     /// An upload: a message followed by a body.
     Upload,

@@ -32,7 +32,7 @@ const HEAD: usize = 1 + NONCE;
 /// The block size, in bytes, to which encryption version 0 pads the plaintext.
 const BLOCK: usize = 16;
 
-/// Returns the maximum number of bytes that encryption adds.
+/// Returns the maximum number of bytes that encryption adds to a message.
 pub const fn overhead(version: EncryptionVersion) -> usize {
     HEAD + TAG + if version as u8 == 0 { BLOCK } else { 0 }
 }

@@ -125,7 +125,8 @@ pub fn expanded(message: &[u8], max: usize) -> Result<Cow<'_, [u8]>, WireError> 
     }
 }
 
-/// Appends the compressed message, and returns whether it is shorter than the original.
+/// Compresses `message` and appends the result to `out`. Returns whether the compressed form is shorter than
+/// `message`.
 pub fn put_compressed(message: &[u8], out: &mut Vec<u8>) -> bool {
     let at = out.len();
     match Encoder::new(BitOrder::Lsb, 8).encode(message) {

@@ -134,7 +134,7 @@ pub enum RawMessage<'a> {
         node: &'a str,
         /// The member's incarnation.
         incarnation: u32,
-        /// The sender's name.
+        /// The name of the node that declared the member dead, or the member's own name if it left.
         from: &'a str,
     },
     /// An application message.
@@ -223,7 +223,7 @@ impl<'a> PingSource<'a> {
 
 impl<'a> MemberRecord<'a> {
     /// Starts encoding this member as a MessagePack map with `fields` entries. Writes the map header and all
-    /// entries that come before the member's name. The caller writes the name, because alive messages and
+    /// entries that come before the member's name. The name is not written, because alive messages and
     /// push/pull states use different map keys for it.
     pub(super) fn begin(&self, fields: u32, out: &mut Vec<u8>) {
         put_map(fields, out);

@@ -159,7 +159,7 @@ fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
 /// byte is scanned only once.
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
-    /// The current byte offset.
+    /// The byte offset in the input up to which values have been scanned.
     pub(super) at: usize,
     /// The number of values left to scan.
     pub(super) values: u64,
@@ -201,8 +201,8 @@ pub(super) fn skip(rest: &mut &[u8]) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Stores a decoded value in `field`. On success, returns `true`, which tells [`fields`] that the caller
-/// recognized the current map key.
+/// Stores a decoded value in `field`. Intended for use in the callback of [`fields`]. On success, returns
+/// `true`, which indicates that the current map key was recognized.
 pub(super) fn set<T>(field: &mut T, value: Result<T, WireError>) -> Result<bool, WireError> {
     *field = value?;
     Ok(true)

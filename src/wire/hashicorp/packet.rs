@@ -17,8 +17,9 @@ old_names!(wire::hashicorp::packet);
 /// length.
 const ENCRYPTED_HEADER_LEN: usize = 5;
 
-/// Maximum size that memberlist accepts on a stream, in bytes. The limit applies to application messages, to
-/// application states, and to encrypted messages including their encryption overhead.
+/// Maximum payload size that HashiCorp's memberlist accepts on a stream, in bytes. The limit applies to
+/// application messages, to application states, and to encrypted messages including their encryption
+/// overhead.
 pub const MAX_TAKEN: usize = 20 << 20;
 
 /// Size of the header of a large application message, in bytes. The header consists of the kind byte and a
@@ -116,8 +117,8 @@ impl HashiCorpCodec {
     /// Decodes a packet and writes its content to `body`: first a message count, then the messages. Returns
     /// whether the packet was encrypted.
     ///
-    /// If the packet has malformed data after some complete messages, those messages are kept. An extra byte
-    /// is then appended to `body`, so that the reader of `body` detects the error.
+    /// If the packet has malformed data after some complete messages, those messages are kept. A trailing
+    /// byte is then appended to `body`, so that parsing `body` yields those messages followed by an error.
     ///
     /// # Errors
     /// Returns the reason if the whole packet must be dropped.

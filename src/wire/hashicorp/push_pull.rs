@@ -16,7 +16,7 @@ pub struct PushPullHeader {
     pub user_state_len: u32,
     /// Whether the exchange is a join.
     pub join: bool,
-    /// Whether integers are encoded as unsigned, as in older memberlist versions.
+    /// Whether the header's integers use MessagePack's unsigned encoding, as in older memberlist versions.
     #[serde(skip)]
     pub old: bool,
 }

@@ -27,7 +27,7 @@ enum Stage {
     End(usize),
 }
 
-/// How much of a message has arrived.
+/// Indicates whether a stream message has been received completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrived {
     /// The message is complete and has this length.
@@ -37,7 +37,8 @@ pub enum Arrived {
 }
 
 impl Extent {
-    /// Scans `bytes`, which must be everything received so far, and returns whether the message is complete.
+    /// Scans `bytes`, which must hold everything received so far. Returns the message's length if the message
+    /// is complete, and otherwise the minimum number of bytes that are still missing.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the message is malformed.

@@ -72,7 +72,7 @@ pub struct SentRange {
     pub next: u64,
 }
 
-/// The first message on a connection, sent by the initiator.
+/// The handshake message that the initiator sends first on each connection of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The sender.
@@ -81,15 +81,15 @@ pub struct Hello {
     pub to: NodeId,
     /// The kind of the connection.
     pub carrier: Carrier,
-    /// The number that identifies the link. If the sender abandons its link to a peer, it may start a new
-    /// link with a different number.
+    /// The ID of the link. If the sender abandons its link to a peer, it may start a new link with a
+    /// different ID.
     pub link: u64,
     /// The sequence number of this connection within the link, starting at 1. A connection with a higher
-    /// number replaces an earlier one.
+    /// sequence number replaces an earlier connection.
     pub connection: u64,
-    /// The sequence number of the last connection that the receiver accepted for this link and carrier, or 0
-    /// if there was none. If the receiver does not recognize this number, the receiver has lost its state for
-    /// the link.
+    /// The sequence number of the last connection of this kind that the receiver accepted for this link, or 0
+    /// if there was none. If the receiver has no record of that connection, the receiver has lost its state
+    /// for the link.
     pub welcomed: u64,
     /// The range of unacknowledged messages in each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<SentRange>,
@@ -109,7 +109,7 @@ impl Hello {
 /// The ID of a connection. Connections are numbered per link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionId {
-    /// The number that identifies the link.
+    /// The ID of the link to which the connection belongs.
     pub link: u64,
     /// The kind of the connection.
     pub carrier: Carrier,
@@ -130,7 +130,7 @@ pub struct ReceivedRange {
 /// The response that accepts a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// The receiver's progress in each lane, in the order of [`Carrier::lanes`].
+    /// The receiver's record of which messages have arrived in each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<ReceivedRange>,
     /// The receiver's message size limits.
     pub limits: Limits,

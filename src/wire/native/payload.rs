@@ -37,8 +37,9 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
 /// Decodes a value that occupies all of `bytes`.
 ///
 /// Decoding limits both the memory that the input may require and the number of elements that it may declare.
-/// Each limit is 16 times the input size, rounded up to 64 KiB, 1 MiB, 16 MiB or 1 GiB. Lists do not
-/// preallocate for elements that have not been read. Nesting is limited to 128 levels.
+/// Each limit is 16 times the input size, rounded up to 64 KiB, 1 MiB, 16 MiB or 1 GiB, and never exceeds 1
+/// GiB. A list preallocates memory for at most 64 elements, regardless of its declared length. Nesting is
+/// limited to 128 levels.
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if the input is invalid or exceeds these limits.
@@ -61,7 +62,7 @@ fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeE
     }
 }
 
-/// The reason why a type can never be decoded from this format, regardless of the input.
+/// The reason why a type can never be decoded from the bincode payload format, regardless of the input.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unreadable {
@@ -79,8 +80,8 @@ pub enum Unreadable {
 
 crate::debug_as_display!(Unreadable);
 
-/// Checks whether the payload format can decode `T` at all, by trying to decode `bytes`, which must be an
-/// encoded `T`. Returns the reason if the format cannot. Returns `None` if decoding succeeds, or if it fails
+/// Checks whether the bincode payload format supports `T`, by trying to decode `bytes`, which must be an
+/// encoded `T`. Returns the reason if `T` is unsupported. Returns `None` if decoding succeeds, or if it fails
 /// for a reason unrelated to the format.
 pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
     diagnose::<T>(bytes).ok().flatten()

@@ -8,7 +8,8 @@ use crate::wire::WireError;
 use crate::wire::message::{Message, UserBroadcast};
 use crate::wire::relay::{BroadcastId, BroadcastIds, Relay, RelayMessage};
 
-/// The wire code of a relayed broadcast. It is the first of the three codes that the relay protocol uses.
+/// The wire code of a relayed broadcast. The relay protocol uses three consecutive codes, starting with this
+/// value.
 const RELAY: u8 = 11;
 const I_HAVE: u8 = 12;
 const GRAFT: u8 = 13;
@@ -16,7 +17,7 @@ const GRAFT: u8 = 13;
 /// Size of a relay header (kind, sequence number and segment), in bytes.
 pub const RELAY_OVERHEAD: usize = 1 + 4 + 2 * 8;
 
-/// Encodes a broadcast for the receiver to forward.
+/// Encodes a relay message, which asks its receiver to forward `broadcast` to the members in `segment`.
 ///
 /// # Errors
 /// Returns [`DoesNotFit`] if the broadcast cannot be encoded.

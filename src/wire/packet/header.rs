@@ -32,7 +32,7 @@ const LATER: RangeInclusive<u8> = 0xB2..=0xBF;
 /// The first byte of a TLS connection.
 const TLS: u8 = 0x16;
 
-/// Checks that `first` is the first byte of the native format.
+/// Checks that `first`, the first byte of a packet or stream, identifies the native format.
 ///
 /// # Errors
 /// Returns [`WireError::WireVersion`], [`WireError::ForeignMemberlist`], [`WireError::Tls`] or

@@ -53,8 +53,8 @@ crate::debug_as_display!(Difference);
 /// The result of comparing the writer's type with the reader's type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The first incompatible difference between the two types, if any. A difference is incompatible if it
-    /// would make the reader misread values or fail to decode every value.
+    /// The first incompatible difference between the two types, if any. A difference is incompatible if the
+    /// reader would misread values, or if decoding would always fail.
     pub refused: Option<Difference>,
     /// The differences that do not make the types incompatible. Each is either harmless, or makes only some
     /// values fail to decode.
@@ -103,12 +103,13 @@ pub fn compare(written: &Shape, read: &Shape) -> Comparison {
 /// Describes whether more data can follow a value in the encoded message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rest {
-    /// The value is always the last one in the input, so missing or extra bytes are always detected.
+    /// The value is always at the end of the encoded message, so missing or extra bytes are always detected.
     Ends,
     /// Only some messages contain the value, for example because it belongs to an enum variant or an optional
-    /// field. When the value is present, it is the last one in the input.
+    /// field. When the value is present, it is at the end of the encoded message.
     MayEnd,
-    /// Another value follows, and could be misread as part of this value.
+    /// The encoded message can contain more data after this value. The reader could misread that data as part
+    /// of this value.
     Follows,
 }
 
@@ -149,8 +150,8 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// Counts the consecutive values, starting at index `at`, that are nested in the same field. Two values
-    /// are in the same field if the first `depth` segments of their paths are equal.
+    /// Returns the number of consecutive values, starting at index `at`, that belong to the same enclosing
+    /// field. Two values belong to the same field if the first `depth` segments of their paths are equal.
     fn within(&self, at: usize, depth: usize) -> usize {
         let (path, _) = &self.all[at];
         self.all[at..].iter().take_while(|(other, _)| other.get(..depth) == path.get(..depth)).count()

@@ -19,18 +19,20 @@ use super::{Label, Scalar, Shape};
 
 mod deserializer;
 
-/// The serde name that marks a struct as opaque, meaning that it wraps a value in another encoding. The
-/// tracer records the struct's fields, but does not expect the struct to accept the sample values.
+/// The serde struct name that marks a struct as opaque. An opaque struct wraps a value that uses another
+/// encoding. The tracer records the struct's fields, but does not expect its `Deserialize` implementation to
+/// accept the sample values.
 pub const OPAQUE: &str = "$memberlist::Opaque";
 
 /// Maximum number of deserializer calls while tracing one type.
 const MAX_CALLS: u32 = 100_000;
 
-/// The tracer gives up on a type after the type has rejected the sample values in this many consecutive
-/// tracing passes.
+/// Maximum number of consecutive tracing passes in which the traced type may reject a sample value. Tracing
+/// stops when this limit is reached.
 const MAX_REJECTED_PASSES: u32 = 200;
 
-/// Sample strings that the tracer offers to types that parse a string, such as an address, a date or a name.
+/// Sample strings that the tracer passes to types that deserialize from a string, such as an address, a date
+/// or a name.
 const TEXTS: [&str; 10] = [
     "",
     "a",
@@ -44,13 +46,13 @@ const TEXTS: [&str; 10] = [
     "http://a/",
 ];
 
-/// Lengths of the sample byte strings that the tracer offers to types that require a fixed number of bytes.
+/// Lengths of the sample byte strings that the tracer passes to types that require a fixed number of bytes.
 const LENGTHS: [usize; 9] = [0, 16, 32, 4, 8, 12, 20, 24, 64];
 
 const NUMBERS: [u8; 5] = [0, 1, 2, 10, 100];
 
-/// The tracer's record of one position (such as a field) in the type being traced. It holds the deserializer
-/// call that the type made there, and the sample value to return next.
+/// The tracer's record of one position (such as a field) in the type being traced. It records which
+/// deserializer method the type called at that position, and which sample value to supply next.
 #[derive(Default)]
 struct Position {
     /// The number of the last tracing pass that reached this position.
@@ -59,16 +61,16 @@ struct Position {
     varies: bool,
     /// Whether the last tracing pass that read this field ended early at an opaque value inside the field.
     stopped: bool,
-    /// For a struct, the index of the field at which later tracing passes start. The earlier fields have
-    /// already been traced. They are skipped because one of them is an opaque value, which would end the
-    /// pass.
+    /// For a struct, the index of the field at which later tracing passes resume. The fields before it have
+    /// already been traced. They are skipped because one of them holds an opaque value, which would end the
+    /// pass early.
     resume_at: usize,
     what: Recorded,
 }
 
 #[derive(Default)]
 enum Recorded {
-    /// No call has been recorded yet.
+    /// No deserializer call has been recorded at this position yet.
     #[default]
     Unvisited,
     /// A scalar type, with the index of the sample value to try next.
@@ -101,7 +103,8 @@ struct Branch {
 enum BranchState {
     /// The branch has not been tried yet.
     Open,
-    /// The branch would reveal nothing new about the type, so it is taken only if no other branch works.
+    /// The branch would reveal nothing new about the traced type, so the tracer takes it only if the type
+    /// rejects all other branches.
     Spare,
     Good,
     Refused,
@@ -186,9 +189,9 @@ impl Position {
         }
     }
 
-    /// Selects a branch of an option, list or enum that has not been tried yet, for use in the next tracing
-    /// pass. Returns whether such a branch exists. If none exists, selects branches that the traced type has
-    /// already accepted.
+    /// Selects an untried branch of an option, list or enum for the next tracing pass. Returns whether there
+    /// was such a branch. If there was none, falls back to branches that the traced type has already
+    /// accepted.
     fn explore(&mut self) -> bool {
         match &mut self.what {
             Recorded::Unvisited | Recorded::Scalar(..) | Recorded::Recursion(_) => false,

@@ -33,7 +33,7 @@ impl<'de, T: DeserializeOwned, const ELEMENTS: usize> Deserialize<'de> for Bound
     }
 }
 
-/// The number of nesting levels and elements that decoding may still use.
+/// The remaining number of nesting levels and elements that the decoder may read before it fails.
 #[derive(Clone, Copy)]
 struct Budget<'a> {
     levels: u8,

@@ -12,7 +12,7 @@ use serde::de::{
 use super::{Branch, BranchState, Choice, LENGTHS, NUMBERS, OPAQUE, Position, Recorded, TEXTS};
 use crate::wire::schema::Scalar;
 
-/// Maximum nesting depth.
+/// Maximum nesting depth to which a type is traced.
 const MAX_DEPTH: usize = 48;
 
 /// The state shared by all deserializer calls in one tracing pass.
@@ -56,12 +56,12 @@ impl Error for Refused {
 }
 
 impl<'a> TracingDeserializer<'a> {
-    /// Records the deserializer call that the traced type made at this position. Fails if the limit on the
-    /// number of calls or on the nesting depth is exceeded.
+    /// Records the deserializer call that the traced type made at this position. Fails if the call limit or
+    /// the nesting depth limit is exceeded.
     ///
-    /// The closure `is` checks whether the previously recorded call matches the current call. If it does not,
-    /// the closure `new` creates a record to replace it. Returns the recorded call and the context for
-    /// tracing nested positions.
+    /// The closure `is` checks whether the previously recorded call matches the current call. If the calls
+    /// differ, the closure `new` creates a replacement record. Returns the record and the context for tracing
+    /// nested positions.
     fn note(
         self,
         is: impl FnOnce(&Recorded) -> bool,
@@ -125,8 +125,8 @@ impl<'a> TracingDeserializer<'a> {
         Err(Refused)
     }
 
-    /// Records an option, list or enum at this position, and returns the index and state of the branch that
-    /// this pass takes.
+    /// Records an option, list or enum at this position. Returns the index of the branch that this tracing
+    /// pass takes, the branch itself, and the context for tracing nested positions.
     fn choose(
         self,
         choice: Choice,
