@@ -96,14 +96,14 @@ mod tests {
             { "name": "n1", "id": "00ff", "role": "leader", "term": 4, "lag": 0, "problem": null,
               "log": { "first": 100, "last": 250, "last_term": 4, "applied": 249 } },
             { "name": "n2", "id": "0a0b", "role": "silent", "term": null, "lag": 17, "log": null,
-              "problem": "it does not answer" },
+              "problem": "not responding" },
         ] });
         assert_eq!(
             status(&answer),
             "NAME  ID    ROLE    TERM  LOG         APPLIED  LAG\n\
              n1    00ff  leader  4     100..250@4  249      0\n\
-             n2    0a0b  silent  -     -           -        17   it does not answer\n\
-             n1 leads in term 4"
+             n2    0a0b  silent  -     -           -        17   not responding\n\
+             n1 is the leader in term 4"
         );
     }
 }
