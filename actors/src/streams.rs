@@ -39,7 +39,8 @@ use crate::streams::limits::StreamPermit;
 /// Maximum size of a stream ping or its answer, in bytes.
 pub(crate) const MAX_PING: usize = 2048;
 
-/// Counts a failed stream by its reason. TLS failures are also logged.
+/// Counts a failed stream in the metrics, labelled with the reason for the failure. TLS failures are also
+/// logged.
 pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
     match failure {
         StreamError::Timeout => node.counters.drop(DropReason::StreamTimeout),
@@ -62,7 +63,7 @@ pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
     }
 }
 
-/// Returns the metrics drop reason and the kind of log line under which a TLS failure is reported.
+/// Returns the metrics drop reason and the log line category for a TLS failure.
 fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
     match kind {
         TlsFaultKind::NoTls => (DropReason::NoTls, LogLine::NoTls),

@@ -97,7 +97,7 @@ pub(crate) struct TransportNode {
     pub(crate) detector: Rc<RefCell<Detector>>,
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
-    /// This node's previous instances.
+    /// This node's previous instances, from before it restarted or rejoined.
     pub(crate) former_instances: RefCell<FormerInstances>,
     /// Limits the memory used by push/pull replies that are being sent. Each permit represents 1 KiB.
     pub(crate) state_reply_memory: Semaphore,
@@ -221,7 +221,7 @@ impl Transport {
     }
 }
 
-/// Runs `work` and sends its result to the caller. The work is cancelled if the caller stops waiting.
+/// Runs `work` and sends its result to `reply`. The work is cancelled if the receiver of `reply` is dropped.
 async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
     tokio::select! {
         biased;

@@ -34,7 +34,7 @@ const MAX_BYTES: usize = 32 << 20;
 /// Maximum number of buffers kept for reuse.
 const MAX_SPARE_BUFFERS: usize = 64;
 
-/// An untyped message that is sent once its recipient has answered a ping.
+/// An untyped message that is sent as a datagram once its recipient has answered a ping.
 pub(crate) struct UntypedDatagram {
     pub(crate) to: Target,
     pub(crate) bytes: Bytes,
@@ -68,12 +68,12 @@ struct NodeQueue {
 /// Identifies a destination by its address and instance number.
 type Key = (SocketAddr, u64);
 
-/// The packets for all nodes.
+/// The queued datagram packets for all destination nodes.
 #[derive(Default)]
 struct DatagramQueue {
     /// The non-empty queues, by node.
     nodes: BTreeMap<Key, NodeQueue>,
-    /// The nodes whose packets may be sent, in round-robin order.
+    /// The destination nodes that have queued packets and are not paused, in round-robin order.
     ready: VecDeque<Key>,
     /// The destination nodes that have asked this node to pause sending, ordered by the time at which each
     /// pause ends.
@@ -84,7 +84,7 @@ struct DatagramQueue {
     closed: bool,
 }
 
-/// The queue of user datagrams.
+/// The queue of outgoing user messages that are sent as datagrams.
 pub(crate) struct UserDatagrams {
     waiting: Mutex<DatagramQueue>,
     /// The length of this node's name in bytes, which is needed to compute the size of a packet header.
@@ -92,7 +92,7 @@ pub(crate) struct UserDatagrams {
 }
 
 impl UserDatagrams {
-    /// Creates the queue for the local node with this name.
+    /// Creates an empty queue. `name` is the local node's name.
     pub(crate) fn new(name: &str) -> Self {
         Self { waiting: Mutex::default(), name: name.len() }
     }
@@ -195,7 +195,8 @@ impl UserDatagrams {
         waiting.held.set(key, until);
     }
 
-    /// Returns the time at which the earliest pause ends.
+    /// Returns the time at which the next paused destination may be sent to again, if any destination is
+    /// paused.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         self.lock().held.next_due()
     }
@@ -244,7 +245,7 @@ impl DatagramQueue {
     }
 
     /// Adds a message to the queue. Returns true if this makes the destination ready for sending, in which
-    /// case the caller must wake the sending task.
+    /// case the Transport actor must be woken.
     fn put(&mut self, to: &Target, kind: &str, bytes: &[u8], room: usize) -> bool {
         let Self { nodes, held, spare, .. } = self;
         let key = key(to);
@@ -274,7 +275,7 @@ impl DatagramQueue {
         first
     }
 
-    /// Ends the pauses that have expired.
+    /// Resumes sending to the destinations whose requested pause has expired.
     fn release(&mut self, now: Instant) {
         while let Some(key) = self.held.pop_due(now) {
             if self.nodes.contains_key(&key) {

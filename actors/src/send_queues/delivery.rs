@@ -15,7 +15,7 @@ use crate::runtime::{Reply, now};
 /// Specifies where the delivery outcome of one message is reported. If this value is dropped without
 /// reporting an outcome, the sender is told that the message was lost.
 pub(crate) enum DeliveryReport {
-    /// The outcome is sent to the caller that sent a one-way message.
+    /// The message is one-way, and its outcome is reported to the sender through this reply channel.
     One(Reply<Result<(), NotSent>>),
     /// The message is a request, and a delivery failure is reported to the caller through this reply channel.
     /// The link takes the channel out of this variant when it assigns the request a sequence number.
@@ -40,8 +40,8 @@ impl DeliveryReport {
         }
     }
 
-    /// Returns how many bytes a message of `len` bytes counts against the memory budget that all links share.
-    /// The result is 0 for a broadcast, because its deliveries to all peers share one buffer that has a
+    /// Returns how many bytes a message of `len` bytes uses from the memory budget that all links share. The
+    /// result is 0 for a large broadcast, because its deliveries to all peers share one buffer that has a
     /// separate limit.
     pub(crate) fn queue_bytes(&self, len: usize) -> usize {
         if matches!(self, Self::Part(_)) { 0 } else { len }
@@ -95,7 +95,7 @@ impl QueuedBroadcast {
     }
 }
 
-/// Returns whether a message was not delivered because the member refused it.
+/// Returns whether the delivery failure `why` means that the receiving member rejected the message.
 pub(crate) fn is_refusal(why: NotSent) -> bool {
     matches!(why, NotSent::Never(Cause::TooLarge | Cause::Undecodable | Cause::Busy))
 }

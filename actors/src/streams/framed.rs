@@ -39,7 +39,7 @@ pub(crate) struct StreamCredentials {
     pub(crate) label: Option<Envelope>,
 }
 
-/// While other streams are waiting to be accepted, the timeout of an idle stream is divided by this number.
+/// Divisor that shortens an idle stream's timeout while other streams are waiting to be accepted.
 const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 
 /// One stream to or from a peer.
@@ -50,14 +50,14 @@ pub(crate) struct FramedStream<'a> {
     pub(crate) limit: Duration,
     /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `limit`.
     pub(crate) pace: Option<u32>,
-    /// Bytes to write before the first frame.
+    /// Handshake bytes that are written together with the first frame.
     first: SmallVec<[u8; 16]>,
-    /// Number of bytes that were read before the peer was admitted.
+    /// Number of bytes that were read from the peer during the handshake.
     received: usize,
-    /// The key that the stream is encrypted with.
+    /// The ID of the key that the stream is encrypted with, if it is encrypted.
     key: Option<KeyId>,
-    /// The encryption state for a stream that uses a different key from the keys that this node normally
-    /// uses. `None` for all other streams.
+    /// The encryption state for a stream that is encrypted with an explicitly chosen key instead of one of
+    /// the node's active keys. `None` for all other streams.
     other_key: Option<Encryption>,
     /// The cluster label sent by the node that opened the stream. Empty for an unencrypted stream that this
     /// node opened.
@@ -123,7 +123,7 @@ impl<'a> FramedStream<'a> {
         }
     }
 
-    /// Returns the key that the stream is encrypted with.
+    /// Returns the ID of the key that the stream is encrypted with, or `None` if the stream is unencrypted.
     pub(crate) fn key(&self) -> Option<KeyId> {
         self.key
     }

@@ -16,16 +16,16 @@ use crate::network::Connection;
 /// An accepted stream and its source address.
 pub(crate) type Accepted = (Box<dyn Connection>, SocketAddr);
 
-/// The streams of one source address.
+/// The incoming streams from one source address.
 struct SourceStreams {
-    /// Number of streams that are being served, or are about to be.
+    /// Number of streams from this address that are being served or are about to be served.
     served: usize,
     waiting: VecDeque<Accepted>,
-    /// Memory budget for frames that are being read from this address, in KiB.
+    /// Memory budget for frames that are being read from this address. Each permit represents 1 KiB.
     stream_memory: Arc<Semaphore>,
 }
 
-/// The streams of all source addresses.
+/// The incoming streams, grouped by source address.
 pub(crate) struct StreamSources {
     by: BTreeMap<IpAddr, SourceStreams>,
     /// The source addresses that have a queued stream and have dropped below their stream limit. The
@@ -64,8 +64,8 @@ impl StreamSources {
     }
 
     /// Decides whether to serve, queue or close a newly accepted stream, based on the limit for its source
-    /// address. Streams that are already queued are served first. The caller must check the overall stream
-    /// limit.
+    /// address. Streams that are already queued are served first. This method does not check the overall
+    /// stream limit.
     pub(crate) fn enter(&mut self, stream: Accepted) -> StreamEntry {
         let Some(ip) = Self::of(stream.1) else { return StreamEntry::Serve(stream) };
         let stream_memory = self.max_memory;
@@ -86,8 +86,8 @@ impl StreamSources {
         StreamEntry::Wait
     }
 
-    /// Removes and returns the next queued stream whose source address is below its limit. The caller must
-    /// check the overall stream limit.
+    /// Removes and returns the next queued stream whose source address is below its limit. This method does
+    /// not check the overall stream limit.
     pub(crate) fn next(&mut self) -> Option<Accepted> {
         while let Some(ip) = self.ready.pop_front() {
             let Some(source) = self.by.get_mut(&ip) else { continue };

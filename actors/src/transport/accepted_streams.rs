@@ -116,7 +116,7 @@ async fn serve_kind(
             let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
             let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
             stream.write(&[&bytes]).await?;
-            // A peer pings over a stream only if its datagrams were not answered.
+            // A peer pings over a stream only if its UDP pings were not answered.
             node.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
             Ok(())
         }

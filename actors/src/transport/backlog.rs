@@ -62,7 +62,7 @@ const MAX_UNVERIFIED: usize = 64;
 /// second to handlers of typed messages.
 type SenderPair = (Sender, Sender);
 
-/// A packet in the backlog.
+/// A received packet of user messages that is waiting to be delivered to handlers.
 struct WaitingPacket {
     message: Direct,
     senders: SenderPair,
@@ -80,7 +80,7 @@ pub(crate) struct Backlog {
     pub(super) until: Option<Instant>,
     retries: u8,
     pub(super) waker: Option<Waker>,
-    /// When each member was last asked to pause.
+    /// The time at which each member was last asked to pause sending user datagrams.
     asked: BTreeMap<NodeId, Instant>,
     /// The members to which a pause request is about to be sent.
     asking: Vec<Arc<Member>>,

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The initial delay. It doubles after each failure, up to [`MAX_BACKOFF`].
+/// The initial backoff delay after a socket error. The delay doubles after each further error, up to
+/// [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -12,7 +13,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The backoff for one operation, either reading datagrams or accepting streams.
 #[derive(Default)]
 pub(super) struct ErrorBackoff {
-    /// The end of the current delay.
+    /// The time at which the current backoff delay ends.
     pub(super) until: Option<Instant>,
     last: Duration,
 }

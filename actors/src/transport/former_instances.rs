@@ -26,7 +26,7 @@ pub(crate) enum Addressee {
     /// The packet may be for a previous instance of this node. This node has only just started, so it may not
     /// have learned of all its previous instances yet.
     PossiblyFormer,
-    /// The packet is not for any instance of this node.
+    /// The packet is not for any known instance of this node.
     Nobody,
 }
 

@@ -19,7 +19,8 @@ use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamCredentials, StreamError, count, dial};
 use crate::transport::{TransportNode, answer, push_pull};
 
-/// Sends a command to a member. The command is cancelled if the caller stops waiting.
+/// Sends a key rotation command, or a request for the list of dead members, to `member`. The request is
+/// cancelled if the requester stops waiting for the reply.
 pub(crate) async fn run(
     node: Rc<TransportNode>,
     permit: StreamPermit,

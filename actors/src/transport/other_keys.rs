@@ -32,7 +32,7 @@ pub(crate) fn candidate_keys(node: &TransportNode) -> Vec<Key> {
 
 /// Tries this node's remaining encryption keys after the node at `addr` has rejected the key `refused`.
 /// Switches to the first key that the peer accepts. Returns true if the primary key has changed, in which
-/// case the caller should retry.
+/// case the rejected operation should be retried.
 pub(crate) async fn try_other_keys(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,

@@ -281,8 +281,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Checks that a ping is for this node and may be answered. Returns whether the ack may
-    /// piggyback gossip.
+    /// Checks that a ping is addressed to this node and may be answered. Returns whether gossip may be
+    /// piggybacked on the ack.
     fn check_ping(
         &self,
         ping: &Ping,

@@ -40,7 +40,7 @@ mod pace;
 
 use pace::UploadPace;
 
-/// Maximum size of one piece of a body, in bytes.
+/// Maximum size of one chunk of an upload's body, in bytes.
 const MAX_PIECE_SIZE: usize = 64 * 1024;
 
 /// Maximum size of the prefix that precedes an upload's head message, in bytes. The prefix contains the
@@ -54,7 +54,8 @@ const HAS_SCHEMA: u8 = 0x80;
 /// Maximum time for which either side of an upload may send nothing before the upload times out.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sends an upload to its peer, and reports the answer.
+/// Sends an upload to its destination peer, and passes the handler's response or the error to the upload's
+/// reply channel.
 pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut upload: OutboundUpload) {
     // Set once the head is being written, after which the peer may have received it.
     let mut may_have_arrived = false;
@@ -252,7 +253,7 @@ async fn receive_body(
     }
 }
 
-/// Sends the handler's answer.
+/// Sends the upload handler's response to the peer that sent the upload.
 async fn reply(stream: &mut FramedStream<'_>, answered: HandlerResult) -> Result<(), StreamError> {
     let (how, bytes) = answered.split();
     stream.write(&[&[how as u8], &bytes]).await

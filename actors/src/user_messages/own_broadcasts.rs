@@ -85,7 +85,7 @@ impl NodeShared {
     }
 
     /// Queues a broadcast, tagged with the fingerprint of its type. The fingerprint is omitted if any member
-    /// runs an older protocol version, because that member would drop a tagged broadcast.
+    /// does not support version 4 of the wire protocol, because that member would drop a tagged broadcast.
     pub(crate) fn broadcast_checked(&self, of: &MessageType, bytes: Bytes) -> Result<Spread, SendError> {
         match of.tagged_kind().filter(|_| self.all_have_version_4()) {
             Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),

@@ -37,8 +37,8 @@ impl NodeShared {
         self.ask_encoded::<M>(peer, peer_message::encode(request).map_err(AskError::Send)?, within).await
     }
 
-    /// Sends an already encoded request to a peer's default handler, and waits for the response. Several
-    /// peers can share the encoded bytes.
+    /// Sends an already encoded request to a peer's default handler, and waits for the response. This lets
+    /// the same encoded bytes be sent to several peers.
     pub(crate) async fn ask_encoded<M: PeerMessage>(
         &self,
         peer: &NodeId,

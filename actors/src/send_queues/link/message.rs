@@ -16,7 +16,7 @@ use crate::public_types::message_type::FindType;
 use crate::public_types::{Cause, NotSent};
 use crate::send_queues::delivery::DeliveryReport;
 
-/// The kind of a message.
+/// The kind of an outgoing message: one-way message, request or broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageKind {
     /// A one-way message for the named handler. If the KIND in the handler name is empty, the message
@@ -60,7 +60,7 @@ impl MessageKind {
     }
 }
 
-/// A message that is queued in a link, with its delivery report.
+/// An outgoing message that is queued in a link, together with the destination for its delivery outcome.
 pub(crate) struct OutboundMessage {
     pub(crate) what: MessageKind,
     /// The message's type. `None` for untyped messages.
@@ -99,7 +99,7 @@ impl OutboundMessage {
     }
 }
 
-/// A message whose outcome is known.
+/// An outgoing message that has left the link's queue, together with its delivery outcome.
 pub(super) struct EndedMessage {
     pub(super) lane: Lane,
     pub(super) bytes: usize,

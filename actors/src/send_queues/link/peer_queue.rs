@@ -48,15 +48,15 @@ struct LinkConnection {
     up: bool,
     /// Whether the PeerLink actor has already been asked to establish this connection.
     asked: bool,
-    /// The sequence number of the most recent connection whose handshake the peer accepted. The main and bulk
-    /// connections each track this number separately.
+    /// The sequence number of the most recent connection whose handshake the peer accepted. A link has a main
+    /// and a bulk connection, and each of them tracks this number separately.
     welcomed: u64,
     /// Whether a message was acknowledged since PeerLink last checked.
     progress: bool,
 }
 
 impl LinkConnection {
-    /// Marks the connection as needed. Returns whether PeerLink must be notified.
+    /// Marks the connection as needed. Returns true if the PeerLink actor must be asked to establish it.
     fn ask(&mut self) -> bool {
         !self.up && !std::mem::replace(&mut self.asked, true)
     }
@@ -100,7 +100,7 @@ struct LinkState {
     differing: BTreeSet<&'static str>,
     /// Whether the PeerLink actor for this link has been started.
     started: bool,
-    /// The reason why the PeerLink actor must end the link, if there is one.
+    /// The reason why the peer is gone, if it is. Once this is set, the PeerLink actor ends the link.
     gone: Option<Cause>,
     ended: Option<Cause>,
     status: LinkStatus,
@@ -109,8 +109,7 @@ struct LinkState {
 /// The link to one peer.
 pub(crate) struct Link {
     pub(crate) peer: NodeId,
-    /// A number that identifies this link. Each link that this node creates gets a higher number than the
-    /// previous link.
+    /// The link's ID. Each link that this node creates gets a higher ID than the previous link.
     pub(crate) number: u64,
     pub(crate) inbox: Arc<Inbox<ToLink>>,
     state: Mutex<LinkState>,
@@ -213,7 +212,8 @@ impl Link {
         Ok(lane)
     }
 
-    /// Returns whether the connection has no queued or unacknowledged messages and no pending requests.
+    /// Returns whether the connection has no queued or unacknowledged messages. The main connection must also
+    /// have no pending requests and no paused message kinds.
     pub(crate) fn is_idle(&self, carrier: Carrier) -> bool {
         let state = self.lock();
         let answered = state.requests.is_empty() && state.paused.is_empty();
@@ -270,7 +270,8 @@ impl Link {
         let _ = self.inbox.push_unbounded(ToLink::Gone);
     }
 
-    /// Returns the reason why PeerLink must end the link, if any.
+    /// Returns the reason why the peer is gone, or `None` if it is not gone. The PeerLink actor ends the link
+    /// to a peer that is gone.
     pub(crate) fn gone(&self) -> Option<Cause> {
         self.lock().gone
     }
@@ -403,8 +404,8 @@ impl Link {
         });
     }
 
-    /// Fails all messages for a connection that has been down for too long. If the connection is up, does
-    /// nothing and returns false.
+    /// Fails all messages that are queued for a connection. Called when the connection has been down for too
+    /// long. If the connection is up again, does nothing and returns false.
     pub(crate) fn give_up(&self, core: &Core, carrier: Carrier) -> bool {
         self.update(core, |state, ended| {
             let connection = &mut state.connections[carrier as usize];

@@ -25,9 +25,9 @@ use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
 
-/// Maximum number of type descriptions (schemas) that may be sent on one connection. A type counts once for
-/// each handler that it is sent to. `MAX_BYTES` separately limits the total size of the distinct schemas.
-/// Once either limit is reached, messages of new types are sent without a schema and are not type-checked.
+/// Maximum number of schemas that may be sent on one connection. A message type is counted once for each
+/// handler that it is sent to. `MAX_BYTES` separately limits the total size of the distinct schemas. Once
+/// either limit is reached, messages of new types are sent without a schema and are not type-checked.
 const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
@@ -83,7 +83,8 @@ impl SentTypes {
         describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.description()));
     }
 
-    /// Reserves capacity to describe a type on this connection. Returns false if a limit has been reached.
+    /// Reserves capacity for sending a type's schema on this connection. Returns false if the limit on the
+    /// number or total size of schemas has been reached.
     fn try_reserve(&mut self, sent: Sent, of: &MessageType) -> bool {
         if self.types.iter().all(|known| known.id() != of.id()) {
             if self.bytes + of.description().len() > MAX_BYTES {
@@ -95,8 +96,8 @@ impl SentTypes {
         self.index_by_type.len() < MAX_DESCRIBED || self.index_by_type.contains_key(&sent)
     }
 
-    /// Extracts the KIND from the handler name `name`. Returns `None` if no type with that KIND has been
-    /// described on this connection.
+    /// Extracts the KIND from the handler name `name`. Returns `None` if no schema for that KIND has been
+    /// sent on this connection.
     pub(super) fn kind(&self, name: &str) -> Option<&'static str> {
         let kind = HandlerName::read(name).kind;
         self.types.iter().map(MessageType::kind).find(|known| *known == kind)
@@ -119,7 +120,8 @@ pub(crate) struct ReceivedTypes {
     schemas: RefCell<BTreeSet<Rc<[u8]>>>,
     /// The total size of `schemas`, in bytes.
     bytes: Cell<usize>,
-    /// The number of type descriptions that are stored for this connection.
+    /// The number of schemas that are stored for this connection. A schema is counted once for each handler
+    /// that it applies to.
     count: Cell<usize>,
     /// A cache of the local handlers that are known to accept the message type that the peer currently sends
     /// them. Each entry consists of a handler's message type and its handler number.
@@ -324,12 +326,13 @@ impl ReceivedTypes {
     }
 }
 
-/// The mismatches that have been logged, by node and KIND.
+/// The message type mismatches that have already been logged, keyed by peer and message KIND.
 #[derive(Default)]
 pub(crate) struct LoggedMismatches(RefCell<BTreeSet<(NodeId, &'static str)>>);
 
 impl LoggedMismatches {
-    /// Records a mismatch, and returns whether it is new.
+    /// Records a type mismatch with `peer` for the message KIND `kind`. Returns true if that mismatch has not
+    /// been logged before.
     fn note(&self, peer: &NodeId, kind: &'static str) -> bool {
         let mut logged = self.0.borrow_mut();
         if logged.len() >= MAX_LOGGED {

@@ -197,8 +197,8 @@ impl FramedStream<'_> {
         Ok(received)
     }
 
-    /// Releases the memory reservation for the last frame. The frame's bytes belong to the caller by this
-    /// point.
+    /// Releases the memory reservation for the most recently read frame. The frame's bytes may still be in
+    /// use, but they no longer count towards the stream memory budget.
     pub(super) fn release_memory(&mut self) {
         (self.held, self.held_source_memory) = (None, None);
     }

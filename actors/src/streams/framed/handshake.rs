@@ -18,10 +18,10 @@ use super::{FramedStream, StreamError, unless_preempted};
 use crate::metrics::up;
 use crate::streams::limits::StreamPermit;
 
-/// While a refusal message is being sent to the peer, the stream's timeout is divided by this number.
+/// Divisor that shortens a stream's timeout while this node is telling the peer that the stream was rejected.
 const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
 
-/// Maximum number of bytes that are read and discarded from a refused peer.
+/// Maximum number of bytes that are read and discarded from a peer after its stream has been rejected.
 const MAX_DRAINED: u64 = 1 << 20;
 
 /// Maximum length of the message that tells a peer that its stream was rejected, in bytes. That message is
@@ -143,7 +143,7 @@ impl FramedStream<'_> {
         Ok(StreamKind::of(kind[0])?)
     }
 
-    /// Reads `len` bytes from a peer that has not been admitted yet.
+    /// Reads `len` bytes of an incoming stream's handshake and appends them to `into`.
     pub(super) async fn read_head(
         &mut self,
         len: usize,
@@ -157,7 +157,7 @@ impl FramedStream<'_> {
         Ok(())
     }
 
-    /// Sends a refusal to a peer that was not admitted, and closes the stream.
+    /// Sends the rejection message `answer` to a peer whose handshake failed, and closes the stream.
     pub(crate) async fn refuse(&mut self, answer: &[u8]) {
         // Answer in plaintext, because there is no shared key.
         self.channel.stop_encryption();

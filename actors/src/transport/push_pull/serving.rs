@@ -24,8 +24,8 @@ use crate::transport::TransportNode;
 /// a reason.
 const MAX_REFUSAL: usize = 1024;
 
-/// Size limit for small push/pull replies, in bytes. A reply that lists membership differences and is within
-/// this limit is sent without reserving memory from the budget for replies.
+/// Maximum size of a push/pull reply that may be sent without reserving memory from the budget for replies,
+/// in bytes. This exemption applies only to replies that list the differences between two membership tables.
 const SHORT_ANSWER: usize = 64 << 10;
 
 /// Approximate size of a member record with a short name and no tags, in bytes.

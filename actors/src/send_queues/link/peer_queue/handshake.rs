@@ -57,7 +57,7 @@ impl Link {
             let connection = &mut state.connections[carrier as usize];
             connection.welcomed = hello.connection;
             connection.up = true;
-            // A connection with nothing left to retry counts as making progress.
+            // A connection that has no messages left to retransmit is treated as making progress.
             connection.progress |=
                 !ended.is_empty() || state.out.sent(carrier).iter().all(|sent| sent.first == sent.next);
             Ok::<_, InvalidAck>(bulk)
