@@ -73,7 +73,7 @@ pub(crate) struct Core {
     pub(crate) pings: Publisher<Pinged>,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
-    /// A copy of `closing` for handles that outlive the node.
+    /// A copy of the `closing` flag that can be shared with handles that outlive the node.
     pub(crate) stopped: Arc<AtomicBool>,
     numbers: AtomicU64,
 }
@@ -159,14 +159,14 @@ impl Core {
         }
     }
 
-    /// Records that a peer answered a message that this node sent at time `sent`. Returns how long the node
-    /// had been out of contact, but only if that time is long enough for peers to have declared the node
-    /// dead.
+    /// Records that a peer answered a message that this node sent at time `sent`. If the node had been out of
+    /// contact long enough for peers to declare it dead, returns the duration of that outage. Otherwise
+    /// returns `None`.
     pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
         self.contact.answered(sent, &self.config, members)
     }
 
-    /// Records that another node answered just now.
+    /// Records that this node has just been in contact with a peer. `members` is the number of live members.
     pub(crate) fn record_contact(&self, members: usize) {
         let _ = self.answered(now(), members);
     }

@@ -66,11 +66,11 @@ pub trait Network: Send + Sync + 'static {
     }
 
     /// Records that a node is starting with this [`rng_seed`](crate::ClusterBuilder::rng_seed). Returns the
-    /// number of earlier starts with the same name and seed.
+    /// number of earlier starts with the same node name and random seed.
     ///
-    /// The node uses the count to get a different instance ID on each restart, even though the seed is the
-    /// same. A simulated network should count starts, and a wrapper should forward the call to the inner
-    /// network. The default always returns 0.
+    /// The node uses the count to derive a different instance ID on each restart, even though the random seed
+    /// is the same. A simulated network should count starts, and a wrapper should forward the call to the
+    /// inner network. The default implementation always returns 0.
     fn note_start(&self, _name: &str, _rng_seed: u64) -> u64 {
         0
     }
@@ -139,8 +139,8 @@ pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
 /// Returns true if an error on a shared socket concerns only one peer, so that the next call on the socket
 /// may succeed.
 ///
-/// For example, Windows reports an error when an earlier datagram was sent to a port on which nothing
-/// listens. Another example is a stream that the peer closed before it was accepted.
+/// For example, Windows reports a receive error after a datagram was sent to a closed port. Similarly,
+/// `accept` can fail because one peer closed its connection while that connection was still queued.
 pub(crate) fn is_peer_specific_error(error: &io::Error) -> bool {
     /// `WSAENETRESET`: a datagram's TTL expired. This error has no `ErrorKind`.
     const WSAENETRESET: i32 = 10052;
@@ -222,7 +222,8 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Polls for the next incoming stream, and returns it with its source address.
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>>;
 
-    /// Opens a stream to `to`. The caller applies the timeout.
+    /// Opens a stream to `to`. Implementations do not need a timeout, because the node applies its own
+    /// timeout to the returned future.
     fn dial(&self, to: SocketAddr) -> Dialing;
 
     /// Opens a stream, and calls `connected` as soon as the remote host has accepted the connection.

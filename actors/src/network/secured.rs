@@ -127,8 +127,8 @@ impl SecuredEndpoint {
     }
 }
 
-/// A stream of the inner network. The one-byte buffer is used to peek at the first byte, which distinguishes
-/// TLS from plaintext.
+/// A stream of the inner network, wrapped in a one-byte read buffer. The buffer allows peeking at the first
+/// byte, which distinguishes TLS from plaintext.
 type Raw = BufReader<Box<dyn Connection>>;
 
 fn raw(stream: Box<dyn Connection>) -> Raw {
@@ -175,7 +175,8 @@ impl TlsConnection {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the stream. Fails unless the handshake is complete or the stream is plaintext.
+    /// Returns the stream on which application data is read and written. Fails with `NotConnected` unless the
+    /// TLS handshake is complete or the connection is plaintext.
     fn open(&mut self) -> io::Result<Pin<&mut dyn Connection>> {
         match &mut self.stage {
             Stage::Open(stream) => Ok(Pin::new(&mut **stream)),

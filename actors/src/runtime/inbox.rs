@@ -32,8 +32,8 @@ pub(crate) const BATCH: usize = 64;
 const MAX_UPDATE_BYTES: usize = 8 << 20;
 
 /// The maximum capacity, in items, that an empty inbox queue keeps allocated. The value is small because a
-/// node in a stable cluster queues only one or two items at a time. Any larger allocation is freed after a
-/// burst, because each node has ten such queues and the memory adds up.
+/// node in a stable cluster queues only one or two items at a time. A larger allocation is freed as soon as
+/// the queue is empty, because each node has ten such queues.
 const IDLE_CAPACITY: usize = 4;
 
 /// The channel on which an actor replies to a message. If it is dropped without a reply, the caller gets an
@@ -80,8 +80,8 @@ struct Queues<T> {
     control: VecDeque<T>,
     updates: VecDeque<T>,
     update_bytes: usize,
-    /// A queued message that reports this node as suspect or dead, with its incarnation number. If several
-    /// arrive, only the message with the highest incarnation is kept.
+    /// A queued message that reports this node as suspect or dead, together with the incarnation number in
+    /// that report. Only the report with the highest incarnation number is kept.
     accusation: Option<(u32, T)>,
     /// Whether the actor should run even if the inbox is empty.
     nudged: bool,
@@ -92,7 +92,8 @@ struct Queues<T> {
 /// The counters of an inbox.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    /// The total number of items added to the inbox.
+    /// The total number of items that the inbox has accepted, including items that were later dropped or
+    /// coalesced.
     pub(crate) offered: AtomicU64,
     /// The total number of items that the actor has taken from the inbox.
     pub(crate) taken: AtomicU64,
@@ -100,8 +101,8 @@ pub(crate) struct Traffic {
     pub(crate) dropped: AtomicU64,
     /// Items refused because the inbox was full.
     pub(crate) refused: AtomicU64,
-    /// The number of discarded messages that reported this node as suspect or dead. The inbox keeps only one
-    /// such message, the one with the highest incarnation.
+    /// The number of messages reporting this node as suspect or dead that the inbox has discarded. The inbox
+    /// keeps only the report with the highest incarnation number.
     pub(crate) coalesced: AtomicU64,
 }
 
@@ -176,8 +177,8 @@ impl<T: Item> Inbox<T> {
         !old.is_empty()
     }
 
-    /// Queues a message that reports this node as suspect or dead. The inbox keeps only one such message, the
-    /// one with the highest incarnation.
+    /// Queues a message that reports this node as suspect or dead. The inbox keeps only the report with the
+    /// highest incarnation number.
     pub(crate) fn accusation(&self, incarnation: u32, item: T) {
         let mut queues = lock(&self.queues);
         if queues.closed {

@@ -29,9 +29,9 @@ impl ContactClock {
         Self { time_of_day, last: Mutex::default(), probed: AtomicBool::new(false) }
     }
 
-    /// Records that a peer answered a message that this node sent at time `sent`. Returns how long the node
-    /// had been out of contact, but only if that time is long enough for peers to have declared the node
-    /// dead.
+    /// Records that a peer answered a message that this node sent at time `sent`. If the node had been out of
+    /// contact long enough for peers to declare it dead, returns the duration of that outage. Otherwise
+    /// returns `None`.
     pub(crate) fn answered(&self, sent: Instant, config: &Config, members: usize) -> Option<Duration> {
         let wall = (self.time_of_day)();
         let mut contact = lock(&self.last);

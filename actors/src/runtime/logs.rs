@@ -1,8 +1,8 @@
 //! Rate-limited logging, which prevents peers and unknown senders from flooding the log.
 //!
-//! The first line of each kind ([`LogLine`]) is written immediately. If lines name a subject, such as a peer
-//! ([`LogLine::of`]), one line is written for each of the first few subjects. Further lines are counted for a
-//! minute and then reported in a summary. Text from untrusted sources is escaped and truncated.
+//! The first line in each category ([`LogLine`]) is written immediately. If lines name a subject, such as a
+//! peer ([`LogLine::of`]), one line is written for each of the first few subjects. Further lines are counted
+//! for a minute and then reported in a summary. Text from untrusted sources is escaped and truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,16 +34,16 @@ use crate::runtime::clock::now;
 use crate::runtime::latest::Follower;
 use crate::supervisor::lock;
 
-/// The length of the rate limit's window. Most kinds of log line are written at most once per window.
+/// The length of the log's rate-limit interval. For most log line categories, at most one line is written per
+/// interval.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of membership changes that are logged per rate-limit interval. Only a cluster under attack
 /// reaches this limit.
 const MAX_CHANGE_LINES: u32 = 10_000;
 
-/// Maximum number of commands that are logged per rate-limit interval, counting commands that change keys,
-/// the cluster label or encryption. The limit is high enough to log several consecutive key rotations in
-/// full.
+/// Maximum number of log lines per rate-limit interval about commands that change the keys, the cluster label
+/// or the encryption mode. The limit is high enough to log several consecutive key rotations in full.
 const MAX_COMMAND_LINES: u32 = 20;
 
 /// Maximum number of characters of untrusted text that are written to the log. This limit does not apply to
@@ -54,15 +54,15 @@ const MAX_TEXT_LEN: usize = 200;
 /// variant in the summary of suppressed lines.
 macro_rules! log_lines {
     ($( $line:ident $level:ident $summary:literal )*) => {
-        /// A kind of log line. Each kind has its own rate limit.
+        /// A category of log lines. Each category has its own rate limit.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum LogLine {
             /// A log line about a packet that was dropped.
             Packet(WireError),
             /// A log line about a stream that was dropped because of invalid content.
             Stream(WireError),
-            /// A panic in the named actor. Actors that are not listed in [`PANICKING`] share one rate limit
-            /// with background tasks.
+            /// A log line about a panic in the named actor. Actors that are not listed in [`PANICKING`] share
+            /// one rate limit with background tasks.
             Panicked(&'static str),
             $( $line, )*
         }
@@ -152,7 +152,8 @@ log_lines! {
     Reachable INFO "reports that this node is reachable again"
 }
 
-/// The actors whose panics are rate-limited separately. The last entry covers all other actors and tasks.
+/// The names of the actors whose panic log lines have a separate rate limit each. The last entry covers all
+/// other actors and tasks.
 const PANICKING: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, NODE, "a task"];
 
 const STREAM: usize = WireError::ALL.len();
@@ -173,7 +174,7 @@ impl LogLine {
         }
     }
 
-    /// Returns the maximum number of log lines of this kind that may be written per rate-limit interval.
+    /// Returns the maximum number of log lines in this category that may be written per rate-limit interval.
     fn limit(self) -> u32 {
         match self {
             Self::Change => MAX_CHANGE_LINES,
@@ -190,8 +191,8 @@ impl LogLine {
     }
 }
 
-/// The key by which a log line is rate-limited: its kind and, optionally, the peer or other subject that it
-/// is about.
+/// The key by which a log line is rate-limited. It consists of the line's category and, optionally, the
+/// line's subject, such as a peer.
 pub(crate) struct LogKey {
     line: LogLine,
     who: Option<Subject>,
@@ -203,7 +204,7 @@ impl From<LogLine> for LogKey {
     }
 }
 
-/// Returns the log level and the summary text for the kind of log line that has this index.
+/// Returns the log level and the summary text for the log line category at `index`.
 fn summary(index: usize) -> (Level, String) {
     match index {
         0..STREAM => (Level::WARN, format!("packets dropped: {}", WireError::ALL[index])),
@@ -219,14 +220,14 @@ fn summary(index: usize) -> (Level, String) {
 /// The state of the log's rate limiter for the current interval.
 struct LogState {
     throttle: LogRateLimit<LINES>,
-    /// For each kind of log line, the subjects (such as peers) that lines of that kind have mentioned in the
-    /// current interval. The map key is the index of the kind.
+    /// For each log line category, the subjects (such as peers) that its lines have mentioned in the current
+    /// rate-limit interval. The map key is the index of the category.
     subjects: BTreeMap<usize, Subjects>,
 }
 
 impl LogState {
-    /// Starts the next rate-limit interval for one kind of log line. Returns a formatted list of the subjects
-    /// whose lines were suppressed in the previous interval.
+    /// Starts the next rate-limit interval for one log line category. Returns a formatted list of the
+    /// subjects whose lines were suppressed in the previous interval.
     fn begin(&mut self, index: usize, view: &View) -> String {
         self.subjects.get_mut(&index).map(|subjects| subjects.begin(view)).unwrap_or_default()
     }
@@ -237,8 +238,8 @@ pub(crate) struct Logs {
     node: Name,
     view: Follower<View>,
     state: Mutex<LogState>,
-    /// Wakes the task that writes summaries of suppressed log lines. It is notified when the first line of a
-    /// kind is suppressed, so that the task writes a summary at the end of the interval.
+    /// Wakes the task that writes summaries of suppressed log lines. The task is notified when the first line
+    /// in a category is suppressed, so that it can write a summary at the end of the interval.
     wake: Notify,
     left_out: AtomicU64,
 }
@@ -265,8 +266,8 @@ impl Logs {
         self.left_out.load(Relaxed)
     }
 
-    /// Applies the rate limit. Returns true if the line may be written. Otherwise, counts the line as
-    /// suppressed.
+    /// Applies the rate limit to one log line, and returns true if the line may be written. Otherwise,
+    /// records the line as suppressed and returns false.
     pub(crate) fn may_write(&self, about: impl Into<LogKey>) -> bool {
         let LogKey { line, who } = about.into();
         let (index, now) = (line.index(), now());
@@ -309,7 +310,7 @@ impl Logs {
         who.member(&self.view.borrow()).map(|member| display(name(member.name()).to_string()))
     }
 
-    /// Logs how many lines of one kind were suppressed in the last rate-limit interval.
+    /// Logs how many lines in one log line category were suppressed during the last rate-limit interval.
     fn write_summary(&self, index: usize, left_out: u64, subject_list: &str) {
         let (level, what) = summary(index);
         let (node, seconds) = (self.node(), INTERVAL.as_secs());
@@ -328,7 +329,7 @@ impl Logs {
     }
 
     /// Logs summaries of suppressed lines, calling `next` for each summary until it returns `None`. `next`
-    /// returns the index of a kind of log line, and the number of suppressed lines of that kind.
+    /// returns the index of a log line category, and the number of suppressed lines in that category.
     fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<LINES>) -> Option<(usize, u64)>) {
         loop {
             let mut state = lock(&self.state);
@@ -361,7 +362,7 @@ pub(crate) async fn summarize(logs: Arc<Logs>) {
     }
 }
 
-/// Logs an event, subject to the rate limit for its kind of log line. To attach a [`LogCause`] to the event,
+/// Logs an event, subject to the rate limit of its log line category. To attach a [`LogCause`] to the event,
 /// write `warn[Cause]` instead of `warn`.
 macro_rules! log {
     ($core:expr, $line:expr, $level:ident[$cause:ident], $($what:tt)+) => {
@@ -389,7 +390,7 @@ pub(crate) fn node(id: &NodeId) -> impl Display + '_ {
     ShownId(id)
 }
 
-/// Formats the first few names of a list.
+/// Formats a list of names for the log, showing at most five names and the number of omitted names.
 pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
     /// Maximum number of node names that are listed in one log line.
     const MAX_NAMES: usize = 5;

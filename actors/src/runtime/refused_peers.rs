@@ -15,7 +15,8 @@ use crate::supervisor::lock;
 /// least often is evicted.
 const MAX_PEERS: usize = 64;
 
-/// How long a peer stays in the list of refused peers after this node last refused it.
+/// How long a peer stays in the list of refused peers after this node last rejected a packet or stream from
+/// that peer.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 /// Minimum interval between updates of the recorded reason for rejecting a peer. Updates are throttled
@@ -106,7 +107,7 @@ impl RefusedPeers {
         peers
     }
 
-    /// Returns the peers whose traffic this node has rejected recently. `time` is how far to look back.
+    /// Returns the peers from which this node has rejected a packet or stream within the last `time`.
     pub(crate) fn lately(&self, time: Duration) -> Vec<Subject> {
         let now = now();
         let known = lock(&self.0);

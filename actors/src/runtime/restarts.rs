@@ -1,8 +1,8 @@
 //! Restarts a node's background tasks and helper actors after a panic.
 //!
-//! Unlike the node's main actors, they run on various threads and end at various times, so they are not
-//! children of the supervisor. They use the supervisor's backoff but are restarted without limit. Membership
-//! works without them, so their panics must not stop the node.
+//! Unlike the node's main actors, these tasks and actors run on various threads and finish at various times,
+//! so they are not children of the supervisor. They use the supervisor's backoff but are restarted without
+//! limit. Membership works without them, so their panics must not stop the node.
 
 use std::sync::Arc;
 

@@ -50,7 +50,8 @@ impl<T> SubscriberQueue<T> {
         Arc::new(Self { waiting: Mutex::new(waiting), overflow })
     }
 
-    /// Adds an item whose size is `bytes`. Returns false if the queue was full.
+    /// Adds an item that occupies `bytes` bytes of the queue's memory limit. Returns false if the queue was
+    /// full.
     pub(crate) fn push(&self, item: T, bytes: usize) -> bool {
         let mut waiting = lock(&self.waiting);
         if waiting.closed {
@@ -133,8 +134,8 @@ pub(crate) fn unsubscribe<T>(queues: &mut Subscribers<T>, number: u64) {
 /// A task that forwards events from a queue to a subscriber. It runs on the node's arbiter.
 pub(crate) type Pump = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A new subscription. `pump` is the task that forwards queued events to the subscriber. There is no such
-/// task if the subscriber polls the queue directly.
+/// A request to register a new subscription. `pump` is the task that forwards queued events to the
+/// subscriber. It is `None` if the subscriber polls the queue directly.
 pub(crate) struct NewSubscription<T> {
     pub(crate) number: u64,
     pub(crate) queue: Option<Arc<SubscriberQueue<T>>>,

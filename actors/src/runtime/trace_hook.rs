@@ -24,7 +24,8 @@ impl SpanLabel {
 }
 
 impl Core {
-    /// Returns the caller's trace context.
+    /// Returns the current trace context, as reported by the application's trace hook. Returns `None` if
+    /// there is no hook or no context, or if the hook panics.
     #[inline]
     pub(crate) fn inject_trace(&self) -> Option<TraceContext> {
         self.call_hook(|hook| hook.inject()).flatten()

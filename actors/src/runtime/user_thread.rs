@@ -20,15 +20,15 @@ pub(crate) enum ThreadError {
     Gone,
 }
 
-/// The channel on which a job's result is sent. A job can also use it to check whether the caller is still
-/// waiting.
+/// The channel on which a job's result is sent. A job can also use the channel to check whether its result is
+/// still awaited.
 pub(crate) type ResultSender<R> = oneshot::Sender<Result<R, ThreadError>>;
 
 type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
 
-/// A handle to a dedicated thread that owns an application-provided value and runs jobs on that value. One
-/// job can be queued while another runs. When the handle is dropped, the thread finishes any running and
-/// queued jobs and exits.
+/// A handle to a dedicated thread that owns a value, such as a store or a seed source, and runs jobs on that
+/// value. One job can be queued while another runs. When the handle is dropped, the thread finishes any
+/// running and queued jobs and exits.
 pub(crate) struct UserThread<T>(mpsc::Sender<Job<T>>);
 
 impl<T: Send + 'static> UserThread<T> {
@@ -44,7 +44,8 @@ impl<T: Send + 'static> UserThread<T> {
         Ok(Self(jobs))
     }
 
-    /// Queues a job and waits for its result. Once queued, the job runs even if the caller stops waiting.
+    /// Queues a job and waits for its result. Once queued, the job runs even if the returned future is
+    /// dropped.
     pub(crate) async fn run<R: Send + 'static>(
         &self,
         job: impl FnOnce(&mut T, &mut ResultSender<R>) -> Result<R, ThreadError> + Send + 'static,
@@ -59,7 +60,7 @@ impl<T: Send + 'static> UserThread<T> {
     }
 }
 
-/// Runs one job on a new thread. The job continues even if the caller stops waiting.
+/// Runs one job on a new thread, and waits for its result. The job continues even if the future is dropped.
 pub(crate) async fn on_own_thread<R: Send + 'static>(
     name: &str,
     job: impl FnOnce() -> R + Send + 'static,

@@ -102,8 +102,8 @@ pub enum Event {
         /// The number of times that the child has panicked so far.
         nth: u32,
     },
-    /// All children were restarted, because individual children had already been restarted with backoff more
-    /// often than the restart policy allows.
+    /// All children were restarted, because the number of delayed restarts of individual children exceeded
+    /// the limit in the restart policy.
     AllRestarted,
     /// A task panicked. Tasks are not restarted.
     TaskPanicked {
@@ -287,8 +287,8 @@ struct ChildSlot {
     orders: OrderSender,
     history: PanicHistory,
     panics: u32,
-    /// If the child is waiting for a delayed restart, the time of that restart and the message of the panic
-    /// that caused it.
+    /// The time of the child's next restart, and the message of the panic that caused the restart. `None`
+    /// unless the child is waiting for a delayed restart.
     resumes: Option<(Instant, String)>,
     running: bool,
 }
@@ -330,8 +330,8 @@ impl SupervisorTask {
         self.children.iter_mut().find(|slot| slot.number == number)
     }
 
-    /// Handles a report from a child or task. If the supervisor must give up on restarts, returns the name of
-    /// the child that caused the failure.
+    /// Handles a report from a child actor or a task. If the supervisor must give up and stop all children,
+    /// returns the name of the child that caused the failure.
     fn handle(&mut self, report: Report) -> Option<&'static str> {
         match report {
             Report::TaskPanicked { task, panic } => (self.observer)(Event::TaskPanicked { task, panic }),

@@ -33,8 +33,8 @@ pub(super) enum Report {
 pub(super) struct Shell<A: Child, F> {
     context: ContextFut<A, Context<A>>,
     factory: Rc<RefCell<F>>,
-    /// Keeps an address of the child actor alive, because actix refuses to restart a context that has no
-    /// addresses.
+    /// An `Addr` of the child actor. It is kept because actix refuses to restart a context once all of its
+    /// addresses have been dropped.
     _addr: Addr<A>,
     orders: orders::OrderReceiver,
     heartbeat: Option<Arc<Heartbeat>>,
@@ -148,7 +148,8 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         }));
     }
 
-    /// Stops the child through a normal poll, so that its lifecycle hooks do not run during unwinding.
+    /// Stops the child actor by polling its context to completion, for at most one second. This ensures that
+    /// the actor's lifecycle hooks run in a normal poll, and not while a panic is unwinding.
     async fn stop(&mut self) {
         self.context.ctx().stop();
         let stopped = CatchPanic(&mut self.context);

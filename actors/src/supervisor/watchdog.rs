@@ -13,8 +13,8 @@ type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 /// A progress indicator that the watchdog reads to detect a stalled handler. The actors on one thread update
 /// it before and after each poll.
 pub(crate) struct Heartbeat {
-    /// A counter that is incremented when a handler starts and when it finishes, so its value is odd while a
-    /// handler is running.
+    /// A counter that is incremented before and after each poll of an actor, so its value is odd while a
+    /// handler may be running.
     beats: AtomicU64,
     actor: Mutex<&'static str>,
     limit: Duration,
@@ -39,8 +39,8 @@ impl Heartbeat {
         self.beat();
     }
 
-    /// Increments the heartbeat counter. Only one thread, on which the actors run, calls this function, so
-    /// the increment does not need to be atomic.
+    /// Increments the heartbeat counter. The increment does not need to be atomic, because only the actors'
+    /// thread calls this function.
     fn beat(&self) {
         self.beats.store(self.beats.load(Ordering::Relaxed).wrapping_add(1), Ordering::Release);
     }
@@ -48,7 +48,8 @@ impl Heartbeat {
 
 /// A heartbeat and its last observed state.
 struct Watched {
-    /// The monitored heartbeat. The watchdog stops monitoring it once all other references have been dropped.
+    /// The monitored heartbeat. The watchdog stops monitoring the heartbeat once this is the only remaining
+    /// reference to it.
     heartbeat: Arc<Heartbeat>,
     beats: u64,
     since: Instant,

@@ -40,7 +40,7 @@ pub(crate) mod testing {
         met: Tally,
     }
 
-    /// Counts how often each pair of strings occurs. Counting happens for every message, so the strings are
+    /// Counts how often each pair of strings occurs. A count is updated for every message, so the strings are
     /// compared by pointer, which is faster than comparing their content. `read` later merges entries that
     /// have equal content.
     #[derive(Debug, Default)]
@@ -69,12 +69,13 @@ pub(crate) mod testing {
     }
 
     impl Strikes {
-        /// Makes the actor panic when it next handles a message of the given kind.
+        /// Arms a fail point. The actor named in `pair` panics the next time it handles a message of the kind
+        /// named in `pair`.
         pub fn arm(&self, pair: Pair) {
             self.lock().armed.push(pair);
         }
 
-        /// Cancels the pending panics, and returns their fail points.
+        /// Disarms all fail points that have not been triggered yet, and returns them.
         pub fn disarm(&self) -> Vec<Pair> {
             std::mem::take(&mut self.lock().armed)
         }

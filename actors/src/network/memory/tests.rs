@@ -30,7 +30,7 @@ fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Spawns a separate task, which makes progress only when it is woken.
+/// Spawns `task` as a separate tokio task, so that it is polled only when its own waker is woken.
 #[allow(clippy::disallowed_methods)]
 fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> tokio::task::JoinHandle<T> {
     actix_rt::spawn(task)
@@ -1072,8 +1072,8 @@ fn host_whose_sends_fail_reports_errors_and_still_receives() {
     });
 }
 
-/// Makes `count` connection attempts, and returns their durations in milliseconds, sorted. A failed attempt
-/// is represented by `None`.
+/// Makes `count` connection attempts over a link with segment loss. Returns their durations in milliseconds,
+/// in ascending order. A failed attempt is represented by `None`.
 async fn dials(there: f64, back: f64, count: u64) -> Vec<Option<u128>> {
     let mut times = Vec::new();
     for seed in 0..count {
@@ -1240,8 +1240,8 @@ fn links_take_precedence_in_the_order_pair_sender_receiver() {
     });
 }
 
-/// Starts a simulated process that echoes datagrams and streams. The process also sets a 100 ms timer. The
-/// returned counter receives the time that the timer actually took, in milliseconds.
+/// Starts a simulated process that echoes datagrams and streams. The process also sets a 100 ms timer. When
+/// the timer fires, the elapsed time in milliseconds is stored in the returned atomic.
 async fn serve(network: &MemoryNetwork, addr: SocketAddr) -> Arc<AtomicUsize> {
     let (endpoint, process) = Process::start(async { (bind(network, addr).await, Process::current()) }).await;
     let timer = Arc::new(AtomicUsize::new(0));

@@ -31,8 +31,8 @@ pub(super) fn host() -> Host {
     prefer_permanent(Host { routed, interfaces: interfaces.collect() }, &Flags::read(&flags))
 }
 
-/// Addresses reserved for documentation (RFC 5737, RFC 3849). No specific route should match them, so looking
-/// them up finds the host's default routes.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849). No specific route should match these addresses,
+/// so a route lookup for them finds the host's default routes.
 const DOCUMENTATION: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 

@@ -31,8 +31,8 @@ pub(super) fn send(socket: &UdpSocket, datagrams: &[u8], len: usize, to: SocketA
 /// A batch of datagrams that the kernel has coalesced. They are returned one at a time.
 pub(super) struct Received {
     control: Vec<u8>,
-    /// The bytes of the received datagrams. The bytes from offset `next` onwards have not been returned to
-    /// the caller yet.
+    /// The bytes of the received datagrams. The bytes from offset `next` onwards belong to datagrams that
+    /// have not been read yet.
     bytes: Vec<u8>,
     next: usize,
     /// The length of each datagram. The last datagram may be shorter.
@@ -58,7 +58,8 @@ impl Received {
         self.next < self.bytes.len()
     }
 
-    /// Returns the next datagram, if there is one.
+    /// Copies the next datagram of the batch into `buf`, and returns the copied length and the source
+    /// address. Returns `None` if the batch is exhausted.
     pub(super) fn next(&mut self, buf: &mut [u8]) -> Option<(usize, SocketAddr)> {
         let rest = self.bytes.get(self.next..).filter(|rest| !rest.is_empty())?;
         let datagram = &rest[..self.len.min(rest.len())];
@@ -71,7 +72,8 @@ impl Received {
         Some((len, self.from))
     }
 
-    /// Reads more datagrams from the socket, and returns the first.
+    /// Reads a new batch of datagrams from the socket. Copies the first datagram into `buf`, and keeps the
+    /// remaining datagrams for later reads.
     pub(super) fn receive(&mut self, socket: &UdpSocket, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         if buf.len() < MAX_BATCH_BYTES {
             let mut all = vec![0; MAX_BATCH_BYTES];

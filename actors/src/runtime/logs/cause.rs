@@ -2,8 +2,8 @@
 
 use tracing::Metadata;
 
-/// Identifies the problem that a log event reports. The `doctor` command detects the same problems by other
-/// means, and uses this value to avoid reporting a problem twice.
+/// Identifies the problem that a log event reports. The `doctor` command runs its own checks for the same
+/// problems, and uses this value to avoid reporting a problem twice.
 ///
 /// The cause is stored as the name of the `tracing` event. The usual formatters do not print that name.
 #[doc(hidden)]
@@ -20,7 +20,8 @@ pub enum LogCause {
     Certificate,
     /// A shared map is nearly full, or its replicas on different nodes differ.
     SharedMap,
-    /// The stored record of a scheduled job has a time that is in the future according to this node's clock.
+    /// The stored record of a scheduled job has a timestamp that is in the future according to this node's
+    /// clock.
     JobRecord,
     /// The event reports how many log lines the rate limit has suppressed.
     Summary,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::util::text::name;
 
-/// Maximum number of log lines of one kind that are written per rate-limit interval. Each of these lines must
-/// be about a different subject, such as a different peer.
+/// Maximum number of log lines per category that are written in one rate-limit interval. Each of these lines
+/// must be about a different subject, such as a different peer.
 pub(super) const MAX_LINES_PER_INTERVAL: u32 = 16;
 
 /// Maximum number of subjects, such as peers, that are named in a summary of suppressed log lines. Any
@@ -87,19 +87,20 @@ impl Subject {
     }
 }
 
-/// The subjects, such as peers, that one kind of log line has mentioned in the current rate-limit interval.
+/// The subjects, such as peers, that the log lines of one category have mentioned in the current rate-limit
+/// interval.
 #[derive(Debug, Default)]
 pub(super) struct Subjects {
     /// The subjects recorded so far, each with the number of log lines about it that were suppressed.
     known: Vec<(Subject, u64)>,
-    /// Whether a log line was suppressed without recording its subject, because the list of subjects was
-    /// full.
+    /// Whether a log line was suppressed without recording its subject, because `MAX_LISTED` subjects had
+    /// already been recorded.
     others: bool,
 }
 
 impl Subjects {
-    /// Returns true if `who` is already in the list of subjects that log lines have mentioned, or if that
-    /// list is full.
+    /// Returns true if further log lines about `who` must be suppressed in this interval. This is the case if
+    /// `who` has already been recorded as a subject, or if `MAX_LISTED` subjects have been recorded.
     pub(super) fn is_done(&self, who: &Subject) -> bool {
         self.known.len() == MAX_LISTED || self.known.iter().any(|(known, _)| known.is(who))
     }

@@ -43,7 +43,8 @@ impl FileStore {
         false
     }
 
-    /// Reads at most `max + 1` bytes, so that the caller can detect a file that is too long.
+    /// Reads at most `max + 1` bytes of the file. A result longer than `max` shows that the file exceeds the
+    /// limit. Returns `None` if the file does not exist.
     pub(super) fn read(&self, max: usize) -> io::Result<Option<Vec<u8>>> {
         let (file, len) = match fs::metadata(&self.0) {
             // Opening a pipe would block until a writer connects.

@@ -14,12 +14,12 @@ mod tests;
 
 const MAX_LEN: usize = 1 << 30;
 
-/// How many times to retry locking a file that is already locked. The node retries because the previous
-/// holder of the lock may still be shutting down. The retries last two seconds in total.
+/// How many times the node tries to lock a file that is already locked. The node retries because the process
+/// or map that holds the lock may still be shutting down. The attempts last two seconds in total.
 const LOCK_RETRIES: u32 = 100;
 const LOCK_BACKOFF: Duration = Duration::from_millis(20);
 
-/// A [`FileStore`] that holds up to 1 GiB and can be used by only one owner at a time.
+/// A [`FileStore`] that holds up to 1 GiB and takes an exclusive lock on its file.
 ///
 /// The first `load` locks `<path>.lock`, and the lock is held until the store is dropped. `save` fails unless
 /// the last `load` succeeded, so that a file that could not be read is never overwritten.
@@ -27,7 +27,7 @@ pub(super) struct LockedFile {
     path: PathBuf,
     max_len: usize,
     /// The open lock file and the store for the data file, or `None` until the lock has been acquired. The
-    /// lock file is never deleted. If it were, two processes could each lock a different file with the same
+    /// lock file is never deleted, because two processes could then each lock a different file with the same
     /// name.
     locked: Option<(File, FileStore)>,
     is_loaded: bool,

@@ -25,8 +25,8 @@ pub struct Deploy {
     pub ready_delay: Duration,
     /// How long a terminated replica may take to leave the cluster before it is killed. Default: 30 s.
     pub grace_period: Duration,
-    /// If true, each new replica joins through only one seed node, the oldest member. If false, all replicas
-    /// are its seeds. Default: false.
+    /// If true, the simulated DNS lookup returns only the oldest running node, so each new replica joins
+    /// through a single seed. If false, the lookup returns all replicas. Default: false.
     pub single_seed: bool,
     /// A fault that is injected into the startup of each new replica. Default: none.
     pub startup_fault: Option<StartupFault>,

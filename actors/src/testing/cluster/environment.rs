@@ -86,7 +86,8 @@ impl Resolver for NodeResolver {
 #[derive(Clone)]
 pub(super) struct WallClock {
     network: MemoryNetwork,
-    /// The time to which the test last set this clock, and the network's true wall-clock time at that moment.
+    /// The time to which the test last set this clock, paired with the network's own wall-clock time at that
+    /// moment. `None` if the clock was never set.
     setting: Arc<Mutex<Option<(SystemTime, SystemTime)>>>,
 }
 

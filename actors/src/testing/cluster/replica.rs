@@ -46,7 +46,7 @@ struct ReplicaProcess {
     application: Application,
     tasks: TaskSet,
     output: OnceCell<Output>,
-    /// Whether the process has been told to terminate.
+    /// Whether the test has begun to terminate or kill this replica.
     is_ending: Cell<bool>,
     has_ended: Cell<bool>,
 }
