@@ -200,7 +200,8 @@ pub struct Dead {
     pub id: NodeId,
     /// The member's incarnation.
     pub incarnation: u32,
-    /// The node that declared the member dead. In a leave message, this is the member itself.
+    /// The node that declared the member dead or forced it to leave. In a leave message, this is the member
+    /// itself.
     pub from: Name,
     /// The node that first raised the suspicion.
     pub by: Name,

@@ -28,8 +28,8 @@ pub enum Refusal {
     /// The connection reached a different node or instance than intended.
     #[error("the address belongs to another node, or the peer has restarted")]
     NotMe,
-    /// The link already has a newer connection, or the link state reported by the connecting node is
-    /// inconsistent.
+    /// The link already has a newer connection, or the peer reported sequence numbers that are invalid or
+    /// contradict the messages already exchanged over the link.
     #[error("a newer connection has replaced this connection")]
     Overtaken,
     /// The node that opened the connection is not a known member.

@@ -82,7 +82,7 @@ pub struct Hello {
     /// The kind of the connection.
     pub carrier: Carrier,
     /// The ID of the link. If the sender abandons its link to a peer, it may start a new link with a
-    /// different ID.
+    /// higher ID.
     pub link: u64,
     /// The sequence number of this connection within the link, starting at 1. A connection with a higher
     /// sequence number replaces an earlier connection.
