@@ -21,12 +21,13 @@ use crate::wire::relay::BroadcastId;
 /// How long a broadcast is retained, in probe intervals. This is also how long a node sends broadcasts to a
 /// member over streams after detecting that UDP to or from the member is failing.
 ///
-/// The value is sufficient because gossip reaches nearly all members within one or two intervals. Within one
-/// more interval, some node detects the UDP failure again.
+/// Four intervals are enough, because gossip reaches nearly all members within one or two intervals, and some
+/// node detects a persistent UDP failure about once per interval.
 pub const SPAN: u32 = 4;
 
-/// Maximum number of members that a node streams broadcasts to concurrently. A node typically adds no more
-/// than two such members per probe interval: the member that it probes, and the member that probes it.
+/// Maximum number of members to which a node sends broadcasts over streams at the same time. A node typically
+/// discovers at most two members with failing UDP per probe interval: the member that it probes, and the
+/// member that probes it.
 const MAX_MEMBERS: usize = 64;
 
 /// Tracks the members that receive broadcasts over streams, and retains recent broadcasts. Peers may also
@@ -145,8 +146,8 @@ impl<T> StreamFallback<T> {
         self.members.entry(member).or_insert(FallbackMember { until: now, next: 0 }).until = now + self.span;
     }
 
-    /// Calls `to` for each pair of a member and a retained broadcast that must still be sent to that member
-    /// over a stream.
+    /// Calls `to` with a member and a retained broadcast, once for every broadcast that has not yet been sent
+    /// to that member over a stream. Only members with failing UDP are considered.
     pub fn send_missing(&mut self, now: Instant, mut to: impl FnMut(&NodeId, &T)) {
         self.expire(now);
         let next = self.first + self.recent.len() as u64;

@@ -10,7 +10,7 @@ use crate::wire::message::Receipt;
 /// rejections again after a reconnect.
 ///
 /// Beyond this limit, the oldest rejections are forgotten. If the connection then breaks, the sender cannot
-/// learn the outcome of any message up to and including the last forgotten one.
+/// learn the outcome of unacknowledged messages that are no newer than the last forgotten rejection.
 const MAX_REFUSED: usize = if cfg!(any(test, fuzzing)) { 8 } else { 8192 };
 
 /// The highest message sequence number that a handshake may contain. A well-behaved peer never reaches this
@@ -26,7 +26,7 @@ pub enum Received {
     Again,
 }
 
-/// The reason why a connection must be closed.
+/// The reason why the receiving end of a link must close a connection.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StaleConnection {
     /// A newer connection has replaced this connection.
@@ -58,8 +58,7 @@ struct ReceiveLane {
     /// All messages with a lower sequence number have been acknowledged on the current connection.
     acked: u64,
     refused: VecDeque<(u64, Receipt)>,
-    /// For messages with a sequence number below this value, the receiver does not remember whether it
-    /// rejected them.
+    /// The lowest sequence number for which the receiver still remembers whether it rejected the message.
     forgotten: u64,
 }
 
@@ -79,14 +78,15 @@ impl LinkReceiver {
     }
 
     /// Accepts a new connection, which replaces the previous connection of the same kind (main or bulk).
-    /// Returns the messages that have already been received, as one range for each lane that uses the
+    /// Returns the sequence numbers that have already been received, as one range for each lane that uses the
     /// connection.
     ///
     /// If the connection belongs to a newer link, all state of the previous link is discarded.
     ///
     /// # Errors
-    /// Returns [`StaleConnection::Replaced`] if a newer connection already exists, or
-    /// [`StaleConnection::Gap`] if the handshake message `hello` is inconsistent.
+    /// Returns [`StaleConnection::Replaced`] if a newer connection already exists. Returns
+    /// [`StaleConnection::Gap`] if the sequence numbers in the handshake message `hello` are invalid, or show
+    /// fewer sent messages than this receiver has received.
     pub fn begin(&mut self, hello: &Hello) -> Result<Vec<ReceivedRange>, StaleConnection> {
         let known = match hello.link.cmp(&self.link) {
             Ordering::Less => return Err(StaleConnection::Replaced),
@@ -174,16 +174,16 @@ impl LinkReceiver {
     }
 
     /// Returns `true` if an acknowledgement must be sent before the next message on `lane` is handled. That
-    /// is the case when the receiver cannot remember any more rejected messages. One more rejection would
-    /// then evict a rejection that the sender has not been told about.
+    /// is the case when the list of rejected messages is full and its oldest entry has not been reported to
+    /// the sender. One more rejection would evict that entry.
     #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
         let track = &self.tracks[lane as usize];
         track.refused.len() == MAX_REFUSED && track.refused.front().is_some_and(|(n, _)| *n >= track.acked)
     }
 
-    /// Returns an acknowledgement for the messages not yet acknowledged on the current connection, or `None`
-    /// if there are none.
+    /// Returns an acknowledgement for the messages on `lane` that have arrived but have not been acknowledged
+    /// on the current connection. Returns `None` if there are no such messages.
     pub fn ack(&mut self, lane: Lane) -> Option<LinkAck> {
         let track = &mut self.tracks[lane as usize];
         if track.acked == track.next {

@@ -41,7 +41,7 @@ struct SendLane<T> {
     sent: usize,
     /// How many messages in `waiting` have been sent on the current connection.
     sent_on_connection: usize,
-    /// Messages that are held back until the caller resumes them.
+    /// Paused messages, which are not sent until `LinkSender::resume` releases them.
     paused: VecDeque<(T, usize)>,
 }
 
@@ -70,8 +70,8 @@ impl<T> LinkSender<T> {
         Self { lanes: Default::default(), count: 0, bytes: 0, max, max_bytes }
     }
 
-    /// Sets the sequence number to assign to the next message on `lane`. Does nothing if the lane has sent
-    /// messages that are still unacknowledged.
+    /// Sets the sequence number to assign to the next message on `lane`. Does nothing if any message that was
+    /// sent on the lane is still unacknowledged.
     pub fn begin_at(&mut self, lane: Lane, number: u64) {
         let track = &mut self.lanes[lane as usize];
         if track.sent == 0 {
@@ -116,10 +116,10 @@ impl<T> LinkSender<T> {
         })
     }
 
-    /// Returns `true` if the buffer can accept a message of `bytes` bytes.
+    /// Returns `true` if the send buffer can accept a message of `bytes` bytes.
     ///
-    /// The limits are 25 % higher while any messages are paused, so that paused messages cannot occupy the
-    /// whole buffer.
+    /// The buffer's limits on message count and total size are 25 % higher while any messages are paused, so
+    /// that paused messages cannot occupy the whole buffer.
     pub fn has_room(&self, bytes: usize) -> bool {
         let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
         let with = |max: usize| max + max.checked_div(more).unwrap_or(0);

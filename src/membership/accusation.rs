@@ -19,8 +19,8 @@ pub enum Evidence {
         direct: bool,
         /// The number of peers that were asked to ping the member indirectly.
         helpers: u8,
-        /// The number of peers that pinged the member on request and reported that they got no response
-        /// either.
+        /// The number of peers that pinged the member on the reporting node's behalf and also got no
+        /// response.
         nacks: u8,
         /// Whether the reporting node was healthy, meaning that its recent probes had succeeded.
         healthy: bool,
@@ -92,7 +92,8 @@ impl Evidence {
     /// its network.
     ///
     /// This is the case if the member's host refused a connection. It is also the case if the reporting node
-    /// was healthy and every peer that it asked to ping the member confirmed the failure.
+    /// was healthy, asked at least one peer to ping the member, and received a confirmation of the failure
+    /// from every peer that it asked.
     #[doc(alias = "is_conclusive")]
     pub fn is_full(self) -> bool {
         match self {

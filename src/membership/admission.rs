@@ -10,16 +10,16 @@ use crate::wire::message::Remembered;
 
 old_names!(membership::admission);
 
-/// How long the application's rejection of a joining node is cached. The cached rejection applies to one
-/// incarnation of that node. Caching is needed because gossip repeats each alive message many times, and the
-/// application should be asked only once.
+/// How long the application's rejection of a joining node is cached. The cached rejection lapses early if the
+/// node announces a higher incarnation. Caching is needed because gossip repeats each alive message many
+/// times, and the application should be asked only once.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The result of requesting admission for a joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The caller should ask the application whether to admit the node. The value is the ID of the admission
-    /// request.
+    /// A new admission request was created, and the application must be asked whether to admit the node. The
+    /// value is the ID of the request.
     Ask(u64),
     /// An admission request for a node with this name is already pending.
     Asked,
@@ -53,7 +53,7 @@ pub struct AdmissionControl {
 }
 
 impl AdmissionControl {
-    /// Creates an empty state that tracks at most `max` pending requests and `max` rejections.
+    /// Creates an admission controller that tracks at most `max` pending requests and `max` rejections.
     pub fn new(max: usize) -> Self {
         Self {
             waiting: BTreeMap::new(),

@@ -158,7 +158,7 @@ pub struct Member {
     /// The member's state, as seen by the local node.
     pub state: MemberState,
     /// The version number of the member's record. The member increments it to publish a change or to refute a
-    /// suspicion, and the highest incarnation wins.
+    /// suspicion. An update with a higher incarnation overrides an update with a lower incarnation.
     pub incarnation: u32,
     /// The member's key-value tags.
     pub tags: Rare<Tags>,

@@ -78,8 +78,8 @@ impl MemberMap {
         self.len() == 0
     }
 
-    /// Returns `true` if the map is large enough that derived data should be updated incrementally instead of
-    /// being rebuilt.
+    /// Returns `true` if the map is so large that data computed from it, such as the hash ring, should be
+    /// updated incrementally instead of being rebuilt.
     pub fn is_large(&self) -> bool {
         self.len() >= LARGE_THRESHOLD
     }
@@ -96,8 +96,8 @@ impl MemberMap {
 
     /// Returns a hash of the names, instance numbers and incarnations of all alive and suspect members.
     ///
-    /// Two maps that agree on these values have the same digest. If they differ, the probability that their
-    /// digests still match is 1 in 2^32.
+    /// Two maps that agree on these values have the same digest. If two maps disagree, the probability that
+    /// their digests still match is 1 in 2^32.
     pub fn digest(&self) -> u32 {
         self.digest
     }

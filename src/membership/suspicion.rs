@@ -68,8 +68,8 @@ impl Bounds {
         Duration::from_millis(millis as u64).max(self.min)
     }
 
-    /// Returns the maximum number of accusing members that can affect the suspicion timeout. Additional
-    /// accusers do not shorten the timeout, even if they have conclusive evidence.
+    /// Returns the number of accusing members at which the suspicion timeout stops shrinking. Further
+    /// accusers have an effect only if they report a refused connection or an unreachable host.
     fn max_effective_accusers(&self) -> u32 {
         if self.early && self.needed > 0 { 2 * (self.needed + 1) } else { self.needed + 1 }
     }
@@ -91,7 +91,8 @@ impl Bounds {
     }
 }
 
-/// Maximum number of accusing members that one suspicion records, whatever their evidence.
+/// Number of recorded accusers at which a suspicion stops accepting new accusers merely because they report a
+/// refused connection or an unreachable host.
 const MAX_ACCUSERS: u32 = 32;
 
 /// The state of one active suspicion.
@@ -111,8 +112,8 @@ pub struct Suspicion {
     refused: u128,
     /// Bit set of the accusers that found the suspect's host unreachable.
     silent: u128,
-    /// The largest number of peers that agreed with one accuser that the suspect's host is unreachable. The
-    /// maximum is taken over all accusers.
+    /// The largest number of peers that confirmed any single accuser's report that the suspect's host is
+    /// unreachable.
     silent_helpers: u8,
     /// Time at which the suspect's host was first reported as unreachable. The host may have accepted
     /// connections until then.
@@ -277,8 +278,8 @@ impl Suspicion {
         self.witnesses > 0
     }
 
-    /// Returns `true` if the accusers with conclusive evidence are numerous enough by themselves to reduce
-    /// the suspicion timeout to its minimum.
+    /// Returns `true` if the suspicion would reach its minimum timeout even if only the accusers with
+    /// conclusive evidence were counted.
     pub fn is_proven(&self) -> bool {
         self.bounds.needed > 0 && self.witnesses > self.bounds.needed
     }
@@ -298,10 +299,11 @@ impl Suspicion {
         (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
     }
 
-    /// Extends the deadline after the local node was stalled for the duration `stall`, ending at `now`. The
-    /// deadline is extended by a further `grace`.
+    /// Extends the suspicion's deadline by `stall` plus `grace`, because the local node was stalled for the
+    /// duration `stall`, ending at `now`.
     ///
-    /// A timestamp that was recorded during the stall is moved forward only by the remainder of the stall.
+    /// A timestamp that was recorded during the stall is moved forward only by the remainder of the stall,
+    /// plus `grace`.
     pub fn postpone(&mut self, stall: Duration, grace: Duration, now: Instant) {
         for at in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
             *at += stall.min(now.saturating_duration_since(*at)) + grace;

@@ -57,8 +57,9 @@ use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
 
-/// Minimum interval between two reports of the same name conflict. Replies that correct a node's outdated
-/// state are rate-limited by this interval too, or by half a probe interval if that is shorter.
+/// Minimum interval between two reports of the same name conflict. This interval also limits how often a node
+/// with outdated membership state is sent a correction, except that half a probe interval is used if that is
+/// shorter.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between scans for expired tombstones.

@@ -15,8 +15,8 @@ pub type Tags = BTreeMap<String, String>;
 
 /// A compact wrapper for a value that is usually empty.
 ///
-/// An empty value takes only 8 bytes and does not allocate. `Rare<Tags>` and `Rare<Bytes>` dereference to the
-/// wrapped type.
+/// An empty value occupies only 8 bytes and does not allocate. `Rare<Tags>` and `Rare<Bytes>` dereference to
+/// the wrapped type.
 ///
 /// ```
 /// use memberlist_protocol::membership::member::{Rare, Tags};
@@ -103,7 +103,8 @@ pub struct PackedTags {
 }
 
 impl PackedTags {
-    /// Encodes tags. The caller must ensure that they fit into [`MAX_META`] bytes.
+    /// Encodes tags for the wire. The encoded tags must fit into [`MAX_META`] bytes, which this function does
+    /// not check.
     pub fn pack(tags: &Tags) -> Self {
         let mut bytes = Vec::new();
         for text in tags.iter().flat_map(|(k, v)| [k, v]) {

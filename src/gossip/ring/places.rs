@@ -24,8 +24,8 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// Updates this list of members so that it contains the peers in `view` that satisfy `wanted`. The caller
-    /// must pass the same predicate on every call.
+    /// Updates this list of members so that it contains the peers in `view` that satisfy `wanted`. The
+    /// predicate `wanted` must be the same on every call.
     pub(crate) fn follow(&mut self, view: &View, wanted: impl Fn(&Member) -> bool) {
         let is_listed = |member: &&Arc<Member>| member.name() != view.local().name() && wanted(member);
         let (old, new) = (self.of.take(), view.members());

@@ -217,8 +217,9 @@ impl Members {
         decision
     }
 
-    /// Handles an outdated alive message. If the address in the message matches the member's known address,
-    /// this node replies with its current record of the member. The member can then refute that record.
+    /// Handles an alive message that is no newer than the member's record. If the record is not alive or
+    /// describes a different instance, and the message has the member's known address, this node replies with
+    /// the record's state. The member can then refute that state.
     fn answer_outdated(&self, record: &Arc<Member>, m: &Alive, now: Instant) -> RuleResult {
         let outdated = record.id != m.id || record.state != MemberState::Alive;
         let name = record.id.shared_name().clone();

@@ -12,7 +12,7 @@ use crate::membership::suspicion::Suspicion;
 use crate::membership::{Accusation, Evidence, Member, Name, NodeId};
 use crate::wire::message::{Alive, Message};
 
-/// An action that the caller must perform after a decision has been applied.
+/// An action that the node must perform after a decision has been applied to the membership table.
 #[derive(Clone, Debug)]
 pub enum MembershipAction {
     /// Publish an event to the application.
@@ -52,8 +52,8 @@ pub enum MembershipAction {
     ProbeHolder(NodeId),
     /// Increment the counter of suspicions that timed out with fewer confirmations than needed.
     CountDegradedSuspicion,
-    /// Ping a node that is trying to join under the name of a suspect or recently dead member. If the node
-    /// responds, the caller must call [`Members::answered`]. The node may then join if no other member uses
+    /// Ping a node that is trying to join under the name of a suspect or recently dead member. If the pinged
+    /// node responds, [`Members::answered`] must be called. That node may then join if no other member uses
     /// the name.
     ProbeClaimant(Alive),
 }

@@ -176,8 +176,8 @@ impl Decision {
     }
 }
 
-/// Identifies the rate limit that applies to a decision's message, by the kind of message and the name of the
-/// member concerned.
+/// Identifies the rate limit that applies to a conflict report or a correction. Each of these two categories
+/// is limited separately for each member name.
 #[derive(Debug)]
 pub(super) enum RateLimited {
     /// A report of a name conflict.

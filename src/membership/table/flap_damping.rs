@@ -43,8 +43,8 @@ const REFUTATION_WINDOW: u32 = 60;
 /// `1 / GOSSIP_DIVISOR` of the probation period has passed since the previous suspicion.
 const GOSSIP_DIVISOR: u32 = 6;
 
-/// A member is considered to be flapping only if its number of refuted suspicions exceeds the average across
-/// members by more than this factor.
+/// A member is considered to be flapping only if it has refuted more than this many times as many suspicions
+/// as the average member.
 const OUTLIER_FACTOR: usize = 4;
 
 /// Flap damping is suspended if more than `1 / RELAPSE_DIVISOR` of all members are repeatedly declared dead,
@@ -161,7 +161,8 @@ impl FlapDamping {
 
     /// Returns `true` if the member is flapping, in which case it should be declared dead as soon as it is
     /// suspected again. A member is flapping if its number of recent refutations has reached the configured
-    /// limit and is far above the average. `present` is the number of alive and suspect members.
+    /// limit and is far above the average of the other members. `present` is the number of alive and suspect
+    /// members.
     pub(super) fn is_flapping(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let recent = |flap: &FlapRecord| {
             flap.refuted.iter().filter(|at| now.saturating_duration_since(**at) < self.window).count()
@@ -222,9 +223,9 @@ impl FlapDamping {
         }
     }
 
-    /// Cancels a member's probation if a change to its record has made the probation obsolete. The probation
-    /// continues only if the member is still dead and the alive message that is being held back is newer than
-    /// the record.
+    /// Cancels a member's flap damping probation if a change to its record has made the probation obsolete.
+    /// The probation continues only if the member is still dead and its deferred alive message has a higher
+    /// incarnation than the record.
     pub(super) fn settle(&mut self, member: &Member) {
         if self.probations.contains_key(member.name()) {
             let waits = self.last_alive(&member.id).is_some_and(|alive| {

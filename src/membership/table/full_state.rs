@@ -50,8 +50,8 @@ impl Members {
         }
     }
 
-    /// Builds a leave message for a member that a table lists as left. The table does not record whether the
-    /// member left gracefully or was forced to leave.
+    /// Builds a leave message for a member that is listed as left, either locally or in a peer's push/pull
+    /// state. Member records do not store whether the member left gracefully or was forced to leave.
     fn reported_leave(&self, id: &NodeId, incarnation: u32) -> Dead {
         let by = self.local.id.shared_name().clone();
         Dead { by, ..Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull) }

@@ -126,8 +126,8 @@ impl Members {
         Ok(record)
     }
 
-    /// Returns the active suspicion of the member, provided that the suspicion is at exactly this
-    /// incarnation.
+    /// Returns the active suspicion of the member in `record`, provided that the suspicion is at exactly the
+    /// given `incarnation`.
     ///
     /// A suspicion at a lower incarnation is not returned, because the member must have refuted it in a
     /// message that this node missed. The member therefore gets a new suspicion with a full timeout.

@@ -65,9 +65,9 @@ impl RunningSuspicion {
     /// Returns the time at which the suspect should next be reminded to refute. The suspicion started at
     /// `since`.
     ///
-    /// Reminders are frequent at first and then back off. They become frequent again shortly before the
-    /// deadline, while the suspect still has time to respond. The backoff is capped, because a partition may
-    /// heal at any time and because a reminder or its response may be lost.
+    /// The interval between reminders is short at first and then grows. It becomes short again just before
+    /// the deadline, while the suspect still has time to respond. The interval is capped, because a partition
+    /// may heal at any time and because a reminder or its response may be lost.
     fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
         let (interval, elapsed) = (config.suspicion_base(), now.saturating_duration_since(since));
         let left = self.deadline().saturating_duration_since(now);
@@ -278,9 +278,10 @@ impl Suspicions {
         })
     }
 
-    /// Schedules the first reminder to the member `name`, whose suspicion starts now.
+    /// Schedules the first reminder to the suspected member `name`. Called when a suspicion starts, restarts
+    /// or gains confirmations.
     ///
-    /// If other nodes have accused the member, those nodes tell it about the suspicion. This node then needs
+    /// If other nodes have accused the member, those nodes notify it of the suspicion. This node then needs
     /// reminders only in case it misses the member's refutation. It sends them shortly before the deadline,
     /// and repeats them in case of packet loss.
     fn schedule_first_reminder(&mut self, name: &Name, now: Instant) {

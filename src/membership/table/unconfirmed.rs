@@ -15,7 +15,8 @@ pub(super) struct UnconfirmedDeath {
     pub(super) informed: bool,
 }
 
-/// The peers' reports of dead members that this node has not acted on yet, at most one per member.
+/// Peers' reports that a member is dead or suspect, which are waiting for the member to refute them. At most
+/// one report is kept per member.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths {
     open: BTreeMap<Name, UnconfirmedDeath>,
