@@ -49,7 +49,7 @@ impl Group {
     }
 
     /// Requests the voter state from every live member. Members that do not run a voter are omitted.
-    pub(crate) async fn inquire_of_all(&self, within: Duration) -> Vec<(String, Result<State, String>)> {
+    pub(crate) async fn query_all_voters(&self, within: Duration) -> Vec<(String, Result<State, String>)> {
         let Ok(node) = self.node() else { return Vec::new() };
         let peers = node.peers().into_iter().chain([node.loopback()]).map(|peer| peer.at(self.number));
         let answers = peers.map(|peer| async move {

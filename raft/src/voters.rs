@@ -56,7 +56,7 @@ impl Voters {
     /// This is intended for tools. An application normally knows the names of its voters.
     pub async fn find(node: &Cluster, name: &str, within: Duration) -> Option<Self> {
         let group = Group::new(node, name);
-        let answers = group.inquire_of_all(within).await.into_iter();
+        let answers = group.query_all_voters(within).await.into_iter();
         let names: BTreeSet<_> = answers.filter_map(|(name, answer)| answer.ok().map(|_| name)).collect();
         (!names.is_empty()).then(|| Self::new(group, names))
     }

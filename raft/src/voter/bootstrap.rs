@@ -88,7 +88,7 @@ async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String
 /// Checks that no cluster member already has a log for this group. All members are queried, because the
 /// voters of an existing group may differ from those in this node's configuration.
 async fn is_first(session: &Session) -> Result<(), String> {
-    let answers = session.group.inquire_of_all(session.timing.absence()).await;
+    let answers = session.group.query_all_voters(session.timing.absence()).await;
     check_logs(&answers)?;
     answers.into_iter().try_for_each(|(name, answer)| working(&name, answer).map(drop))
 }
