@@ -63,8 +63,7 @@ pub(crate) struct RelayHeader {
     /// acknowledgement is expected.
     pub(crate) seq: u32,
     pub(crate) segment: Segment,
-    /// The address from which the relayed broadcast arrived, and the ID of the node instance that encrypted
-    /// the packet.
+    /// The source address of the relayed packet, and the ID of the node instance that encrypted the packet.
     pub(crate) sender: (SocketAddr, u64),
 }
 

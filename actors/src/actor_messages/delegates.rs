@@ -57,8 +57,8 @@ messages! {
     /// Delivers an application broadcast received from a peer, with the relay header if the broadcast was
     /// relayed. Sent by `Transport`.
     "user" User { message: UserBroadcast, relay_header: Option<RelayHeader> },
-    /// Delivers a broadcast that arrived over a peer link, either because it is too large for gossip or
-    /// because datagrams do not reach this node.
+    /// Delivers a broadcast that arrived over a peer link. A link is used if the broadcast is too large for
+    /// gossip, or if datagrams do not reach this node.
     "deliver" Deliver { broadcast: UserBroadcast, reply: Reply<Receipt> },
     /// Asks the application whether to admit a node to the cluster. Sent by `NodeState` and by the tasks that
     /// handle push/pull streams.

@@ -30,9 +30,10 @@ messages! {
     "accuse" Accuse(Box<FailedProbe>),
     /// Requests an anti-entropy exchange with the named member.
     ///
-    /// `FailureDetector` sends this message when two consecutive probed members report a membership digest
-    /// that differs from the local digest. The message is not sent if any of the three nodes has recently
-    /// received a membership update, because an update that is still spreading would explain the difference.
+    /// `FailureDetector` sends this message when two consecutive probes return a membership digest that
+    /// differs from the local digest. An update that is still spreading would explain such a difference. So
+    /// the message is not sent if this node or either probed member has recently received a membership
+    /// update.
     "differs" DigestDiffers(Name),
     /// Requests this node's full membership state in encoded form. Sent by a task that handles a push/pull
     /// stream.
@@ -60,8 +61,8 @@ messages! {
     "update" Update { update: Box<OwnUpdate>, reply: Reply<Result<(), UpdateError>> },
     /// Marks a dead member as having left the cluster. Sent by the `Cluster` handle.
     "force_leave" ForceLeave { name: Box<str>, reply: Reply<Result<(), UpdateError>> },
-    /// Makes this node an active member again, with a new instance ID, if it has left the cluster. Sent when
-    /// the node starts a join.
+    /// If this node has left the cluster, makes the node an active member again under a new instance ID. Sent
+    /// when the node starts a join.
     "rejoin" Rejoin { reply: Reply<()> },
     /// Makes this node leave the cluster, and replies with the encoded leave message. Sent by the `Cluster`
     /// handle.

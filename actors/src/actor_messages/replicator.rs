@@ -16,8 +16,8 @@ messages! {
     /// Reports that a shared map was opened or has changed, so the map may need to be replicated. Sent by a
     /// handle to the map, or by one of the map's background tasks when it finishes.
     "advance" Advance { map: u64 },
-    /// Requests a reply once this node's writes to a shared map have been replicated to the other nodes and
-    /// saved to the map's file. Sent by a handle to the map.
+    /// Waits until this node's writes to a shared map have been replicated to the other nodes and saved to
+    /// the map's file, and then replies. Sent by a handle to the map.
     "flush" Flush { map: u64, within: Duration, reply: Reply<FlushReport> },
     /// Fetches the latest entries from every reachable node that holds a replica of the map. Sent by a handle
     /// to the map.

@@ -100,9 +100,9 @@ messages! {
     "upload" Upload(OutboundUpload),
     /// Starts a push/pull with the member at `addr`. Sent by `NodeState`.
     "push_pull" PushPull { addr: SocketAddr, why: PushPull },
-    /// Reports this node's previous instance ID after the node has rejoined as a new instance. `Transport`
-    /// needs the ID because peers briefly keep addressing packets to the previous instance. Sent by
-    /// `NodeState`.
+    /// Reports this node's previous instance ID. Sent by `NodeState` after the node has rejoined as a new
+    /// instance. `Transport` needs the ID because peers briefly keep addressing packets to the previous
+    /// instance.
     "former_run" FormerRun(u64),
     /// Sends a command to one member as part of a cluster-wide operation, such as a key rotation.
     "order" Command { member: Arc<Member>, command: MemberCommand },

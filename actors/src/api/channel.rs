@@ -104,9 +104,8 @@ where
     recipient
 }
 
-/// Calls `handler` through the `FnOnce` trait, which consumes the handler. This is needed because the
-/// compiler can prove that the future returned by `FnOnce` is `Send`, but cannot prove that for an `AsyncFn`
-/// call.
+/// Calls `handler` through the `FnOnce` trait, which consumes the handler. The compiler can prove that the
+/// future from an `FnOnce` call is `Send`. It cannot prove the same for an `AsyncFn` call.
 fn call<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M) -> Fut {
     handler(msg)
 }

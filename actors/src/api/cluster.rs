@@ -196,9 +196,11 @@ impl Cluster {
 
     /// Returns whether a load balancer should send requests to this replica.
     ///
-    /// The replica is ready if the node has [joined](JoinState::is_ready), every
-    /// [check](Self::add_readiness_check) has passed, and no [shutdown](crate::GracefulShutdown) or leave has
-    /// begun.
+    /// The replica is ready if all of these conditions are true:
+    ///
+    /// - The node has [joined](JoinState::is_ready).
+    /// - Every [check](Self::add_readiness_check) has passed.
+    /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
         let (state, join_state) = (&self.node().readiness, self.join_state());
@@ -303,13 +305,13 @@ impl Cluster {
             && self.is_in_touch()
     }
 
-    /// Returns whether this node is in contact with its peers. That is the case if a recent response from a
-    /// peer shows that this node has not been declared dead. Always returns `true` if there are no other
-    /// members.
+    /// Returns whether this node is in contact with its peers. The node is in contact if a recent response
+    /// from a peer shows that the node has not been declared dead. Always returns `true` if there are no
+    /// other members.
     ///
-    /// After a process pause, this returns `false` until peers respond again, because another node may have
-    /// taken over this node's registered names or leases. A pause is not detected if `probe_interval` is 0,
-    /// or if the host's clocks were also stopped.
+    /// During a process pause, another node may take over this node's registered names or leases. So after a
+    /// pause, this method returns `false` until peers respond again. A pause is not detected if
+    /// `probe_interval` is 0, or if the host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
         let (node, members) = (self.node(), self.view().alive_count());
         members == 1 || node.config.probe_interval.is_zero() || node.contact.is_recent(&node.config, members)
@@ -494,9 +496,10 @@ impl Cluster {
     /// change the label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
     ///
     /// # Errors
-    /// Returns a [`ConfigError`](crate::ConfigError) if there are more than 16 labels, or if a label is too
-    /// long for the space reserved in packets. That space is 32 bytes, or the length of the longest label
-    /// configured at startup if that is greater. No label may exceed 255 bytes.
+    /// Returns a [`ConfigError`](crate::ConfigError) if there are more than 16 labels, or if a label does not
+    /// fit into the space reserved in packets. The reserved space is 32 bytes. If a longer label was
+    /// configured at startup, the space equals the length of the longest such label. No label may exceed 255
+    /// bytes.
     pub fn set_labels(&self, own: &str, accept: &[&str]) -> Result<(), ConfigError> {
         let accepted = accept.iter().map(|label| (*label).to_owned()).collect();
         self.node().credentials.set_labels(Labels { own: own.to_owned(), accepted })
@@ -684,8 +687,8 @@ impl Cluster {
     pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<Spread, SendError> {
         let (node, bytes) = (self.node(), peer_message::encode(msg)?);
         if node.view.borrow().alive_count() <= 1 {
-            // The broadcast will be delivered to members that are not known yet, which may not support type
-            // fingerprints.
+            // The broadcast will be delivered to members that are not known yet. Those members may not
+            // support type fingerprints.
             return node.broadcast(M::KIND, Broadcast::new(bytes));
         }
         node.broadcast_checked(&MessageType::of::<M>(), bytes)

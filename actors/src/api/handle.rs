@@ -19,8 +19,8 @@ use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
 use crate::supervisor::lock;
 
-/// The state behind the application's `Cluster` handles. It consists of the running node's shared state and
-/// of fields that only the handles use.
+/// The state behind the application's `Cluster` handles. It wraps the running node's shared state, and adds
+/// the fields that only the handles use.
 pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     #[cfg(feature = "tls")]

@@ -105,8 +105,8 @@ impl Cluster {
         self.node().register(Registration::requests(number, to))
     }
 
-    /// Registers a [numbered handler](Cluster::serve_at) with a name, which is logged if the actor panics or
-    /// blocks its thread. Prefer `Services::register`.
+    /// Registers a [numbered handler](Cluster::serve_at) with a name. The node logs the name if the actor
+    /// panics or blocks its thread. Prefer `Services::register`.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

@@ -55,8 +55,8 @@ impl Keyring {
 }
 
 impl Cluster {
-    /// Returns the absent members that may rejoin: dead members, and members that left in the last five
-    /// minutes and may be restarting.
+    /// Returns the absent members that may rejoin. The list contains all dead members. It also contains the
+    /// members that left in the last five minutes, because they may be restarting.
     ///
     /// Changing the key, the label or the encryption mode would lock these members out. Use
     /// [`force_leave`](Cluster::force_leave) to declare that a member will not return.

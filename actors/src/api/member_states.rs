@@ -1,5 +1,8 @@
-//! Per-member metrics intended for alerting. They report the state of the local node. They also report which
-//! members are dead or flapping, and whose traffic this node is rejecting.
+//! Per-member metrics intended for alerting. The metrics report:
+//!
+//! - the state of the local node;
+//! - the members that are dead or flapping;
+//! - the peers whose traffic this node is rejecting.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,8 +27,8 @@ const MAX_RETAINED_NAMES: usize = 256;
 const CORRELATION_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_CORRELATED_DEATHS: usize = 3;
 
-/// How long the metrics report a peer as `refused` after this node last rejected its traffic. A peer that is
-/// trying to join retries within 10 s, so it is reported continuously.
+/// How long the metrics report a peer as `refused` after this node last rejected the peer's traffic. A
+/// joining peer retries within 10 s, so the metrics report such a peer without gaps.
 const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// The metric label value shared by all rejected senders that are not members. A separate value for each
@@ -33,8 +36,8 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 const NON_MEMBER_LABEL: &str = "a stranger";
 
 /// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
-/// is 1 while the member is in that state. Afterwards the gauge is set to 0 rather than removed, because a
-/// metrics exporter would keep reporting the last value.
+/// is 1 while the member is in that state, and 0 afterwards. The gauge is not simply removed, because a
+/// metrics exporter would then keep reporting the last value.
 pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
 impl HandleNode {
@@ -85,7 +88,7 @@ impl HandleNode {
     fn own_state(&self, view: &View) -> (bool, bool) {
         match self.attempts.state(view) {
             JoinState::Joined => (true, false),
-            // The first node of a cluster is not isolated, and neither is the last node after all peers have
+            // The first node of a cluster is not isolated. Neither is the last node after all peers have
             // left.
             JoinState::Alone { failed, was_joined } => {
                 let is_isolated = !failed.is_empty() || was_joined && view.count(MemberState::Dead) > 0;

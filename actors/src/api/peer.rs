@@ -198,8 +198,9 @@ impl Peer {
         self.queue::<M>(peer_message::encode(msg)?)
     }
 
-    /// Sends a message that was encoded with [`to_bytes`](crate::to_bytes), so that several peers can share
-    /// the bytes. Prefer [`Cluster::send_all`](crate::Cluster::send_all), which also encodes only once.
+    /// Sends a message that was already encoded with [`to_bytes`](crate::to_bytes). This lets the caller
+    /// encode a message once and send the same bytes to several peers. Prefer
+    /// [`Cluster::send_all`](crate::Cluster::send_all), which also encodes only once.
     ///
     /// The bytes must be an encoded `M`, because the peer compares `M` with the message type that its handler
     /// expects.
@@ -208,8 +209,8 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(hidden)]
     pub fn send_encoded<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        // The bytes may have been encoded from another type with the same encoding, in which case `M` may not
-        // be registered yet.
+        // The bytes may come from another type that has the same encoding. In that case, `M` may not be
+        // registered yet.
         if readable::is_new::<M>() {
             MessageType::of::<M>();
         }
@@ -225,8 +226,8 @@ impl Peer {
         self.retry_when_full(|| self.queue::<M>(bytes.clone())).await
     }
 
-    /// Calls `queue` until it returns something other than `SendError::Full`, waiting for free capacity
-    /// before each retry.
+    /// Calls `queue`, and retries for as long as it returns `SendError::Full`. Waits for free capacity before
+    /// each retry.
     async fn retry_when_full<T>(
         &self,
         mut queue: impl FnMut() -> Result<T, SendError>,

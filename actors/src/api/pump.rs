@@ -17,8 +17,7 @@ use crate::runtime::{Core, Follower, SubscriberQueue};
 pub(crate) struct Events {
     queue: Arc<SubscriberQueue<MemberEvent>>,
     view: Follower<View>,
-    /// The sequence number of the last membership event that is already reflected in the subscriber's latest
-    /// snapshot.
+    /// The sequence number of the last membership event that the subscriber's latest snapshot includes.
     known: u64,
 }
 

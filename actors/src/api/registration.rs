@@ -27,15 +27,15 @@ const MAX_PENDING_MERGES: usize = 1024;
 /// Maximum size, in bytes, of a queue that holds either ping events or shared states received from peers.
 const MAX_BYTES: usize = 4 << 20;
 
-/// A function that builds the message that registers an application actor with the `Delegates` actor. The
-/// `u64` argument is the registration's ID.
+/// A function that builds a registration message for the `Delegates` actor. The message registers an
+/// application actor, and the `u64` argument is the registration's ID.
 type MessageConstructor = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
 
 /// A pending registration of an actor for events or messages.
 pub(crate) struct Registration {
     purpose: String,
-    /// The message type that the actor handles, and a flag that is true if the actor handles uploads rather
-    /// than ordinary messages.
+    /// The message type that the actor handles, paired with an upload flag. The flag is true if the actor
+    /// handles uploads rather than ordinary messages.
     serves: Option<(MessageType, bool)>,
     connected: Box<dyn Fn() -> bool + Send>,
     message: MessageConstructor,
@@ -84,8 +84,8 @@ impl Registration {
         })
     }
 
-    /// Returns `None` if the registered actor is still running. If the actor has stopped, returns a
-    /// description of the messages or events for which it was registered.
+    /// Returns `None` if the registered actor is still running. Otherwise, returns a description of what the
+    /// actor was registered for, such as "member events".
     pub(crate) fn gone(&self) -> Option<&str> {
         (!(self.connected)()).then_some(&self.purpose)
     }

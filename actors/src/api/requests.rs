@@ -38,13 +38,18 @@ pub struct LeaveReport {
     pub drained: u64,
     /// The number of queued messages that were abandoned.
     pub discarded: u64,
-    /// The number of keyed actors whose state was lost while the node was leaving. A state is lost if no node
-    /// can take over the actor, the timeout expires, or the new owner cannot decode the state. The reason is
-    /// logged.
+    /// The number of keyed actors whose state was lost while the node was leaving. The node logs the reason
+    /// for the loss. A state is lost in these cases:
+    ///
+    /// - No node can take over the actor.
+    /// - The timeout expires.
+    /// - The new owner cannot decode the state.
     pub lost_states: u64,
     /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
-    /// stops. A shared value is listed if it is not persisted to a file, and no remaining member has
-    /// confirmed that it has a replica.
+    /// stops. A shared value is listed if both of these conditions are true:
+    ///
+    /// - The value is not persisted to a file.
+    /// - No remaining member has confirmed that it holds a replica.
     ///
     /// A member accepts a handoff only for the shared values that it has opened, so open shared values at
     /// startup.
@@ -189,8 +194,8 @@ impl HandleNode {
                 node.replicas.hand_over(end.saturating_duration_since(now()) / 2).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
-            // Allow half of the remaining time for delivering queued messages and any shared state changes
-            // that peers have not received yet.
+            // Allow half of the remaining time for delivering queued messages and unsent shared state
+            // changes.
             let deadline = after(end.saturating_duration_since(now()) / 2);
             let handed_over = async {
                 let flushed = async {

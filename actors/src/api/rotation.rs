@@ -1,11 +1,11 @@
 //! Coordinates a cluster-wide change of the key, the label or the encryption mode.
 //!
 //! A key rotation, for example, has three steps: install the new key, encrypt with it, and remove the old
-//! keys. No node is disconnected as long as every node applies a step before the next step begins. A step
-//! that fails on any member therefore ends the rotation, and the report names that member.
+//! keys. To stay connected, every node must apply a step before the next step begins. So if a step fails on
+//! any member, the rotation ends, and the report names that member.
 //!
-//! A member that is dead during the change would be unable to rejoin afterwards. To prevent that, the change
-//! fails at its first step, before anything is removed, if any member knows of a dead member.
+//! A member that is dead during the change would be unable to rejoin afterwards. So if any member knows of a
+//! dead member, the change fails at its first step. Nothing has been removed at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -274,8 +274,8 @@ fn others(node: &NodeShared) -> Vec<Arc<Member>> {
 
 /// Asks a member to apply a rotation command.
 ///
-/// A new encryption key is sent only to members that lack it. A manually installed key is never sent, because
-/// a member without it may be an intruder that knows only the old key.
+/// A new encryption key is sent only to members that lack it. A manually installed key is never sent. A
+/// member that lacks such a key may be an intruder who knows only the old key.
 async fn ask(
     node: Arc<NodeShared>,
     member: Arc<Member>,
