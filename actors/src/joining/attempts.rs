@@ -37,8 +37,11 @@ struct AttemptsState {
     searches: bool,
     untried: BTreeSet<JoinRequester>,
     failed: BTreeMap<JoinRequester, Vec<(String, JoinError)>>,
-    /// True if the node has found its cluster, which means that the node reached a seed or that a seed is
-    /// already a member. Also true if the node had no seed to contact.
+    /// True if the node has found its cluster. This is the case if any of the following holds:
+    ///
+    /// - The node reached a seed.
+    /// - A seed is already a member.
+    /// - The node had no seed to contact.
     found: bool,
     was_joined: bool,
     /// The time at which the node began to search for the peers that it knew before a restart. `None` if the
@@ -73,8 +76,8 @@ impl Attempts {
         lock(&self.0).is_searching()
     }
 
-    /// Records the result of a join attempt, and then publishes the new join state. The result consists of
-    /// whether any seed was found, and which seeds failed.
+    /// Records the result of a join attempt, and then publishes the new join state. `found` is true if any
+    /// seed was found. `failed` lists the seeds that failed.
     pub(crate) fn record(
         &self,
         core: &Core,
@@ -169,10 +172,11 @@ impl AttemptsState {
     /// Returns true if this node has been in a cluster with other members, either since it started or before
     /// its last restart.
     ///
-    /// Membership from before the restart is included so that the last surviving node of a cluster keeps its
-    /// join state across a restart. It is included only under two conditions. First, the node must have
-    /// searched for its former peers for `REJOIN_SEARCH_PERIOD`. Second, no peer may have rejected this node,
-    /// because a rejection shows that another node is still running.
+    /// The last surviving node of a cluster should keep its join state across a restart. Membership from
+    /// before the restart is therefore included, but only if both of these conditions hold:
+    ///
+    /// - The node has searched for its former peers for `REJOIN_SEARCH_PERIOD`.
+    /// - No peer has rejected this node. A rejection shows that another node is still running.
     fn was_joined(&self) -> bool {
         let is_no_response = |error: &JoinError| {
             matches!(

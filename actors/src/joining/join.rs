@@ -1,4 +1,4 @@
-//! Joins a cluster by parsing and resolving the seeds, and starting a push/pull with each address
+//! Joins a cluster. Parses and resolves the seeds, and then runs a push/pull with all of their addresses
 //! concurrently.
 
 use std::collections::BTreeSet;
@@ -32,9 +32,9 @@ const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 /// running, but does not count towards [`MAX_CONCURRENT_ATTEMPTS`].
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// Maximum number of slow connection attempts that may be in flight during a join. Once this limit is
-/// reached, any further attempt that becomes slow is abandoned, because it would occupy a stream that the
-/// node needs for other work.
+/// Maximum number of slow connection attempts that may be in flight during a join. Each attempt occupies a
+/// stream that the node needs for other work. Once this limit is reached, the node therefore abandons any
+/// further attempt that becomes slow.
 const MAX_SLOW_ATTEMPTS: usize = 256;
 
 /// Maximum number of addresses tried per host name. A name may resolve to the whole cluster, and dialling
@@ -181,8 +181,8 @@ pub(crate) async fn join(
     join_and_list_addrs(node, seeds, requester).await.0
 }
 
-/// Joins the seeds like [`join`], and also returns the addresses that the seeds resolved to, including
-/// addresses that were not dialled.
+/// Joins the seeds like [`join`], and also returns the addresses that the seeds resolved to. The result
+/// includes addresses that were not dialled.
 pub(crate) async fn join_and_list_addrs(
     node: Arc<JoiningNode>,
     seeds: Vec<String>,
@@ -193,9 +193,10 @@ pub(crate) async fn join_and_list_addrs(
     (join_parsed(&joining, seeds, parsed).await, joining.into_resolved())
 }
 
-/// Tries to reconnect to seeds that used to be members, with `limit` as the timeout. Failures do not affect
-/// the join state. Returns the IDs of the nodes that were reached, and all addresses that the seeds resolved
-/// to.
+/// Tries to reconnect to seeds that used to be members. `limit` is the timeout. Failures do not affect the
+/// join state.
+///
+/// Returns two values: the IDs of the nodes that were reached, and all resolved addresses of the seeds.
 pub(crate) async fn retry_seeds(
     node: Arc<JoiningNode>,
     seeds: &[String],
@@ -278,9 +279,10 @@ async fn join_parsed(
     }
 }
 
-/// Adds a hint to `error` that the seed may be listening on the default port. A seed without a port is
-/// dialled at this node's own port, `own`. The hint is added only for such a seed, and only if `own` differs
-/// from the default port.
+/// Extends `error` with a hint that the seed may be listening on the default port.
+///
+/// If a seed has no port, this node dials the seed using its own port number, `own`. The hint is added only
+/// for such a seed, and only if `own` differs from the default port.
 fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
     match error {
         JoinError::Unreachable(addr, why)
@@ -296,8 +298,10 @@ fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
     }
 }
 
-/// Makes this node rejoin the cluster if it has left. The request is sent to the `NodeState` actor even if
-/// the node does not appear to have left, because a leave request may still be waiting in that actor's inbox.
+/// Makes this node rejoin the cluster if it has left.
+///
+/// A leave request may still be waiting in the `NodeState` actor's inbox. This function therefore sends the
+/// rejoin request even if the node does not appear to have left.
 async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     let (reply, answer) = oneshot::channel();
     node.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {
@@ -307,9 +311,9 @@ async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     answer.await.map_err(|_| JoinError::Lost)
 }
 
-/// Waits for the connection attempts to all addresses of one seed. Returns the nodes that were reached, or
-/// the most informative error if all attempts failed. Once one attempt has succeeded, the remaining attempts
-/// get only a short time to finish.
+/// Waits for the connection attempts to all addresses of one seed, and returns the nodes that were reached.
+/// If all attempts failed, returns the most informative error. Once one attempt has succeeded, the remaining
+/// attempts get only a short time to finish.
 async fn any_reached(
     attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinError>>>,
 ) -> Result<Vec<NodeId>, JoinError> {

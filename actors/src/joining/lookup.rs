@@ -43,9 +43,11 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
 /// Returns the address at which to retry a seed that was unreachable at `addr`. If the seed came from the
 /// rejoin file, also returns the name of the member that is expected at that address.
 ///
-/// If the seed is a host name, the name is resolved again, because the host may have moved and another
-/// cluster may use its old address. Returns `None` if `addr` is not a seed. Also returns `None` if each of
-/// the host's addresses is either disallowed or used by a current member.
+/// If the seed is a host name, this function resolves the name again. The host may have moved, and another
+/// cluster may be using its old address.
+///
+/// Returns `None` if `addr` is not a seed. Also returns `None` if the host has no usable address. An address
+/// is unusable if it is disallowed, or if a current member has it.
 pub(crate) async fn resolve_seed_again(
     node: &JoiningNode,
     addr: SocketAddr,

@@ -1,5 +1,5 @@
-//! On-demand push/pull, used to fetch the application's shared state and to hand over this node's state
-//! before it leaves.
+//! On-demand push/pull. A node uses it to fetch the application's shared state. A node also uses it to hand
+//! over its own state before leaving.
 
 use std::sync::Arc;
 

@@ -34,8 +34,8 @@ pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
     })
 }
 
-/// Returns true if the seed specifies no port, in which case the joining node uses its own port number to
-/// dial the seed. Returns false for a DNS service name, because SRV records supply the ports.
+/// Returns true if the seed specifies no port. The joining node dials such a seed using its own port number.
+/// Returns false for a DNS service name, because SRV records supply the ports.
 pub(crate) fn names_no_port(seed: &str) -> bool {
     let Ok(address::Seed(Address { host, port })) = seed.parse() else { return false };
     port.is_none() && !matches!(host, Host::Name(name) if address::is_service(&name))

@@ -1,4 +1,5 @@
-//! The rejoin file: a snapshot of a node's incarnation, labels and known members that survives a restart.
+//! The rejoin file, which survives a restart. It holds a snapshot of a node's incarnation, labels and known
+//! members.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -76,8 +77,8 @@ impl FileOwner {
     }
 }
 
-/// The contents of the rejoin file: a membership snapshot and, if the cluster label was changed at run time,
-/// a record of that change.
+/// The contents of the rejoin file. The first element is a membership snapshot. If the cluster label was
+/// changed at run time, the second element records that change.
 type SnapshotRecord = (Snapshot, Option<LabelChange>);
 
 enum SnapshotProblem {

@@ -46,8 +46,8 @@ pub struct Link {
     pub corrupt: f64,
     /// The probability that a datagram is truncated, from 0 to 1. Defaults to 0.
     pub truncate: f64,
-    /// The probability that a datagram is followed by a replay of one of the previous eight datagrams, from 0
-    /// to 1. Defaults to 0.
+    /// The probability of a replay after each datagram, from 0 to 1. A replay delivers one of the previous
+    /// eight datagrams again. Defaults to 0.
     pub replay: f64,
     /// Whether dials are refused.
     pub refuse: bool,
@@ -118,8 +118,8 @@ pub(super) enum Fate {
     Arrives(Arrivals),
 }
 
-/// The datagrams that arrive as a result of sending one datagram over a simulated link, each with its delay.
-/// They may include a duplicate and a replay of an earlier datagram.
+/// The datagrams that arrive when one datagram is sent over a simulated link. Each has its own delay. They
+/// may include a duplicate of the sent datagram, and a replay of an earlier datagram.
 pub(super) struct Arrivals {
     pub(super) datagrams: SmallVec<[(Duration, Bytes); 2]>,
     pub(super) is_duplicated: bool,

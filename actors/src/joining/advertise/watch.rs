@@ -17,9 +17,9 @@ use crate::joining::JoiningNode;
 use crate::network::Network;
 use crate::runtime::{LogLine, log};
 
-/// The interval between checks of the host's IP addresses. The node advertises a new address only after two
-/// consecutive checks have selected that address, because addresses change quickly while a network is being
-/// configured.
+/// The interval between checks of the host's IP addresses. Addresses change quickly while a network is being
+/// configured. The node therefore advertises a new address only after two consecutive checks have selected
+/// it.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Periodically checks whether the host has a better address than `choice`, and if so, advertises the better

@@ -12,9 +12,9 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum delay between seed searches while the node has no peers.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The maximum delay between seed searches while the seeds' cluster has not admitted this node, for example
-/// because the node's name is in use. The delay is short because peers need only a few seconds to declare the
-/// node's previous instance dead, which frees the name.
+/// The maximum delay between seed searches while the seeds' cluster has not admitted this node. For example,
+/// the node's previous instance may still hold the node's name. Peers need only a few seconds to declare that
+/// instance dead and free the name, so this delay is short.
 const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The fraction by which each delay between seed searches is randomly lengthened or shortened. This prevents

@@ -26,8 +26,8 @@ use crate::public_types::{JoinError, Joined};
 use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
 
 /// The minimum timeout of one attempt to reconnect to a seed that has left or failed. The timeout is short,
-/// so that dialling a host that is down does not delay the next attempt. If joining the seed takes longer
-/// than the timeout, the periodic seed search joins it instead.
+/// so that an unresponsive host does not delay the next attempt. If a seed needs more time than this, the
+/// periodic seed search joins it instead.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct SeedSource {
@@ -77,7 +77,7 @@ pub(crate) struct RunningSource {
     /// Overrides `Config::discover_interval` for this source.
     interval: Option<Duration>,
     seeds: SourceSeeds,
-    /// If true, the node does not log the warning that all of this source's seeds point to the node itself.
+    /// If true, suppresses the warning that all of this source's seeds point to the local node.
     warned: Cell<bool>,
     watch: SeedWatch,
 }
@@ -153,8 +153,8 @@ fn retry_timeout(node: &JoiningNode) -> Duration {
     MIN_RETRY_TIMEOUT.max(node.config.probe_timeout * 2)
 }
 
-/// Makes one attempt to reconnect to those seeds of `source` that have left or failed. Returns true if a seed
-/// was reached. Failures are not logged here, because the periodic search logs them.
+/// Makes one attempt to reconnect to the seeds of `source` that have left or failed. Returns true if a seed
+/// was reached. This function does not log failures, because the periodic search logs them.
 async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.

@@ -27,8 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// only the periodic seed search tries to reach the seed.
 const RETRY_PERIOD: Duration = Duration::from_secs(600);
 
-/// The node makes frequent reconnection attempts only for seed sources that have at most this many addresses,
-/// because each attempt dials every address of the source.
+/// The maximum number of addresses that a seed source may have to qualify for frequent reconnection attempts.
+/// The limit exists because each attempt dials every address of the source.
 const MAX_ADDRS: usize = 8;
 
 /// The maximum number of reconnection attempts that may reach a seed without making it a member again. Such
@@ -36,8 +36,8 @@ const MAX_ADDRS: usize = 8;
 /// because each one costs a full state exchange.
 const MAX_FUTILE_EXCHANGES: u32 = 10;
 
-/// How long after startup a restarted seed node reacts to pings that are addressed to its previous instance.
-/// The node reacts by joining the sender of the ping.
+/// How long after startup a restarted seed node watches for pings that are addressed to its previous
+/// instance. During this period, the node joins the sender of such a ping.
 const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 
 /// The maximum number of joins that can be triggered by pings meant for this node's previous instance. The
@@ -64,8 +64,8 @@ impl SeedWatch {
         }
     }
 
-    /// Returns true if every member that was found at this source's seed addresses is now suspect, is dead or
-    /// has left. Returns false if no such member is recorded, or if this node has left the cluster.
+    /// Returns true if all of this source's recorded seed members are suspect, dead or departed. Returns
+    /// false if no member is recorded. Also returns false if this node has left the cluster.
     fn are_all_missing(&self, view: &View) -> bool {
         let is_running = |name: &Name| {
             view.is_on_probation(name) || view.get(name).is_some_and(|seed| seed.state == MemberState::Alive)
@@ -85,9 +85,12 @@ impl SeedWatch {
         }
     }
 
-    /// Calls `join` with the address of each peer that sends a ping meant for this node's previous instance.
-    /// Such pings are handled only shortly after startup, and only if this node has no peers and appears in
-    /// its own seed list.
+    /// Calls `join` with the address of each peer that pings this node's previous instance. A ping is handled
+    /// only if all of these conditions hold:
+    ///
+    /// - This node started recently.
+    /// - This node has no peers.
+    /// - This node appears in its own seed list.
     pub(super) async fn join_former_peers(&self, node: &JoiningNode, join: impl AsyncFn(SocketAddr)) {
         let mut former_peer = node.former_peer.subscribe();
         let joins = async {
@@ -104,8 +107,8 @@ impl SeedWatch {
         let _ = timeout(FORMER_PEER_PERIOD, joins).await;
     }
 
-    /// Calls `retry` repeatedly while none of the source's seeds is alive, for at most `RETRY_PERIOD` per
-    /// outage. `retry` must return true if it reached a seed.
+    /// Calls `retry` repeatedly while none of the source's seeds is alive. For each outage, the calls stop
+    /// after at most `RETRY_PERIOD`. `retry` must return true if it reached a seed.
     pub(super) async fn run(
         &self,
         node: &JoiningNode,

@@ -20,13 +20,13 @@ use self::system::{HostsFile, Setup, options};
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::join_all;
 
-/// How long a DNS lookup waits for the second address family (IPv4 or IPv6) after the addresses of the first
-/// family have arrived. RFC 8305 recommends 50 ms for opening a single connection, but a join needs all
-/// addresses and can afford to wait longer.
+/// How long a DNS lookup waits for the second address family (IPv4 or IPv6) after the first family has
+/// resolved. RFC 8305 recommends 50 ms for opening a single connection. A join needs all addresses, however,
+/// and can afford to wait longer.
 const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long the system's DNS settings are cached. The time is short enough that changes to `/etc/hosts` take
-/// effect quickly, and long enough that resolving a thousand seeds does not read the files a thousand times.
+/// How long the system's DNS settings are cached. The cache avoids reading the configuration files a thousand
+/// times for a thousand seeds. The time is short so that changes to `/etc/hosts` take effect quickly.
 const SETTINGS_TTL: Duration = Duration::from_secs(2);
 
 /// Maximum number of SRV targets that are resolved per service.
@@ -48,8 +48,8 @@ const MAX_TARGETS: usize = 64;
 #[derive(Clone)]
 pub struct DnsResolver(Arc<Settings>);
 
-/// Limits concurrent DNS queries across all nodes in the process, because each query holds one socket per
-/// server that it contacts.
+/// Limits concurrent DNS queries across all nodes in the process. The limit is needed because a query holds a
+/// socket for each server that it contacts.
 static QUERIES: Semaphore = Semaphore::const_new(64);
 
 enum Settings {
@@ -67,8 +67,8 @@ impl std::fmt::Debug for DnsResolver {
 }
 
 impl DnsResolver {
-    /// Creates a resolver that uses the system's hosts file, then the servers and search domains in
-    /// `/etc/resolv.conf`.
+    /// Creates a resolver that uses the system's configuration. The resolver checks the hosts file first. It
+    /// then uses the servers and search domains that `/etc/resolv.conf` lists.
     ///
     /// The settings are reloaded when they may have changed. Other name services, such as mDNS, are not used.
     pub fn system() -> Self {

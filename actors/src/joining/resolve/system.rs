@@ -9,7 +9,8 @@ use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::user_thread::on_own_thread;
 
 /// Limits the number of concurrent name lookups across all nodes in the process. Each lookup blocks a thread
-/// until the system resolver responds, which may be long after the node has stopped waiting for the result.
+/// until the system resolver responds. The response may arrive long after the node has stopped waiting for
+/// it.
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
 /// A resolver that calls `getaddrinfo`.
@@ -48,8 +49,8 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// The error messages that glibc, musl, macOS and the BSDs use to report that a host name does not exist or
-/// has no address.
+/// The error messages that mean that a host name does not exist or has no address. The list covers glibc,
+/// musl, macOS and the BSDs.
 const NO_ADDRESS: [&str; 5] = [
     "Name or service not known",
     "No address associated with hostname",

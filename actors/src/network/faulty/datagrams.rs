@@ -36,8 +36,8 @@ impl FaultState {
         id
     }
 
-    /// Applies the configured faults to a datagram. Returns the datagrams to deliver immediately, which may
-    /// include duplicates, and queues the datagrams that are delayed.
+    /// Applies the configured faults to a datagram. Returns the datagrams to deliver immediately, including
+    /// any duplicates. Delayed datagrams are queued instead.
     pub(super) fn pass(
         &mut self,
         id: u64,
@@ -91,8 +91,8 @@ impl FaultState {
         first
     }
 
-    /// Returns the outgoing datagrams whose delay has elapsed, and the time at which the next delay will
-    /// elapse. Also makes incoming datagrams readable if their delay has elapsed.
+    /// Returns the outgoing datagrams whose delay has elapsed, together with the next delivery time. Also
+    /// releases incoming datagrams for reading if their delay has elapsed.
     pub(super) fn late(&mut self, id: u64, now: Instant) -> (Vec<(Bytes, SocketAddr)>, Option<Instant>) {
         let mut out = Vec::new();
         let Some(bound) = self.endpoints.get_mut(&id) else { return (out, None) };

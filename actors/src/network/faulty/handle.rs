@@ -159,8 +159,8 @@ impl Faults {
         Self { shared: Arc::new(FaultTable::new(seed)), find: None }
     }
 
-    /// Returns a new handle that controls the same faults as this one, and that uses `find` to resolve peer
-    /// names.
+    /// Returns a new handle that controls the same faults as this one. The new handle uses `find` to resolve
+    /// peer names.
     pub(crate) fn of(&self, find: Arc<Find>) -> Self {
         Self { shared: self.shared.clone(), find: Some(find) }
     }
@@ -260,9 +260,10 @@ impl Faults {
         self.find.as_ref()?(name)
     }
 
-    /// Returns the address of the peer with this ID. If the peer is not in the membership view, falls back to
-    /// the address that was recorded when a fault was last set for the peer. The fallback is needed because
-    /// members are removed from the view during a long partition.
+    /// Returns the address of the peer with this ID.
+    ///
+    /// During a long partition, the peer may be removed from the membership view. In that case, this method
+    /// returns the address that the peer had when a fault was last set for it.
     fn addr_of_instance(&self, id: &NodeId) -> Option<SocketAddr> {
         let member = self.member(id.name()).filter(|member| member.id == *id);
         self.shared.with(|state| match member {
@@ -336,8 +337,10 @@ impl Way {
         self.change(|rules| rules.rate = Some(bytes))
     }
 
-    /// Removes the faults in the selected directions. If the target is [`Everyone`] and both directions are
-    /// selected, removes all faults, including those that were set for specific peers.
+    /// Removes the faults in the selected directions.
+    ///
+    /// If the target is [`Everyone`] and both directions are selected, this method removes all faults. That
+    /// includes faults that were set for specific peers.
     pub fn mend(&self) -> &Self {
         if self.peer.is_none() && self.ways.len() == 2 {
             self.shared.change(|state| state.clear());
@@ -394,7 +397,7 @@ pub struct FaultStats {
     /// The number of delayed datagrams that were dropped, either because the delay queue was full or because
     /// sending them failed after the delay.
     pub overflowed: u64,
-    /// The number of closed streams whose close reached the peer early, although a fault should have held it
-    /// back. This happens when more than 256 closed streams are waiting for a fault to be removed.
+    /// The number of streams whose closure reached the peer while a fault should still have blocked it. This
+    /// happens when more than 256 closed streams are waiting for a fault to be removed.
     pub forgotten: u64,
 }

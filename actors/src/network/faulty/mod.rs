@@ -45,8 +45,8 @@ pub use handle::{Everyone, FaultStats, Faults, NoSuchPeer, Place, Way, Whom};
 use state::{Direction, FaultTable, Wakers};
 use stream::FaultyStream;
 
-/// Maximum number of incoming datagrams that one `try_recv` call may drop or delay before it returns
-/// `WouldBlock`.
+/// Maximum number of incoming datagrams that one `try_recv` call may drop or delay. At this limit, the call
+/// returns `WouldBlock`.
 const DROPPED_PER_CALL: usize = 64;
 
 /// A wrapper that injects faults into another network.

@@ -19,8 +19,7 @@ use super::wire::SendBuffer;
 use crate::network::link::{Link, LinkHistory};
 use crate::network::random::SeededRng;
 
-/// Maximum number of streams that are kept open after their owner has dropped them, so that their buffered
-/// bytes can still be sent.
+/// Maximum number of dropped streams that stay open in order to send their buffered bytes.
 const MAX_LINGERING: usize = 256;
 
 /// The direction of traffic, from the node's point of view.
@@ -154,8 +153,8 @@ pub(super) struct FaultState {
 
 /// The faults of one node, shared by its endpoints, its streams and the `Faults` handles.
 pub(super) struct FaultTable {
-    /// True if any fault is set, or if traffic that a fault held back is still pending. While this is false,
-    /// traffic passes through without locking the fault state.
+    /// True if any fault is set. Also true while previously delayed or blocked traffic is still pending.
+    /// While this is false, traffic passes through without locking the fault state.
     pub(super) active: AtomicBool,
     state: Mutex<FaultState>,
     changed: Notify,
@@ -392,8 +391,8 @@ impl FaultState {
         self.streams.values_mut().filter(move |open| peer.is_none() || open.peer == peer)
     }
 
-    /// Removes and returns the dropped streams that have sent all their bytes. To avoid closing them under
-    /// the fault state's lock, drop the returned streams only after releasing that lock.
+    /// Removes and returns the dropped streams that have sent all their bytes. The caller must release the
+    /// fault state's lock before dropping the returned streams, so that they are not closed under that lock.
     fn remove_finished_lingering(&mut self) -> Vec<SendBuffer> {
         let Self { streams, lingering, all, peers, .. } = self;
         let mut over = Vec::new();

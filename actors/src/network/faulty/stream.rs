@@ -68,8 +68,10 @@ impl FaultyStream {
         self.wire.as_mut()?.inner.as_mut()
     }
 
-    /// Forwards an I/O call to the inner stream if no faults apply, and returns `None` otherwise. If the
-    /// inner call returns `Pending`, the task's waker is stored, so that setting a fault also wakes the task.
+    /// Forwards an I/O call to the inner stream. If faults apply to the stream, returns `None` instead.
+    ///
+    /// If the inner call returns `Pending`, this method stores the task's waker. Setting a fault then wakes
+    /// the task too.
     fn pass<T>(
         &mut self,
         direction: Direction,

@@ -77,8 +77,8 @@ pub struct Stats {
     pub overflowed: u64,
     /// Dial attempts, whether or not they succeeded.
     pub dials: u64,
-    /// The number of connection attempts that were refused, either because no endpoint was bound to the
-    /// target address or because the link's `refuse` fault was set.
+    /// The number of connection attempts that were refused. An attempt is refused if no endpoint is bound to
+    /// the target address. It is also refused if the link's `refuse` fault is set.
     pub refused: u64,
     /// Chunks written to streams.
     pub chunks: u64,
@@ -108,8 +108,8 @@ struct MemoryShared {
     /// How far the simulated wall clock has been moved ahead of tokio's clock.
     advanced: Mutex<Duration>,
     state: Mutex<MemoryState>,
-    /// Wakes the delivery task in two cases: when a new packet must be delivered before the task's scheduled
-    /// wake-up, and when the network is dropped.
+    /// Wakes the delivery task when a new packet is due before the task's scheduled wake-up. Also wakes the
+    /// task when the network is dropped.
     earlier: Arc<Notify>,
 }
 
@@ -353,8 +353,9 @@ impl MemoryNetwork {
         self.with(|state| state.hash_order = on);
     }
 
-    /// Runs `act` on the network's state while holding the lock. Tasks are woken and dials are completed only
-    /// after the lock is released, because both actions may call back into the network.
+    /// Runs `act` on the network's state while holding the lock. After releasing the lock, wakes tasks and
+    /// completes dials. Both of these actions may call back into the network, so they must not run under the
+    /// lock.
     fn with<R>(&self, act: impl FnOnce(&mut MemoryState) -> R) -> R {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = act(&mut state);

@@ -162,8 +162,8 @@ impl MemoryState {
         self.schedule((from, to), back + time, Delivery::Item { stream, side, again: true, bytes: 0 });
     }
 
-    /// Randomly decides whether a SYN or SYN-ACK packet is lost, and returns the packet if it is not. For a
-    /// lost packet, schedules a retransmission, or fails the dial if no retries remain.
+    /// Randomly decides whether a SYN or SYN-ACK packet is lost. Returns the packet if it is not lost.
+    /// Otherwise, schedules a retransmission. If no retries remain, the dial fails instead.
     pub(super) fn transmit_handshake(&mut self, pair: Pair, mut delivery: Delivery) -> Option<Delivery> {
         let loss = self.link(pair).segment_loss;
         let lost = self.random.happens(loss);

@@ -78,8 +78,8 @@ pub(super) struct MemoryState {
     /// includes the processing delay of a slow receiver.
     schedule: BTreeMap<(Instant, u64), (Delivery, bool)>,
     sequence: u64,
-    /// Packets that could not be delivered when they were due, because their link was blocked or the dialling
-    /// host was paused. They are kept in the order in which they became due.
+    /// Packets that are overdue, in the order in which they became due. A packet is held here if its link is
+    /// blocked, or if the dialling host is paused.
     pub(super) held: BTreeMap<Pair, VecDeque<Delivery>>,
     /// The time at which the delivery task will next wake up. `None` while the task is running or has nothing
     /// scheduled.
@@ -225,8 +225,8 @@ impl MemoryState {
         self.sequence += 1;
     }
 
-    /// Returns the time at which the host `to` will process a packet that arrives now. Returns `None` if the
-    /// host is neither starved of CPU nor assigned a simulated slow CPU.
+    /// Returns the time at which the host `to` will process a packet that arrives now. Only CPU-starved hosts
+    /// and hosts with a simulated slow CPU delay packets. Returns `None` for any other host.
     fn processing_time(&mut self, to: SocketAddr, bytes: usize) -> Option<Instant> {
         let now = Instant::now();
         if let Some(LateReader { late, reads }) = self.starved.get_mut(&to) {

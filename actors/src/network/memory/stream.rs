@@ -210,15 +210,15 @@ impl MemoryState {
         self.schedule(pair, Duration::ZERO, Delivery::Item { stream, side, again: false, bytes });
     }
 
-    /// Returns true if this side of the stream is open, which means that no `StreamItem::Open` is still in
-    /// flight towards it.
+    /// Returns true if this side of the stream is open. A side is open unless a `StreamItem::Open` is still
+    /// in flight towards it.
     pub(super) fn is_open(&self, stream: u64, side: usize) -> bool {
         let next = self.streams.get(&stream).and_then(|sides| sides[side].in_flight.front());
         !matches!(next, Some(StreamItem::Open(_)))
     }
 
-    /// Returns the address pair and the transmission state for the traffic that flows towards the given
-    /// `side` of a stream.
+    /// Returns the address pair and the transmission state of one direction of a stream. `side` is the
+    /// receiving side.
     pub(super) fn flow(&mut self, stream: u64, side: usize) -> Option<(Pair, &mut Flow)> {
         let sides = self.streams.get_mut(&stream)?;
         Some(((sides[1 - side].bound, sides[side].bound), &mut sides[side].flow))

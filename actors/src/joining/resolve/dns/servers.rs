@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use crate::joining::resolve::no_address;
 
-/// How long to wait for a DNS server before also querying the next server. The delay must be short enough
-/// that the third server is queried within 1.5 s, which is the lookup timeout under
-/// [`Config::local`](crate::Config::local).
+/// How long to wait for a DNS server before also querying the next server. With
+/// [`Config::local`](crate::Config::local), a lookup times out after 1.5 s. This delay must be short enough
+/// to query a third server within that time.
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
 /// How much longer to wait for a slow DNS server after a fallback server has reported that the name does not
