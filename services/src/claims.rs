@@ -23,9 +23,9 @@ use crate::entry::Entry;
 /// A name and a message KIND. One actor at a time can claim each pair.
 pub(crate) type ClaimKey = (Arc<str>, Arc<str>);
 
-/// The step by which a new claim's priority number is lower than that of the previous claim of the same name,
-/// if the previous claim was released gracefully. If the previous claim's node died, the step is
-/// `DEATH_STEP`.
+/// The amount by which a claim's priority number decreases after a graceful release. The next claim of the
+/// name gets the previous number minus this step. If the previous claim's node died, `DEATH_STEP` applies
+/// instead.
 const GRACEFUL_STEP: u64 = 1;
 const DEATH_STEP: u64 = 1000;
 
@@ -178,9 +178,9 @@ impl Reachability {
         2 * self.reachable > self.members
     }
 
-    /// Returns two priority numbers for a new claim: the number to use now, and the number to use if this
-    /// node turns out to be on the minority side of a partition. The lower number wins a conflict. `started`
-    /// is the node's start time.
+    /// Returns two priority numbers for a new claim. The first is the number to use now. The second replaces
+    /// it if this node turns out to be on the minority side of a partition. The lower number wins a conflict.
+    /// `started` is the node's start time.
     pub(crate) fn number(&self, started: u64, last: Option<&EndedClaim>) -> (u64, u64) {
         let (majority, minority) = match last {
             None => (started, started.saturating_add(FIRST_MINORITY_PENALTY)),
@@ -192,10 +192,12 @@ impl Reachability {
         (if self.has_half() && self.is_in_touch(last) { majority } else { minority }, minority)
     }
 
-    /// Returns whether any peer has responded since the node that held the previous claim (`last`) became
-    /// unresponsive. If no peer has, this node is partitioned, even though its membership view does not show
-    /// that yet. Always returns `true` if there are at most two members, or if it is not known when that node
-    /// became unresponsive.
+    /// Returns whether this node has received a ping response since the previous claim's node became
+    /// unresponsive. `last` is the previous claim. Without such a response, this node is partitioned, even
+    /// though its membership view does not show that yet.
+    ///
+    /// Always returns `true` if there are at most two members. Also returns `true` if the time at which the
+    /// claim's node became unresponsive is unknown.
     fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
         let unresponsive_since = last.and_then(|last| last.unresponsive_since);
         self.members <= 2
@@ -216,9 +218,11 @@ impl EndedClaims {
         self.0.get(key)
     }
 
-    /// Updates the ended claims when a new claim appears. If the claiming node has just ended a claim of the
-    /// same name with a lower priority number, that claim was only
-    /// [renumbered](crate::inner::Inner::renumber_claims). The record of its end is then dropped.
+    /// Updates the ended claims when a new claim appears.
+    ///
+    /// The same node may have just ended a claim of this name with a lower priority number. In that case the
+    /// claim was only [renumbered](crate::inner::Inner::renumber_claims), so the record of its end is
+    /// dropped.
     pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
         if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
             self.0.remove(key);
@@ -241,8 +245,8 @@ impl EndedClaims {
         }
     }
 
-    /// Stores an ended claim reported by a peer, unless the claim already stored for `key` has an equal or
-    /// lower priority number.
+    /// Stores an ended claim that a peer has reported. Does nothing if a claim with an equal or lower
+    /// priority number is already stored for `key`.
     pub(crate) fn learn(&mut self, key: ClaimKey, ended: EndedClaim) {
         if self.get(&key).is_none_or(|known| ended.number < known.number) {
             self.record_end(key, ended);

@@ -17,8 +17,8 @@ pub(crate) const STANDBY: &str = "services.waits/1";
 /// mode.
 pub(crate) const HOST: &str = "services.host/1";
 
-/// The KIND of the registry entry with which a host of keyed actors announces that it is ready to own slots
-/// (shards of keys). The entry's label holds the host's registration number and its lease duration in
+/// The KIND of a registry entry that announces that a host of keyed actors is ready to own slots (shards of
+/// keys). The entry's label holds two values: the host's registration number, and its lease duration in
 /// milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
@@ -91,7 +91,8 @@ impl Entry {
         Self { record, node, number, ended, busy, unreachable }
     }
 
-    /// Creates a new entry for the same actor, for use on a new node instance or after this entry has ended.
+    /// Creates a new entry for the same actor. This is needed when the node gets a new instance ID, or after
+    /// this entry has ended.
     pub(crate) fn renewed(&self, node: &NodeId) -> Self {
         let unreachable = self.unreachable.clone();
         Self { unreachable, ..Self::new(node.clone(), self.number, self.record.clone()) }

@@ -87,8 +87,9 @@ pub enum RegisterError {
         /// The peer that uses the other placement mode.
         node: NodeId,
     },
-    /// The chain of conversions given to [`KeyedBuilder::migrate_from`](crate::KeyedBuilder::migrate_from)
-    /// does not convert an older state type into the state type that `hand_over` uses.
+    /// An older state type cannot be migrated. The conversions given to
+    /// [`KeyedBuilder::migrate_from`](crate::KeyedBuilder::migrate_from) do not lead from that type to the
+    /// state type of `hand_over`.
     #[error("the migration from {from} does not end in the state type of `hand_over`")]
     Migration {
         /// The name of the older state type that cannot be converted.

@@ -177,13 +177,13 @@ async fn broadcast_changes(inner: Arc<Inner>) {
 #[derive(Default)]
 pub(crate) struct Exchange {
     inner: Weak<Inner>,
-    /// Whether a pull request is in flight. `catching_up` is set if that request fetches the changes that
-    /// this node missed while it had no contact with its peers.
+    /// Whether a pull request is in flight. `catching_up` is also set if the request is a catch-up after this
+    /// node lost contact with its peers.
     pulling: bool,
     catching_up: bool,
     ticks: u32,
-    /// The number of consecutive ticks in which the local copy of at least one member's registry entries was
-    /// not yet confirmed as up to date.
+    /// The number of consecutive ticks with at least one unconfirmed member. A member is unconfirmed until
+    /// this node knows that its copy of the member's registry entries is up to date.
     unconfirmed_ticks: u32,
     /// The total number of messages that the links to peers had dropped when the counter was last read.
     undelivered: u64,

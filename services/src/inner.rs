@@ -94,8 +94,11 @@ impl Inner {
         result
     }
 
-    /// Releases the lock and then performs the side effects of a registry change: dropping the removed local
-    /// actors (which runs application code), triggering the broadcast, and synchronizing new topic hubs.
+    /// Releases the lock, and then performs the side effects of a registry change:
+    ///
+    /// - Drops the removed local actors, which runs application code.
+    /// - Triggers the broadcast.
+    /// - Synchronizes new topic hubs.
     pub(crate) fn finish(&self, mut state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
         let due = std::mem::take(&mut state.publishers.due);
         let is_unsent = state.is_unsent();
@@ -146,9 +149,9 @@ impl Inner {
         self.finish(state, removed);
     }
 
-    /// Demotes the local claims that were made after `since`, when this node was on the minority side of a
-    /// partition that it had not detected yet. Each claim is registered again with a higher priority number,
-    /// so that it loses to a claim from the majority side.
+    /// Demotes the local claims that were made after `since`. From that time on, this node was on the
+    /// minority side of a partition, but had not detected the partition yet. Each claim is registered again
+    /// with a higher priority number, so that it loses to a claim from the majority side.
     pub(crate) fn renumber_claims(&self, since: Instant) {
         let Some(node) = self.node.upgrade() else { return };
         let mut guard = self.write();
@@ -191,9 +194,10 @@ impl Inner {
         removed.into_iter().for_each(|number| self.end(number, Ended::NoMajority));
     }
 
-    /// Handles a peer's report that a claim has ended. If this node holds an older claim of the same name,
-    /// the local claim ends too, because another node must have held the name while this node was
-    /// disconnected.
+    /// Handles a peer's report that a claim has ended.
+    ///
+    /// This node may hold an older claim of the same name. In that case, another node must have held the name
+    /// while this node was disconnected. The local claim therefore ends too.
     pub(crate) fn learn_ended_claim(&self, key: ClaimKey, ended: EndedClaim) {
         let mut state = self.write();
         let own = state.registry.claim(&key.0, &key.1).filter(|claim| claim.node == state.id);

@@ -122,8 +122,8 @@ impl Services {
         }
     }
 
-    /// Polls a job only while this node's registry is up to date, because another node may have taken over
-    /// the job's name while this process was paused.
+    /// Polls a job only while this node's registry is up to date. After a process pause, the local registry
+    /// is stale, and another node may have taken over the job's name.
     async fn while_up_to_date<T>(&self, job: impl Future<Output = T>) -> T {
         let mut job = pin!(job);
         poll_fn(|cx| {
@@ -145,8 +145,8 @@ pub(crate) struct Leave {
     node: NodeId,
     /// The time at which the leaving node stops waiting for its jobs to finish.
     pub(crate) deadline: Instant,
-    /// The time after which the graceful leave is assumed to have been cancelled, if the node is still
-    /// running with the same instance ID.
+    /// The time at which the graceful leave expires. If the node is still running with the same instance ID
+    /// after this time, the leave is assumed to have been cancelled.
     cancelled_at: Instant,
 }
 
@@ -181,8 +181,8 @@ impl Jobs {
         }
     }
 
-    /// Stops the running jobs if a seed has rejected this node's join request. Jobs can be running at that
-    /// point because they may start while no seed is reachable.
+    /// Stops the running jobs if a seed has rejected this node's join request. A job may start while no seed
+    /// is reachable, so it can already be running when the rejection arrives.
     pub(crate) fn stop_if_refused(&self, node: &Cluster) {
         if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
             self.refusal.send_replace(());

@@ -1,5 +1,5 @@
-//! Delays claims until the node has joined the cluster, because until then it cannot know whether a name is
-//! taken.
+//! Delays claims until the node has joined the cluster. Before it has joined, the node cannot know whether a
+//! name is taken.
 
 use std::time::{Duration, Instant};
 

@@ -32,8 +32,8 @@ pub(super) struct HasChanges(u64);
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotKnown {
-    /// The listed members did not confirm before the timeout. Each of them may have received the registration
-    /// anyway, or may have crashed or been partitioned without being detected yet.
+    /// The listed members did not confirm before the timeout. Such a member may have received the
+    /// registration anyway. It may also be affected by a crash or partition that has not been detected yet.
     #[error("{} members have not confirmed the change, including {}", .0.len(), .0[0])]
     Silent(Vec<NodeId>),
     /// The node has stopped.
@@ -46,7 +46,7 @@ actix_memberlist::debug_as_display!(NotKnown);
 impl Registration {
     /// Waits until the registration has been replicated to all members.
     ///
-    /// The call waits for the members that this node considers alive and that run a registry. Afterwards, a
+    /// The call waits for every member that runs a registry and is alive in this node's view. Afterwards, a
     /// lookup on any of them finds the actor. If the actor is a subscriber, it immediately receives what
     /// those members publish. A node that joins later receives the registration before its
     /// [`Services::start`](crate::Services::start) returns.

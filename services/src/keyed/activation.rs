@@ -27,20 +27,19 @@ use super::turns;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The backoff after a keyed actor fails to start. No new actor is started for the same key during this time,
-/// so that a flood of requests does not cause a flood of start attempts.
+/// The backoff after a keyed actor fails to start. No new actor is started for the same key during this time.
+/// This prevents a flood of requests from causing a flood of start attempts.
 const FAILED_START_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The default timeout for an actor to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The default limit on how long a stopping actor may keep handling requests for callers that are still
-/// waiting.
+/// The default limit on how long a stopping actor may keep handling requests whose callers are still waiting.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 
-/// How many more times an actor is polled after its stop deadline, in case the thread was too busy to poll it
-/// in time. Three polls are needed: one to run the handlers, one to collect their results, and one to save
-/// the state.
+/// The number of extra polls that an actor gets after its stop deadline. They cover the case where the thread
+/// was too busy to poll the actor in time. Three polls are needed: one to run the handlers, one to collect
+/// their results, and one to save the state.
 const FINAL_POLLS: u8 = 3;
 
 /// The timeouts of an actor.
@@ -94,14 +93,14 @@ pub(super) struct Activation {
     pub(super) has_begun: Cell<bool>,
     /// The number of requests that the actor has started handling but has not answered yet.
     pub(super) unanswered: Cell<usize>,
-    /// The total size, in bytes, of the requests that the actor has started handling but has not answered
-    /// yet. `latest_deadline` holds the latest deadline among those requests.
+    /// The total size of the actor's unanswered requests, in bytes. Only requests that the actor has started
+    /// handling are counted. `latest_deadline` holds the latest deadline among those requests.
     pub(super) unanswered_bytes: Cell<usize>,
     pub(super) latest_deadline: Cell<Option<Instant>>,
     /// The time at which the current poll of the actor began.
     pub(super) poll_began: Cell<Instant>,
-    /// When the actor was last active, meaning that it was created, started handling a request or answered a
-    /// request.
+    /// The time of the actor's last activity. Creating the actor, starting a request and answering a request
+    /// all count as activity.
     pub(super) last_active: Cell<Instant>,
     /// The actor's panic message, kept while its other requests are still being answered.
     pub(super) panic: RefCell<Option<String>>,

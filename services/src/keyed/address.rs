@@ -29,9 +29,9 @@ use crate::services::Services;
 /// the time since the request was first sent.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 
-/// How long to keep retrying a request while the key's host reports that it has no handler for the message
-/// type. Retrying is worthwhile because a host that has just stopped causes the same error. After this time,
-/// the host is assumed not to support the message type.
+/// How long to keep retrying a request while the key's host reports a missing handler. A host that has just
+/// stopped causes the same error, so a retry may succeed. After this time, the host is assumed not to support
+/// the message type.
 const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a caller that is waiting for a result checks that the host's node is still a cluster member.
@@ -134,8 +134,8 @@ impl Keyed {
 }
 
 /// Creates a readiness check for keyed actors. If this node hosts the actors, the check passes once the node
-/// has taken over its share of the keys. If the handle came from [`Services::keys`], the check passes once at
-/// least one host is known.
+/// has taken over its share of the keys. If the handle came from [`Services::keys`], the check passes as soon
+/// as any host is known.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
         let keyed = keyed.clone();
@@ -335,8 +335,8 @@ impl Route {
         }
     }
 
-    /// Returns the peer handle for sending to `host`. Fails if there is no host, the host is gone or
-    /// unreachable, or this node has stopped.
+    /// Returns the peer handle for sending to `host`. Fails if `host` is `None`, gone or unreachable. Also
+    /// fails if this node has stopped.
     fn peer(&self, host: Option<&HostId>) -> Result<Peer, Failed> {
         let node = self
             .inner

@@ -1,4 +1,4 @@
-//! Tracks the requests that this node has sent to keyed actors and that are waiting for an [`Answer`].
+//! Tracks this node's requests to keyed actors while they wait for an [`Answer`].
 //!
 //! A message handler can have at most 64 requests from peers in flight. To keep slow actors from blocking
 //! other requests, a busy host responds immediately that an answer will follow. It later sends the answer as

@@ -138,15 +138,16 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Sets how long an actor may take to stop, which includes finishing the requests that it has begun and
-    /// running `stopping`.
+    /// Sets how long an actor may take to stop. In this time, the actor must finish the requests that it has
+    /// begun and run `stopping`.
     ///
     /// After this timeout the actor is dropped together with the futures of its handlers. Its state is lost
     /// unless it was already saved.
     ///
-    /// By default an actor has three seconds, extended to at most 30 s while a caller is still waiting for a
-    /// result. The deadline of a leave shortens the timeout, and so does the remaining lease in fenced
-    /// placement. The other keys in the actor's slot keep their states, but wait until the actor has stopped.
+    /// By default an actor has three seconds. While a caller is still waiting for a result, that default is
+    /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
+    /// lease in fenced placement. The other keys in the actor's slot keep their states, but wait until the
+    /// actor has stopped.
     #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.limits.stop_within = Some(limit.min(MAX_DURATION));
@@ -187,13 +188,13 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Registers a migration for actor state that another release of the application saved as the type `Old`.
-    /// `convert` is applied to such a state before it is restored. `Old` must have the same `KIND` and fields
-    /// as in that release.
+    /// Registers a migration for actor state of the type `Old`, which another release of the application has
+    /// saved. `convert` is applied to such a state before it is restored. `Old` must have the same `KIND` and
+    /// fields as in that release.
     ///
-    /// `New` is the state type of [`hand_over`](Self::hand_over), or the `Old` type of another migration, so
-    /// conversions can form a chain. If you roll back, the states survive only if the earlier release can
-    /// also read the new type.
+    /// `New` is usually the state type of [`hand_over`](Self::hand_over). It can also be the `Old` type of
+    /// another migration, so conversions can form a chain. If you roll back, the states survive only if the
+    /// earlier release can also read the new type.
     pub fn migrate_from<Old: PeerMessage, New: 'static>(
         mut self,
         convert: impl Fn(Old) -> New + 'static,
@@ -202,9 +203,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Restarts an actor on its new node as soon as its key has moved, instead of on its next request, so
-    /// that timers and subscriptions keep running. Set them up in [`Actor::started`], which runs after the
-    /// state is restored.
+    /// Restarts an actor on its new node as soon as its key has moved, without waiting for the next request.
+    ///
+    /// This keeps the actor's timers and subscriptions running. Set them up in [`Actor::started`], which runs
+    /// after the state is restored.
     ///
     /// A host starts at most 64 moved actors concurrently, and retries a failed start every five seconds.
     /// Without [`hand_over`](Self::hand_over), the actors are restarted without their state. No actor is

@@ -13,9 +13,10 @@ use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 
-/// Returns the safety margin for a queued request, where `left` is the time remaining until the request's
-/// deadline. The host rejects the request this long before the deadline, so that the caller learns that the
-/// request was not executed instead of timing out.
+/// Returns the safety margin for a queued request. `left` is the time until the request's deadline.
+///
+/// The host rejects a request that is still queued this long before its deadline. The caller then learns that
+/// the request was not executed, and does not time out.
 pub(super) fn margin(left: Duration) -> Duration {
     (left / 8).min(Duration::from_millis(100))
 }
@@ -51,9 +52,10 @@ impl Load {
         }
     }
 
-    /// Returns whether the host can accept another request of the given size. Also returns `false` while many
-    /// outcomes are waiting to be sent, because the remaining buffer space is needed for the outcomes of
-    /// accepted requests.
+    /// Returns whether the host can accept another request of the given size.
+    ///
+    /// While many outcomes are waiting to be sent, the remaining buffer space is reserved for the outcomes of
+    /// accepted requests. This method then returns `false`.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
         self.requests.get() < MAX_REQUESTS && self.bytes.get() + bytes <= MAX_BYTES && answers_leave
@@ -126,8 +128,8 @@ impl Queue {
     }
 }
 
-/// The reply channel of a request. Dropping the channel without sending an outcome tells the request's sender
-/// whether the actor had started handling the request.
+/// The reply channel of a request. If the channel is dropped unused, the requesting node is told whether the
+/// actor had started handling the request.
 pub(super) struct Caller {
     send: Option<Box<dyn FnOnce(Outcome)>>,
     pub(super) has_begun: bool,

@@ -78,8 +78,11 @@ pub(super) struct HostSettings {
 }
 
 impl HostSettings {
-    /// Checks that this node can host keyed actors under the configured name. Fails if the name is invalid,
-    /// is already hosted on this node, or is hosted elsewhere with the other placement mode.
+    /// Checks that this node can host keyed actors under the configured name. Fails in these cases:
+    ///
+    /// - The name is invalid.
+    /// - This node already hosts the name.
+    /// - Another node hosts the name with the other placement mode.
     fn check(&self, inner: &Inner) -> Result<(), RegisterError> {
         check_name(&self.name).map_err(|why| RegisterError::text(&self.name, why))?;
         if let Some(other) = self.hosting.with_other_mode(&inner.read(), &self.name) {
@@ -394,8 +397,8 @@ impl Host {
         }
     }
 
-    /// Logs and counts the hosts whose nodes have died or restarted, because such hosts cannot report the
-    /// loss of their actor states themselves.
+    /// Logs and counts the hosts whose nodes have died or restarted. Such a host has lost its actor states,
+    /// but cannot report that loss itself.
     fn report_lost_hosts(&self, before: &Hosts) {
         let Some(node) = self.inner.node.upgrade().filter(|_| self.settings.state_types.has_state()) else {
             return;

@@ -13,7 +13,8 @@ use super::placement::{HostId, MAX_LEASE, Offer, Rule};
 use crate::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::state::State;
 
-/// The type of a host: keyed actors with best-effort or fenced placement, or a fenced job.
+/// The type of a host. A host runs one of three things: keyed actors with best-effort placement, keyed actors
+/// with fenced placement, or a fenced job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hosting {
     ByView,
@@ -53,8 +54,8 @@ impl Hosting {
             .filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
     }
 
-    /// Returns the registry entry of a host of `name` whose placement mode differs from that of `self`, if
-    /// there is one.
+    /// Looks for a host of `name` that uses a different placement mode than `self`, and returns its registry
+    /// entry.
     pub(super) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         let other = match self {
             Self::ByView => Self::Numbered,

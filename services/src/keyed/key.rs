@@ -104,7 +104,7 @@ impl Term {
     /// be reached after 69,000 years.
     pub(super) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
 
-    /// Builds a fencing token from the register version `number` and from `starts`, the number of actors that
+    /// Builds a fencing token. `number` is the register version, and `starts` is the number of actors that
     /// the host has started under that version. Returns `None` if `starts` does not fit in the token.
     pub(super) fn new(number: u64, starts: u64) -> Option<Self> {
         (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))

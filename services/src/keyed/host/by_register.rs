@@ -28,12 +28,12 @@ pub(super) struct ByRegister {
     pub(super) lease: Lease,
     row: PlacementRow,
     next_read: Instant,
-    /// The highest register version that a peer has reported. Reset to 0 when the host repeats a register
-    /// read that returned an older version.
+    /// The highest register version that a peer has reported. If a register read returns an older version,
+    /// the host resets this field to 0 and repeats the read.
     peers_number: u64,
     is_proposing: bool,
-    /// Whether this host's copy of the placement may be stale, because its last write to the register failed
-    /// and it has not read the register since.
+    /// Whether this host's copy of the placement may be stale. This is the case from a failed write to the
+    /// register until the next read.
     is_behind: bool,
     /// The number of actors that this host has started since the register version last changed.
     starts: u64,
@@ -76,9 +76,10 @@ impl ByRegister {
         }
     }
 
-    /// Returns whether peers may still be waiting for this host to release its slots, which it confirms by
-    /// writing to the register. Returns `false` if the host has lost its lease, because it can then no longer
-    /// write the confirmation.
+    /// Returns whether peers may still be waiting for this host to release its slots.
+    ///
+    /// A host confirms the release by writing to the register. A host that has lost its lease cannot write
+    /// that confirmation, so this method then returns `false`.
     pub(super) fn may_be_awaited(&self, me: &HostId) -> bool {
         self.lease.end.is_some() && self.lease.placement.waits_for(me)
     }
@@ -105,8 +106,11 @@ fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_
 }
 
 impl Host {
-    /// Performs the periodic work of fenced placement. Ends the lease if it has expired, opens the slots that
-    /// no other host can still own, and reads or writes the register when that is due.
+    /// Performs the periodic work of fenced placement:
+    ///
+    /// - Ends the lease if it has expired.
+    /// - Opens the slots that no other host can still own.
+    /// - Reads or writes the register when that is due.
     pub(super) fn follow_register(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         self.expire_lease(now, ctx);
         let Source::Register(by_register) = &mut self.source else { return };

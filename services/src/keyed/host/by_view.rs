@@ -19,9 +19,8 @@ const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
 /// hosts that start at the same time discover each other.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
-/// The delay that is used instead of `SETTLING_TIME` if the host started before its node joined the cluster.
-/// This delay is longer because the node's first peers may still be joining too, and may not know the other
-/// hosts yet.
+/// Replaces `SETTLING_TIME` if the host started before its node joined the cluster. The node's first peers
+/// may still be joining too, and may not know the other hosts yet. This delay is therefore longer.
 const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// How long a new host waits before it takes slots from other hosts. The delay is needed because a peer
@@ -112,8 +111,10 @@ impl Host {
         }
     }
 
-    /// Returns the hosts that are ready to own slots. A leaving host still includes itself until its peers
-    /// have learned that it is leaving, because they would not take over its slots before then.
+    /// Returns the hosts that are ready to own slots.
+    ///
+    /// Peers do not take over the slots of a leaving host until they learn that it is leaving. Until then, a
+    /// leaving host still includes itself in the result.
     fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
         let announced = self.leaving.as_ref().map(|leaving| leaving.announced);

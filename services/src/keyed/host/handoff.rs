@@ -20,9 +20,9 @@ use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
 /// the response may contain megabytes of actor state.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a host keeps waiting for a previous owner whose lease has expired, measured from the last time
-/// that the previous owner released a slot. The wait allows a transfer of actor states to finish. Used only
-/// in fenced placement.
+/// How long a host keeps waiting for a previous owner whose lease has expired. The timeout starts again each
+/// time that owner releases a slot, so that a transfer of actor states can finish. Used only in fenced
+/// placement.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of hosts that are remembered as waiting for this host to release slots. Any further
@@ -50,7 +50,8 @@ struct Requests {
 #[derive(Default)]
 pub(super) struct Handoffs {
     requests: BTreeMap<HostId, Requests>,
-    /// The hosts that are waiting for slots that they requested and that this host could not release yet.
+    /// The hosts that are waiting for this host to release slots. Each has requested a slot that could not be
+    /// released yet.
     waiting: BTreeSet<HostId>,
     /// The hosts to which the next call of `advance` will send a `HostUpdate`. Each value lists the handoffs
     /// that the update acknowledges, as pairs of slot and generation.
@@ -231,8 +232,11 @@ impl Host {
         }
     }
 
-    /// Tells the hosts that are waiting for slots from this host to repeat their requests. In best-effort
-    /// placement, also notifies new owners that may not know that this host previously owned their slots.
+    /// Sends the pending updates to other hosts. Hosts that are waiting for slots from this host are told to
+    /// repeat their requests.
+    ///
+    /// In best-effort placement, the new owner of a slot may not know that this host was the previous owner.
+    /// Such new owners are notified too.
     pub(super) fn send_updates(&mut self, node: &Cluster, now: Instant) {
         let mut unclaimed = BTreeMap::new();
         if matches!(self.source, Source::View(_))

@@ -164,7 +164,8 @@ impl Host {
         self.advance_at(at, ctx);
     }
 
-    /// Starts the actor for a key if the key has queued requests, has no actor, and its slot is open.
+    /// Starts the actor for a key that has queued requests. Does nothing if the key already has an actor, or
+    /// if its slot is not open.
     fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
         let is_job = self.settings.hosting == Hosting::Job;
         if self.keys.get(slot, key).is_some_and(|entry| is_job || !entry.queue.is_empty()) {

@@ -105,9 +105,10 @@ impl Host {
         self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
 
-    /// Returns whether this leaving host must wait for a successor that can take over its actor states. The
-    /// host stays listed in the register while it waits, because a new host requests states only from hosts
-    /// that were listed within the last lease period.
+    /// Returns whether this leaving host must wait for a successor to take over its actor states.
+    ///
+    /// A new host requests states only from hosts that the register listed within the last lease period. This
+    /// host therefore stays listed while it waits.
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
         let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
@@ -125,8 +126,8 @@ impl Host {
         }
     }
 
-    /// Enforces the deadlines of a graceful leave, and wakes the tasks that are waiting for the handoff once
-    /// it is complete.
+    /// Enforces the deadlines of a graceful leave. Once the handoff is complete, wakes the tasks that are
+    /// waiting for it.
     pub(super) fn follow_leave(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) {
         let Some(leaving) = &self.leaving else { return };
         let (schedule, successor_deadline) = (leaving.schedule, leaving.successor_deadline());

@@ -13,12 +13,14 @@ use crate::keyed::hosts::{Hosting, Hosts};
 use crate::registration::Registration;
 
 /// How long a host's thread may be blocked before the watchdog moves the host's keys to other hosts. Applies
-/// only to best-effort placement. The timeout is much longer than a typical lease because a failover loses
-/// all actor states, and no lease forces an earlier failover in this mode.
+/// only to best-effort placement.
+///
+/// A failover loses all actor states, and this mode has no lease that would force an early failover. The
+/// timeout is therefore much longer than a typical lease.
 pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
 
-/// The number of consecutive watchdog checks without a heartbeat after which a host's thread is considered
-/// hung. The watchdog counts checks instead of reading a clock, so that a pause of the whole process causes
+/// The number of consecutive watchdog checks that must find no heartbeat before a host's thread is considered
+/// hung. The watchdog counts checks instead of reading a clock. A pause of the whole process therefore causes
 /// only one missed check.
 const CHECKS: u32 = 5;
 

@@ -22,9 +22,9 @@ use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::slot::Phase;
 use crate::state::now;
 
-/// The maximum number of requests whose response the host delays until the actor's result is ready. For any
-/// further request, the host responds immediately and sends the result later as a separate message. The limit
-/// is half the number of requests that a message handler may have in flight.
+/// The maximum number of requests for which the host delays its response until the actor's result is ready.
+/// For any further request, the host responds immediately and sends the result later as a separate message.
+/// The value is half of a message handler's limit on requests in flight.
 const MAX_HELD: usize = 32;
 
 /// The timeout that applies to a request that arrives without a deadline.
@@ -76,7 +76,7 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
 
 impl Host {
     /// Adds a request to its key's queue, or rejects the request. If `respond` is dropped unused, the
-    /// request's sender is told that the outcome will arrive later in an [`Answer`].
+    /// requesting node is told that the outcome will arrive later in an [`Answer`].
     fn receive(&mut self, request: Incoming, respond: oneshot::Sender<Outcome>, ctx: &mut Context<Self>) {
         let slot = slot_of(&request.key);
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
@@ -101,9 +101,9 @@ impl Host {
         self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
     }
 
-    /// Returns whether there may be other hosts that this node does not know yet, because it has only just
-    /// discovered its peers. Such hosts may hold actor states for slots that this host is serving. Always
-    /// returns `false` in fenced placement.
+    /// Returns whether this node may be unaware of some hosts. That can happen just after the node has
+    /// discovered its peers. An unknown host may hold actor states for slots that this host is serving.
+    /// Always returns `false` in fenced placement.
     fn may_miss_hosts(&self) -> bool {
         let Source::View(by_view) = &self.source else { return false };
         // Nodes that join together may mark their registries complete by syncing with each other, before they

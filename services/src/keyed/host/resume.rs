@@ -29,8 +29,8 @@ pub(super) struct Resuming {
 }
 
 impl Host {
-    /// Schedules the start of an actor for each key in the slot whose state was handed off to this host,
-    /// unless the key already has a running actor.
+    /// Schedules the start of the actors whose states were handed off to this host with `slot`. Skips the
+    /// keys that already have a running actor.
     pub(super) fn resume_slot(&mut self, slot: Slot, ctx: &mut Context<Self>) {
         if self.settings.resumes_after_move && self.slots.phase(slot) == Phase::Open {
             self.resuming.pending.extend(self.slots.at(slot).states().keys().map(|key| (slot, key.clone())));
