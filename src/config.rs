@@ -76,8 +76,8 @@ impl Config {
     /// Returns how long a host may be unresponsive without being declared dead:
     /// [`frozen_host_limit`](Self::frozen_host_limit), or three probe intervals by default.
     ///
-    /// Returns `None` if `early_verdicts` is off, because an unresponsive host does not shorten a suspicion
-    /// in that case.
+    /// Returns `None` if `early_verdicts` is off. In that case, the suspicion timeout is not shortened for
+    /// unresponsive hosts.
     pub fn frozen_limit(&self) -> Option<Duration> {
         self.early_verdicts.then(|| self.frozen_host_limit.unwrap_or(3 * self.suspicion_base()))
     }
@@ -108,8 +108,9 @@ impl Config {
 
     /// Returns the target size of packets, in bytes.
     ///
-    /// If [`udp_buffer_size`](Self::udp_buffer_size) is above 1,400, that setting is used as is. Otherwise
-    /// the setting is capped at 1,200 bytes, which fits the MTU of every network path.
+    /// If [`udp_buffer_size`](Self::udp_buffer_size) is above 1,400, the result equals that setting.
+    /// Otherwise the result is the smaller of that setting and 1,200 bytes. A packet of 1,200 bytes fits the
+    /// MTU of every network path.
     pub fn packet_size(&self) -> usize {
         if self.udp_buffer_size > DEFAULT_PACKET {
             self.udp_buffer_size

@@ -47,16 +47,16 @@ mod text;
 /// Maximum size of an encoded snapshot, in bytes. This is ample for 64 peers with names of maximum length.
 pub const MAX_RECORD: usize = 256 << 10;
 
-/// Maximum number of peers in a snapshot. The limit is high enough that a restarted node can still reach some
-/// of the recorded peers even if most of them are permanently gone.
+/// Maximum number of peers in a snapshot. Most of the recorded peers may be gone by the time the node
+/// restarts. The limit is high enough that the node can still reach some of them.
 pub const MAX_PEERS: usize = 64;
 
-/// Minimum number of live peers for which a new snapshot lists only live peers. A node with fewer live peers
-/// may be cut off by a partition, so its new snapshot also keeps peers from the previous snapshot.
+/// If a node has at least this many live peers, its new snapshot lists only live peers. A node with fewer
+/// live peers may be cut off by a partition, so its new snapshot also keeps peers from the previous snapshot.
 const FEW_PEERS: usize = 8;
 
-/// Number of peers to which a new snapshot is padded when the node has fewer than `FEW_PEERS` live peers. The
-/// additional peers come from the previous snapshot. A node with no live peers keeps up to [`MAX_PEERS`].
+/// Target number of peers in a new snapshot when the node has fewer than `FEW_PEERS` live peers. Peers from
+/// the previous snapshot fill the remaining entries. A node with no live peers keeps up to [`MAX_PEERS`].
 const PADDED_PEERS: usize = 16;
 
 /// Interval at which the snapshot is rewritten even if it has not changed. After a restart, the snapshot's
@@ -156,8 +156,8 @@ pub enum SnapshotError {
 crate::debug_as_display!(SnapshotError);
 
 impl SnapshotError {
-    /// Returns whether the file that caused this error may be overwritten. Files that belong to other nodes,
-    /// clusters or programs must be kept.
+    /// Returns whether the file that caused this error may be overwritten. A file must be kept if it belongs
+    /// to another node, cluster or program.
     pub fn may_be_replaced(&self) -> bool {
         matches!(self, Self::Torn(_) | Self::Version(_))
     }
@@ -226,8 +226,8 @@ impl Snapshot {
         Duration::from_secs(wall.saturating_sub(self.written))
     }
 
-    /// Returns the incarnation with which the node starts after a restart, which is one above the recorded
-    /// incarnation. Returns 1 if that value would exceed `MAX_FIRST_INCARNATION`.
+    /// Returns the incarnation that the node should use after a restart. This is the recorded incarnation
+    /// plus one. Returns 1 if that value would exceed `MAX_FIRST_INCARNATION`.
     pub fn next_incarnation(&self) -> u32 {
         self.incarnation.checked_add(1).filter(|next| *next <= MAX_FIRST_INCARNATION).unwrap_or(1)
     }

@@ -46,8 +46,10 @@ const MIN_PACKET: usize = 1024;
 /// encryption.
 const MAX_PACKET: usize = 65_000;
 
-/// Checks that a setting is within `range`. If `or_zero` is not empty, the value 0 is also allowed, and
-/// `or_zero` is appended to the allowed range in the error message.
+/// Checks that a setting is within `range`.
+///
+/// A non-empty `or_zero` means that the value 0 is also allowed. The error message then shows `or_zero` after
+/// the range.
 pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     field: &'static str,
     value: T,
@@ -211,26 +213,27 @@ settings! {
     suspicion_max_timeout_mult: u32 = 6 => 1..=64;
 
     /// Whether nacks for indirect probes are sent early. In an indirect probe, this node pings a target on
-    /// another member's behalf, and sends that member a nack if the target does not respond.
+    /// another member's behalf. If the target does not respond, this node sends a nack to the requesting
+    /// member.
     ///
-    /// If enabled, the nack is sent in time to arrive before the requesting member's probe ends. If disabled,
-    /// the node sends the nack only after its own ping times out, which is too late when `probe_interval` is
-    /// twice `probe_timeout`. Default: `true`.
+    /// If enabled, the nack is sent early enough to arrive before the requesting member's probe ends. If
+    /// disabled, the node sends the nack only after its own ping times out. That is too late if
+    /// `probe_interval` is twice `probe_timeout`. Default: `true`.
     early_nacks: bool = true;
     /// Whether each node decides independently that a member is dead.
     ///
-    /// If enabled, a peer's message that declares a member dead does not take effect directly. The node only
-    /// records the suspicions that led to the message, and the member can refute them until the suspicion
-    /// times out. Before the timeout, each node that still suspects the member pings it. This ping is skipped
-    /// if enough healthy peers have found the member unresponsive.
+    /// If enabled, a dead message from a peer does not take effect directly. The node only records the
+    /// suspicions that led to the message. The member can refute these suspicions until the suspicion timeout
+    /// expires. Before that, each node that still suspects the member pings it. This ping is skipped if
+    /// enough healthy peers have found the member unresponsive.
     ///
     /// If disabled, dead messages take effect immediately. Default: `true`.
     own_verdicts: bool = true;
     /// Whether strong evidence of a failure shortens the suspicion timeout.
     ///
-    /// If enabled, the timeout keeps shrinking when a suspicion gets more confirmations than it needs, down
-    /// to half of the usual minimum. Such a confirmation counts only if it comes from a healthy member that
-    /// received a nack for each of its indirect probes.
+    /// If enabled, extra confirmations of a suspicion shorten the timeout further, down to half of the usual
+    /// minimum. An extra confirmation counts only if the confirming member is healthy. That member must also
+    /// have received a nack for each of its indirect probes.
     ///
     /// Members also cooperate to detect unresponsive hosts. For such a host, the timeout is
     /// `frozen_host_limit`. Default: `true`.
@@ -251,8 +254,8 @@ settings! {
     /// Whether a refused connection to a member is treated as evidence that the member's process has exited.
     ///
     /// If enabled, a refusal prompts other members to try connecting too. The member is declared dead as soon
-    /// as enough of them are refused. The required number of refusals equals the number of confirmations that
-    /// would reduce the suspicion timeout to its minimum.
+    /// as enough of their connections are refused. It takes as many refusals as it takes confirmations to
+    /// reduce the suspicion timeout to its minimum.
     ///
     /// If disabled, a refused connection is treated like a timeout. Default: `true`.
     count_refusals: bool = true;
@@ -271,9 +274,9 @@ settings! {
 
     /// Whether suspicions from unreliable sources are disregarded.
     ///
-    /// If enabled, suspicions raised by dead members are ignored. In addition, a node does not gossip its own
-    /// suspicion if it appears unable to receive packets. That is the case if it asked two or more members
-    /// for an indirect probe and none of them sent a nack. This check requires `early_nacks`.
+    /// If enabled, suspicions raised by dead members are ignored. In addition, a node that appears unable to
+    /// receive packets does not gossip its own suspicions. A node assumes that it cannot receive packets when
+    /// it asks two or more members for an indirect probe and gets no nack. This check requires `early_nacks`.
     ///
     /// If disabled, a single member that cannot receive packets causes suspicions throughout the cluster.
     /// Default: `true`.
@@ -281,23 +284,24 @@ settings! {
 
     /// Whether members compare digests of their membership views (anti-entropy).
     ///
-    /// If enabled, acks include a 4-byte digest of the live members once there have been no updates for a
-    /// while. If a node receives two consecutive digests that differ from its own, it immediately runs a
+    /// If enabled, a node that has seen no updates for a while adds a 4-byte digest of the live members to
+    /// its acks. If a node receives two consecutive digests that differ from its own, it immediately runs a
     /// push/pull with the sender of the second digest. The node retries after a sixth of
     /// `push_pull_interval`, and backs off if the views still differ.
     ///
-    /// If disabled, or while updates arrive continuously, missed updates are repaired only by the next
-    /// regular push/pull, which can take minutes in large clusters. Default: `true`.
+    /// If disabled, missed updates are repaired only by the next regular push/pull, which can take minutes in
+    /// large clusters. The same is true while updates arrive continuously. Default: `true`.
     compare_views: bool = true;
 
-    /// The flap damping period. A member that fails and returns repeatedly (flaps) remains listed as dead
-    /// until it has gone this long without a well-founded suspicion. See `flap_limit` for the definition of
-    /// well-founded.
+    /// The flap damping period. A member flaps if it fails and returns repeatedly. Such a member remains
+    /// listed as dead until this period passes without a well-founded suspicion against it. See `flap_limit`
+    /// for the definition of well-founded.
     ///
-    /// Damping applies to a member that is declared dead twice within ten times this period, and to a member
-    /// that exceeds `flap_limit`. Damping is suspended while many members flap simultaneously. Choose a
-    /// period longer than the disturbance to be damped, such as a network path that alternates between up and
-    /// down every 20 s.
+    /// Damping applies to a member that is declared dead twice within ten times this period. It also applies
+    /// to a member that exceeds `flap_limit`. Damping is suspended while many members flap simultaneously.
+    ///
+    /// Choose a period that is longer than the disturbance you want to damp. For example, a network path
+    /// might alternate between up and down every 20 s.
     ///
     /// Range: 1 s to 1 h, or 0 to disable. Default: 30 s (WAN: 2 min, local: 10 s).
     #[serde(with = "crate::config::span")]
@@ -342,10 +346,13 @@ settings! {
     retransmit_mult: u32 = 4, local: 2 => 1..=64;
     /// Maximum packet size, in bytes.
     ///
-    /// With a value up to 1,400, messages are batched into packets of at most 1,200 bytes, which fit the MTU
-    /// of every network path. A packet is larger only if it holds a single larger message that cannot be sent
-    /// over a stream. With a value above 1,400, packets are filled up to that size, so every path must
-    /// support it (for example, 8,900 with jumbo frames).
+    /// The value determines how messages are batched into packets:
+    ///
+    /// - Up to 1,400: batches are limited to 1,200 bytes, because that size fits the MTU of every network
+    ///   path. A single message may be larger than this. If that message cannot be sent over a stream, it is
+    ///   sent alone in a larger packet.
+    /// - Above 1,400: batches are filled up to the configured size, so every network path must support
+    ///   packets of that size. For example, use 8,900 with jumbo frames.
     ///
     /// Range: 1,024 to 65,000. Default: 1,400.
     udp_buffer_size: usize as Size = DEFAULT_PACKET => MIN_PACKET..=MAX_PACKET;
@@ -411,9 +418,9 @@ settings! {
     discover_interval: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(100)..=HOUR, or 0;
     /// Interval between reconnection attempts after a partition, with ±50 % jitter.
     ///
-    /// The node tries to contact dead members (but not members that left), and seed addresses at which no
-    /// live member is known. The two sides of a partition therefore merge no matter how long the partition
-    /// lasted. Nothing is sent if no member or seed is missing.
+    /// The node tries to contact dead members, but not members that left. It also tries each seed address at
+    /// which it knows no live member. The two sides of a partition therefore merge no matter how long the
+    /// partition lasted. The node sends nothing while all members and seeds are present.
     ///
     /// Range: 100 ms to 1 h, or 0 to disable. Default: 5 s.
     #[serde(with = "crate::config::span")]
@@ -425,8 +432,8 @@ settings! {
     #[serde(with = "crate::config::span")]
     rejoin_interval: Duration as Span = secs(5) => ms(100)..=HOUR, or 0;
 
-    /// Allow list of networks. Packets and streams from other networks are dropped unread, and members and
-    /// seeds in other networks are rejected.
+    /// Allow list of networks. The node drops packets and streams from unlisted networks without reading
+    /// them. It also rejects members and seeds whose addresses are in unlisted networks.
     ///
     /// At most 256 networks. An empty list allows only this node. Default: `None`, which allows all networks.
     cidrs_allowed: Option<Vec<IpNet>> as Networks = None;
@@ -442,11 +449,11 @@ settings! {
     /// How long a member that left stays in the member table. Default: 24 h.
     #[serde(with = "crate::config::span")]
     left_retention: Duration as Span = secs(24 * 3600) => ms(1)..=YEAR;
-    /// How long after a member's death a node at another address must wait to reuse the member's name.
-    /// Applies only to the HashiCorp wire format.
+    /// How long a dead member's name stays reserved. After this time, a node at another address may reuse the
+    /// name. Applies only to the HashiCorp wire format.
     ///
-    /// The native format has no such delay: a new instance, or the same instance with a higher incarnation,
-    /// can reuse the name immediately. Default: 0, which means `gossip_to_the_dead_time`.
+    /// The native format has no such delay. A new instance can reuse the name immediately, and so can the
+    /// same instance with a higher incarnation. Default: 0, which means `gossip_to_the_dead_time`.
     #[serde(with = "crate::config::span")]
     dead_node_reclaim_time: Duration as Span = Duration::ZERO => ms(1)..=YEAR, or 0;
     /// How long the last incarnation of a removed member is kept as a tombstone, so that stale updates cannot
@@ -536,11 +543,12 @@ settings! {
     ///
     /// Range: 4 to 65,536. Default: 2,048.
     max_links: usize = 2048 => 4..=65_536;
-    /// Timeout for the application to decide whether to admit a new member, or to provide its state for a
-    /// push/pull.
+    /// Timeout for two kinds of call into the application: deciding whether to admit a new member, and
+    /// providing the application's state for a push/pull.
     ///
-    /// On timeout, the member is rejected or an empty state is sent. The timeout is capped at a quarter of
-    /// `tcp_timeout`, because the peer is waiting on the stream.
+    /// If the admission decision times out, the member is rejected. If the request for state times out, an
+    /// empty state is sent. The timeout is capped at a quarter of `tcp_timeout`, because the peer is waiting
+    /// on the stream.
     ///
     /// Range: 10 ms to 1 min. Default: 1 s.
     #[serde(with = "crate::config::span")]
@@ -553,8 +561,8 @@ settings! {
     /// Maximum total size of the states that the application shares with peers, in bytes. The effective limit
     /// is at most half of `max_state_size`.
     ///
-    /// A state that would exceed the limit is not sent, and a counter records the omission. Shared maps that
-    /// are opened without options have a separate, common budget of the same size.
+    /// A state that would exceed the limit is not sent, and a counter records the omission. A second budget
+    /// of the same size covers all shared maps that are opened without options.
     ///
     /// Range: 0 to 1 GiB. Default: 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;
@@ -596,8 +604,8 @@ settings! {
     /// Maximum amount by which a member may raise its own incarnation in one message.
     ///
     /// Larger steps are rejected, because a series of them could exhaust a member's incarnation numbers. A
-    /// suspect or dead message may raise the incarnation by only half as much. This ensures that a node that
-    /// missed the message still accepts the member's refutation.
+    /// suspect or dead message may raise the incarnation by only half as much. The member's refutation then
+    /// stays within the limit, even for a node that missed the suspect or dead message.
     ///
     /// Keep this value large. If a member's incarnation grows by more than this value while the member is
     /// unreachable, the member cannot rejoin.

@@ -1,7 +1,7 @@
 //! The keyring file format.
 //!
-//! As in Serf and Consul, the file is a JSON array of base64 keys that starts with the primary key. During a
-//! key rotation, the file also records which keys were sent over the network, so that the rotation can resume
+//! As in Serf and Consul, the file is a JSON array of base64 keys. The primary key comes first. During a key
+//! rotation, the file also records which keys were sent over the network, so that the rotation can resume
 //! after a restart:
 //!
 //! ```text
@@ -126,8 +126,10 @@ impl Keys {
     }
 }
 
-/// Decodes a file as UTF-8, or as UTF-16 because some editors save in that encoding. A file that contains
-/// only zero bytes is treated as empty, because some file systems leave zeros after an interrupted write.
+/// Decodes a file as UTF-8 or UTF-16. UTF-16 is supported because some editors save in that encoding.
+///
+/// Some file systems leave zeros after an interrupted write, so a file that contains only zero bytes is
+/// treated as empty.
 fn text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
     if bytes.iter().all(|byte| *byte == 0) {
         return Err(KeysError::Empty);

@@ -1,10 +1,10 @@
 //! Backoff for anti-entropy.
 //!
-//! A node whose view differs from its peers' views has missed updates, and starts a push/pull. The first
-//! exchange is immediate, and later exchanges back off while they do not help.
+//! If a node's view differs from its peers' views, the node has missed updates, so it starts a push/pull. The
+//! first exchange is immediate. Later exchanges back off as long as they deliver no updates.
 //!
-//! The backoff is needed because some differences are permanent, for example if an application rejects a
-//! member or each side of a healed partition has a node with the same name.
+//! The backoff is needed because some differences are permanent. For example, an application may reject a
+//! member. Or two nodes with the same name may have joined opposite sides of a partition.
 
 use std::time::{Duration, Instant};
 
@@ -40,8 +40,8 @@ impl AntiEntropyBackoff {
         true
     }
 
-    /// Resets the backoff after a push/pull has delivered missed updates, because another push/pull may
-    /// deliver more.
+    /// Resets the backoff. Call this when a push/pull has delivered missed updates, because another push/pull
+    /// may deliver more.
     pub fn helped(&mut self, config: &Config, now: Instant) {
         self.wait = shortest_pause(config);
         self.next = self.next.min(now + self.wait);

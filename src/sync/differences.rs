@@ -11,10 +11,10 @@
 //! A *mark* consists of the hash of a member's name and the fingerprint of its record. The name hash
 //! determines the bucket.
 //!
-//! Members that are dead or have left have no mark, because nodes that started at different times remember
-//! different sets of them, and their digests would never match. The record of such a member is sent only if
-//! the other node considers the member alive or suspect. The initiator also requests the records of some
-//! members that it considers dead, because the peer may know that they have left.
+//! Members that are dead or have left have no mark. Nodes that started at different times remember different
+//! sets of these members, so digests that included them would never match. The record of such a member is
+//! sent only if the other node considers the member alive or suspect. The initiator also requests the records
+//! of some members that it considers dead, because the peer may know that they have left.
 //!
 //! Numbers are little-endian, and lists are sorted in ascending order. An unsorted list from a peer causes no
 //! harm beyond exchanging the wrong records.
@@ -41,9 +41,9 @@ const MAX_BUCKETS: usize = 1024;
 /// Approximate maximum number of dead members whose records are requested in one exchange.
 const MAX_DEAD_REQUESTS: usize = 256;
 
-/// Returns `true` if a push/pull with `partner` should exchange only the differing records. This requires a
-/// large member table and support on both nodes. A small table is sent in full, because that takes only one
-/// round trip.
+/// Returns `true` if a push/pull with `partner` should exchange only the differing records. The member table
+/// must be large, and both nodes must support this kind of exchange. A small table is sent in full, because
+/// that takes only one round trip.
 pub fn are_exchanged(view: &View, partner: &Member, wire: Wire) -> bool {
     view.members().is_large() && [view.local(), partner].iter().all(|m| wire.has_version_3(m.versions))
 }

@@ -35,13 +35,13 @@ pub const OVERHEAD: usize = 16;
 /// entries causes about 50 entries to be transferred.
 const BUCKETS: usize = 2048;
 
-/// The map size, in bytes, from which the map caches the sum of the write hashes in each bucket. The cache
-/// takes 16 KiB. Smaller maps compute the sums on demand. The cache is freed when the map shrinks below half
-/// of this size.
+/// The size threshold for caching bucket sums, in bytes. A map of at least this size caches the sum of the
+/// write hashes in each bucket. The cache takes 16 KiB. Smaller maps compute the sums on demand. The cache is
+/// freed when the map shrinks below half of the threshold.
 const CACHE_SUMS_FROM: usize = 64 << 10;
 
-/// Limits the time spent collecting one page of writes for another replica. The scan of the map stops once
-/// the entries it has visited total this multiple of the page size, even if the page is not full.
+/// Limits the time spent collecting one page of writes for another replica. The scan visits at most this many
+/// times the page size in bytes. It then stops, even if the page is not full.
 const SCAN_FACTOR: usize = 8;
 
 /// A value together with the timestamp of its write. If two versions of a key conflict, the later timestamp
@@ -152,8 +152,8 @@ pub enum Applied {
     Outdated,
     /// The write was refused, because it is older than [`LwwMap::expired_before`].
     Expired,
-    /// The write was stored, but readers see no change: it repeats the current value, or it removes
-    /// a key that has no value.
+    /// The write was stored, but readers see no change. Either the write repeats the current value, or it
+    /// removes a key that has no value.
     Unchanged,
     /// The key has a new value.
     Written,
@@ -229,9 +229,9 @@ impl Totals {
 impl LwwMap {
     /// Creates an empty map that indexes all writes by time. Use it for maps with a TTL.
     ///
-    /// The index lets [`expire_writes`](Self::expire_writes) and the methods whose names end in `_since`
-    /// visit only the old writes. A map created with `default` indexes only tombstones, so these methods must
-    /// scan all of its entries.
+    /// With this index, [`expire_writes`](Self::expire_writes) finds the old writes without scanning the
+    /// whole map. So do `checksum_since`, `digest_since` and `page_since`. A map created with `default`
+    /// indexes only tombstones, so these methods must scan all of its entries.
     pub fn expiring() -> Self {
         Self { indexes_values: true, ..Self::default() }
     }
@@ -417,9 +417,10 @@ impl LwwMap {
         }
     }
 
-    /// Lowers [`expired_before`](Self::expired_before) to `to`, and never raises it. Use this after
-    /// correcting a clock that ran ahead, so that other replicas can restore the writes that expired too
-    /// early.
+    /// Lowers [`expired_before`](Self::expired_before) to `to`, and never raises it.
+    ///
+    /// A clock that runs ahead makes writes expire too early. Call this method after correcting the clock, so
+    /// that other replicas can restore those writes.
     pub fn reset_expired_before(&mut self, to: u64) {
         self.expired_before = self.expired_before.min(to);
     }
@@ -478,11 +479,13 @@ impl LwwMap {
         sums
     }
 
-    /// Returns the next page of writes that another replica may be missing, starting after the key `after`. A
-    /// write is included if its bucket differs from the same bucket in that replica's digest, `other`.
+    /// Returns the next page of writes that another replica may be missing, starting after the key `after`.
     ///
-    /// A page holds at most `max` bytes, or a single larger write. A digest with an invalid bucket count is
-    /// treated as differing in all buckets.
+    /// `other` is the digest of that replica. The page includes only writes from buckets whose local sum
+    /// differs from the sum in `other`. If `other` has an invalid bucket count, all buckets are treated as
+    /// different.
+    ///
+    /// A page holds at most `max` bytes, or a single larger write.
     pub fn page(&self, other: &Digest, after: Option<&[u8]>, max: usize) -> Page {
         self.page_since(0, other, after, max)
     }

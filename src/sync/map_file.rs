@@ -37,13 +37,14 @@ pub struct MapFile {
     pub expired_before: u64,
     /// The time at which the replica was last known to be in sync.
     pub last_sync: u64,
-    /// The creation time of the oldest replica from which this replica has received its entries.
+    /// The creation time of the oldest replica that has supplied entries to this replica.
     pub origin: u64,
-    /// Set if the replica was restored from a file that was older than the retention time of tombstones, so
-    /// that it may have missed removals.
+    /// Set if the replica may have missed removals. This happens when the replica is restored from a file
+    /// that is older than the tombstone retention time.
     ///
-    /// The first value is the time at which the replica in that file was last in sync. Writes older than the
-    /// second value are provisional: they are dropped if a more recent replica lacks their keys.
+    /// The first value is the last sync time recorded in that file. The second value is a cutoff, and writes
+    /// older than the cutoff are provisional. A provisional write is dropped if a more recent replica lacks
+    /// its key.
     pub gap: Option<(u64, u64)>,
     /// All values and tombstones.
     pub writes: Vec<Write>,

@@ -23,8 +23,8 @@ pub struct OwnState {
 struct EncodedState {
     /// Version of the member table from which the cached state was encoded.
     version: u64,
-    /// The time at which this encoding becomes stale, because a dead or departed member must then be omitted
-    /// from it.
+    /// The time at which this encoding becomes stale. The encoding includes a dead or departed member that
+    /// must be omitted after this time.
     until: Option<Instant>,
     own: OwnBytes,
 }
@@ -39,8 +39,8 @@ impl OwnState {
 
     /// Returns the encoded state as of `now`.
     ///
-    /// In HashiCorp's wire format, the state omits members that died or left so long ago that HashiCorp's
-    /// memberlist has forgotten them.
+    /// HashiCorp's memberlist forgets a member some time after it dies or leaves. In HashiCorp's wire format,
+    /// the state omits these forgotten members.
     pub fn at(&mut self, members: &Members, join: bool, now: Instant) -> OwnBytes {
         let is_valid = |written: &EncodedState| {
             written.version == members.version() && written.until.is_none_or(|until| now <= until)
@@ -58,12 +58,12 @@ impl OwnState {
     }
 }
 
-/// Returns the time after which a dead or departed `member` must be omitted from the push/pull state, or
+/// Returns the time after which a dead or departed `member` must be omitted from the push/pull state. Returns
 /// `None` if there is no such limit.
 ///
-/// The limit is needed for peers that run HashiCorp's memberlist, which forget the member's death by that
-/// time. Such a peer would treat the record as a new update. If a node had since rejoined under the same
-/// name, the peer would declare it dead.
+/// By that time, a peer that runs HashiCorp's memberlist has forgotten the member's death. The peer would
+/// treat the record as a new update. If a node had since rejoined under the same name, the peer would declare
+/// that node dead.
 fn included_until(member: &Member, config: &Config) -> Option<Instant> {
     let forgets = config.wire.forgets_the_dead_early() && member.state.is_gone();
     forgets.then(|| member.since + config.gossip_to_the_dead_time)
@@ -95,11 +95,8 @@ fn encode(members: &Members, now: Instant) -> EncodedState {
     EncodedState { version: members.version(), until: first, own }
 }
 
-/// Checks that a peer's protocol versions are compatible with the local node's. Incompatible versions of
-/// other members in the peer's state do not fail the exchange.
-///
-/// # Errors
-/// Returns [`Refusal::Version`] if the peer's versions are invalid or incompatible.
+/// Checks that a peer's protocol versions are compatible with the local node's. The peer's state may list
+/// other members with incompatible versions, but these do not fail the exchange.
 pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
     let own: Versions = members.local().versions;
     if header.from.is_anybody() {
@@ -123,8 +120,8 @@ pub fn admit_address(members: &Members, peer: &Alive) -> Result<(), Refusal> {
 /// Checks that no other node already uses the peer's name.
 ///
 /// # Errors
-/// Returns [`Refusal::NameTaken`] if another instance with that name is alive or suspect at a different
-/// address.
+/// Returns [`Refusal::NameTaken`] if the member table has a conflicting member. A conflicting member is
+/// another instance that has the same name but a different address, and is alive or suspect.
 pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     let taken = members.members().get(peer.id.name()).is_some_and(|held| {
         held.state.is_present()
@@ -137,8 +134,8 @@ pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
 /// Checks that the local node's name is not already in use in the peer's cluster.
 ///
 /// # Errors
-/// Returns [`Refusal::NameTaken`] if the peer's state lists another alive or suspect instance with that name
-/// at a different address.
+/// Returns [`Refusal::NameTaken`] if the peer's state lists a conflicting member. A conflicting member is
+/// another instance that has the same name but a different address, and is alive or suspect.
 pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
     for Remembered { alive, state } in peer.namesakes() {
         let (run, own) = (alive.id.run(), local.id.run());
@@ -150,8 +147,8 @@ pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer to
-/// request the [members that are not in the list](rest).
+/// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer, and the
+/// peer replies with the [members that are not in the list](rest).
 pub fn known(view: &View) -> Bytes {
     let mut known: Vec<u32> = view.members().fingerprinted().map(|(fingerprint, _)| fingerprint).collect();
     known.sort_unstable();

@@ -19,9 +19,12 @@ const MAX_LEAF: usize = 512;
 /// A leaf that has fewer than this many entries is merged with a neighbouring leaf.
 pub(super) const MIN_LEAF: usize = 64;
 
-/// An upper bound on the table's memory per entry, in bytes, excluding the heap allocations of keys and
-/// values. It covers a 50-byte slot, spare capacity up to a factor of 17/8 (see [`trim`]), and the entry's
-/// share of the leaf's own size.
+/// An upper bound on the table's memory per entry, in bytes. It excludes the heap allocations of keys and
+/// values. It covers:
+///
+/// - The entry's 50-byte slot.
+/// - Spare capacity, up to a factor of 17/8 (see [`trim`]).
+/// - The entry's share of the leaf's own size.
 pub(super) const ENTRY_MEMORY: usize = 112;
 
 #[derive(Clone, Debug, Default)]
