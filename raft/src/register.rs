@@ -10,15 +10,16 @@ use serde::{Deserialize, Serialize};
 use crate::raft::Raft;
 use crate::state_machine::StateMachine;
 
-/// Timeout for one register operation. It is long enough to outlast a leader election. It is shorter than a
-/// typical lease, so that the lease holder can log the reason for a failure before the lease expires.
+/// Timeout for one register operation. The timeout is long enough to outlast a leader election. It is also
+/// shorter than a typical lease, so the lease holder can log why an operation failed before the lease
+/// expires.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum total size of all rows, in bytes.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The per-row overhead, in bytes. It is added to the size of each row's name and value when the `MAX_BYTES`
-/// limit is checked.
+/// The overhead of one row, in bytes. For the `MAX_BYTES` limit, the size of a row is the sum of its name,
+/// its value and this overhead.
 const ROW_OVERHEAD: u64 = 64;
 
 /// A [`Register`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its

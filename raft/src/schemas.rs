@@ -61,8 +61,10 @@ impl Schemas {
     }
 
     /// Checks that this node can correctly decode values that were encoded with the schema `written_as`. If
-    /// it cannot, the error names the incompatible field. Swapping the two schemas gives the same result. The
-    /// check always succeeds if `written_as` is `None`.
+    /// it cannot, the error names the incompatible field.
+    ///
+    /// The check is symmetric: swapping this node's schema and `written_as` gives the same result. The check
+    /// always succeeds if `written_as` is `None`.
     pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
         written_as.map_or(Ok(()), |description| self.0[part as usize].check_written_as(description))
     }

@@ -22,8 +22,7 @@ const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How long a request to the leader may go unanswered before this node checks whether a new leader has been
-/// elected.
+/// How long this node waits for the leader's response before it checks whether a new leader has been elected.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Maximum number of voter names to track.
@@ -58,8 +57,8 @@ pub(crate) struct Search {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The names of the nodes that may be voters. Each name maps to the latest reason why that node was not
-    /// found to be the leader.
+    /// The names of the nodes that may be voters. Each name maps to the reason why the latest poll of that
+    /// node did not find a leader there.
     names: BTreeMap<String, String>,
     leader: Option<Leader>,
     /// When the current search for a leader began.
@@ -117,8 +116,8 @@ impl Search {
         self.known().leader.take_if(|known| known.is(leader));
     }
 
-    /// Builds the error message for a failed leader search. The message gives, for each voter, the reason why
-    /// it was not found to be the leader.
+    /// Builds the error message for a failed leader search. The message lists each voter with the reason why
+    /// it could not be used as the leader.
     pub(crate) fn why_no_leader(&self) -> String {
         let known = self.known();
         let reasons = known.names.iter().map(|(name, why)| format!("{} ({why})", text::name(name)));
@@ -138,8 +137,11 @@ impl Search {
         }
     }
 
-    /// Polls one voter repeatedly. Returns when the voter reports that it is the leader, when the voter names
-    /// another voter that this node did not know, or when this node stops.
+    /// Polls one voter repeatedly until one of the following happens:
+    ///
+    /// - The voter reports that it is the leader.
+    /// - The voter names another voter that this node did not know.
+    /// - This node stops.
     async fn watch(&self, name: &str, since: Instant) {
         while self.group.node().is_ok() {
             let asked = async {

@@ -25,7 +25,8 @@ pub(crate) enum TypeError {
     Incompatible(String),
 }
 
-/// The cached result of a type check: the state machine types on which this node and one peer instance agree.
+/// The cached result of a type check against one peer instance. It lists the state machine types that are
+/// compatible between that instance and this node.
 struct Compatible {
     instance: NodeId,
     parts: Vec<Part>,

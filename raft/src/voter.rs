@@ -92,9 +92,12 @@ pub struct Voter {
     readiness: ReadinessCheck,
 }
 
-/// Creates a readiness check for a voter. The check passes once the group has a leader and this voter is a
-/// voting member that has caught up with the leader. This keeps a rolling deploy from restarting the next
-/// voter too early.
+/// Creates a readiness check for a voter. The check keeps a rolling deploy from restarting the next voter too
+/// early. It passes once all of the following are true:
+///
+/// - The group has a leader.
+/// - This voter is a voting member.
+/// - This voter has caught up with the leader.
 ///
 /// On a spare node, which is not in the group's membership, the check passes as soon as there is a leader.
 impl From<&Voter> for ReadinessCheck {
@@ -171,7 +174,8 @@ impl VoterBuilder {
         started.await
     }
 
-    /// Rewrites the file as a new group that has the same log and this node as its only voter.
+    /// Rewrites the voter's file so that it belongs to a new group. The new group keeps the log, and this
+    /// node is its only voter.
     ///
     /// This is the last resort after a majority of the voters' files have been permanently lost. Writes that
     /// had not reached this file are lost, and some failed writes may take effect. The former voters must
@@ -229,8 +233,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Returns the leader lease: the time after a message from the leader during which followers do not elect
-    /// another leader.
+    /// Returns the duration of the leader lease. After a message from the leader, followers do not elect
+    /// another leader for this long.
     fn lease(self) -> Duration {
         5 * self.heartbeat
     }
@@ -250,8 +254,8 @@ impl Timing {
             election_timeout_max: millis(self.lease()),
             // A voter that returns from a partition must not depose the leader.
             enable_pre_vote: Some(true),
-            // A leader without a quorum must let the followers that it still reaches vote for another
-            // candidate.
+            // A leader that has lost its quorum may still reach some followers. It must let them vote for
+            // another candidate.
             quorum_loss_probe_interval: Some(millis(self.absence())),
             // The commit index is not persisted, and an entry may have been replicated before it reached the
             // leader's disk.

@@ -75,9 +75,15 @@ impl Voters {
     /// as a learner before it can vote.
     ///
     /// # Errors
-    /// Returns [`RaftError::Refused`] if `old` is not a voter, `new` is already a voter or is not ready,
-    /// another change is in progress, or no quorum of the resulting voters responds. After
-    /// [`RaftError::Unknown`], call [`status`](Self::status) to find out whether the change took effect.
+    /// Returns [`RaftError::Refused`] in each of these cases:
+    ///
+    /// - `old` is not a voter.
+    /// - `new` is already a voter, or is not ready.
+    /// - Another membership change is in progress.
+    /// - Fewer than a quorum of the resulting voters respond.
+    ///
+    /// After [`RaftError::Unknown`], call [`status`](Self::status) to find out whether the change took
+    /// effect.
     pub async fn replace(&self, old: &str, new: &str, within: Duration) -> Result<(), RaftError> {
         self.change(Some(old), Some(new), within).await
     }
@@ -117,9 +123,11 @@ impl Voters {
         result
     }
 
-    /// Waits until the leader reports a membership that includes the voter `added` and excludes the voter
-    /// `removed`. At that point the change is final, because a voter is dropped from the membership only
-    /// after the joint configuration has been committed. Returns `false` if no leader can be found.
+    /// Waits until the leader's membership includes the voter `added` and excludes the voter `removed`.
+    /// Returns `false` if no leader can be found.
+    ///
+    /// A voter is dropped from the membership only after the joint configuration has been committed. The
+    /// change is therefore final once `removed` is gone.
     async fn wait_for_removal(&self, removed: &str, added: Option<&str>) -> bool {
         while let Ok(leader) = self.search.leader().await {
             match inquire(&leader.peer, REMOVAL_CHECK_TIMEOUT / 2).await {
@@ -136,8 +144,8 @@ impl Voters {
         false
     }
 
-    /// Sends a request to the leader. A failed request is retried only if it is a read or is known not to
-    /// have been executed.
+    /// Sends a request to the leader. A failed read is retried. Any other failed request is retried only if
+    /// it is known not to have been executed.
     pub(crate) async fn call(
         &self,
         call: &Call,

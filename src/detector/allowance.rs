@@ -39,8 +39,8 @@ pub struct Allowance {
     /// Whether an ack with the application payload and membership updates has already been sent for this
     /// datagram. Only one ack may include them.
     filled: bool,
-    /// Whether an indirect ping in this datagram has already been relayed. Only the first one is exempt from
-    /// the byte budget.
+    /// Whether this node has already relayed an indirect ping from this datagram. Only the first indirect
+    /// ping is exempt from the byte budget.
     relayed: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Tracks the last contact with peers, to determine whether they may have declared this node dead.
 //!
-//! While the last contact is recent, no peer can have seen this node unresponsive for long enough to declare
-//! it dead. A process pause counts as lost contact: after a pause, the node is out of contact until a newly
-//! sent ping is acknowledged.
+//! Peers declare a node dead only after it has been unresponsive for some time. While the last contact is
+//! recent, no peer can have done so. A process pause counts as lost contact: after a pause, the node is out
+//! of contact until a newly sent ping is acknowledged.
 
 use std::time::{Duration, Instant};
 
@@ -21,8 +21,8 @@ pub struct LastContact {
 impl LastContact {
     /// Returns the shortest time that a node must be unresponsive before its peers can declare it dead.
     ///
-    /// This is the duration of one failed probe plus the minimum suspicion timeout, or
-    /// [`Config::frozen_limit`] if that is shorter.
+    /// This is the duration of one failed probe plus the minimum suspicion timeout. The result is capped at
+    /// [`Config::frozen_limit`].
     pub fn limit(config: &Config, members: usize) -> Duration {
         let usual = config.suspicion_base() + Bounds::new(config, members).shortest();
         config.frozen_limit().map_or(usual, |limit| limit.min(usual))
@@ -44,8 +44,8 @@ impl LastContact {
         self.doubtful_until = Some(now + config.settling_time(members));
     }
 
-    /// Returns `true` if this node has been in contact with its peers recently enough to be certain that no
-    /// peer has declared it dead.
+    /// Returns `true` if this node can be certain that no peer has declared it dead. This requires recent
+    /// contact with a peer.
     pub fn is_sure(&self, now: Instant, config: &Config, members: usize) -> bool {
         let lately = |last| now.saturating_duration_since(last) <= Self::limit(config, members);
         self.last.is_some_and(lately) && self.doubtful_until.is_none_or(|until| now >= until)

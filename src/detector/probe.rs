@@ -106,8 +106,8 @@ pub struct Detector {
     checks: LivenessChecks,
     application_pings: TimerQueue<u32>,
     degraded: u64,
-    /// The digest of this node's membership view at the time of the last comparison with a peer's digest.
-    /// `None` if the two digests matched.
+    /// The digest that this node's membership view had when it was last compared with a peer's digest. `None`
+    /// if the two digests matched.
     differed: Option<u32>,
     /// Send time of the most recent probe that was acknowledged, even if the ack arrived late.
     answered: Option<Instant>,
@@ -154,8 +154,8 @@ impl Detector {
         self.rounds[ProbeKind::Random as usize].as_ref().map(|round| round.sent)
     }
 
-    /// Returns the send time of the most recent ping to the member `id` whose probe round ended without a
-    /// direct ack. Only the last few such pings are remembered.
+    /// Returns the send time of the most recent missed ping to the member `id`. A ping is missed if its probe
+    /// round ended without a direct ack. Only the last few missed pings are remembered.
     pub fn missed_since(&self, id: &NodeId) -> Option<Instant> {
         self.late.sent_to(id)
     }
@@ -302,9 +302,13 @@ impl Detector {
 
     /// Builds the ack for a ping that came from the address `from`.
     ///
-    /// The ack carries the payload and membership updates only if the sender is a member at its known address
-    /// and `piggyback` is [`Piggyback::Yes`]. This keeps the response to an unknown sender no larger than the
-    /// request. See [`Allowance`](crate::detector::allowance::Allowance).
+    /// The ack carries the payload and membership updates only if both conditions hold:
+    ///
+    /// - The sender of the ping is a member at its known address.
+    /// - `piggyback` is [`Piggyback::Yes`].
+    ///
+    /// This keeps the response to an unknown sender no larger than the request. See
+    /// [`Allowance`](crate::detector::allowance::Allowance).
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::NotForMe`] if the ping is addressed to another node or instance.
@@ -399,8 +403,8 @@ impl Detector {
         }
     }
 
-    /// Handles a nack. A peer that was asked to ping a target for this node sends a nack if the target has
-    /// not responded in time.
+    /// Handles a nack for an indirect ping that this node requested. The relaying peer sends a nack if the
+    /// target has not responded in time.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no indirect ping is waiting for this nack.
@@ -500,12 +504,13 @@ pub fn member_at<'a>(view: &'a View, id: &NodeId, from: SocketAddr) -> Option<&'
     view.get(id.name()).filter(|m| m.id == *id && m.addr == from)
 }
 
-/// Returns a message that tells `member` that it is considered suspect or dead, or `None` if it is considered
-/// alive. The message is attached to an ack, so that the member can refute it immediately (Lifeguard's buddy
-/// system).
+/// Returns a message that tells `member` that it is considered suspect or dead. Returns `None` if `member` is
+/// considered alive. The message is attached to an ack, so that the member can refute it immediately
+/// (Lifeguard's buddy system).
 ///
-/// Members in the dead or left state are notified too. Their ping shows that they are still running, and a
-/// member that an operator has marked as left receives no gossip that would inform it.
+/// Members in the dead or left state are notified too, because their ping shows that they are still running.
+/// If an operator has marked a member as left, the member receives no gossip and would not find out
+/// otherwise.
 fn accusation(member: &Member, local: &Member) -> Option<Message> {
     let (from, evidence) = (local.id.shared_name(), Evidence::Hearsay);
     match member.state {

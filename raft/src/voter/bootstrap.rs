@@ -1,6 +1,10 @@
-//! Bootstraps a new Raft group. The voter whose name sorts first writes the first log entry. It does so only
-//! after all initial voters have reported the same voter list, and only if no cluster member has a log. These
-//! checks prevent voters that have lost their files from bootstrapping a second group.
+//! Bootstraps a new Raft group. The voter whose name sorts first writes the first log entry, once two
+//! conditions hold:
+//!
+//! - All initial voters have reported the same voter list.
+//! - No cluster member has a log.
+//!
+//! These checks prevent voters that have lost their files from bootstrapping a second group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which all cluster members are polled for an existing log during bootstrap.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Takes part in bootstrapping the group if this node is one of the initial voters. In that case, returns
-/// once this voter's log is no longer empty.
+/// If this node is one of the initial voters, takes part in bootstrapping the group until this voter's log
+/// has an entry. Otherwise, returns immediately.
 pub(super) async fn run(session: &Session) {
     let group = &*session.group.name;
     while session.initial_voters.contains(&session.name)
@@ -55,8 +59,8 @@ pub(super) async fn run(session: &Session) {
 /// Returns the initial voters, keyed by voter id, if all of them are ready to bootstrap the group. Otherwise,
 /// the error describes what the bootstrap is waiting for.
 async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String> {
-    // A sole initial voter has no other voters to ask, so only the join state can reveal that it is
-    // partitioned from its group.
+    // A sole initial voter has no other voters to ask. Only its node's join state can reveal that the voter
+    // is partitioned from its group.
     match session.group.node()?.join_state() {
         _ if session.initial_voters.len() > 1 => {}
         JoinState::Joined => {}

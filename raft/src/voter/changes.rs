@@ -18,8 +18,8 @@ use super::types::{Membership, Node, Types};
 use crate::messages::Failure;
 use crate::status::Role;
 
-/// How long a voter that rejoins with a new file may take to catch up on the log. After this time, the leader
-/// abandons the membership change and retries it.
+/// Maximum time for a voter to catch up on the log after it rejoins with a new file. After this time, the
+/// leader abandons the membership change and retries it.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Removes a voter, adds a voter, or both. If the added node has the same name as an existing voter, it

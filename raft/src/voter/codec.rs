@@ -30,8 +30,10 @@ impl<S: StateMachine> State for S {
     }
 }
 
-/// Runs `work` and converts a panic into an error. The error omits the panic message, because that message
-/// may quote a command and errors are sent to other nodes. The panic hook still receives the message.
+/// Runs `work` and converts a panic into an error.
+///
+/// The panic message may quote a command, and errors are sent to other nodes. The error therefore omits the
+/// message. The panic hook still receives it.
 fn guard<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the state machine panicked")?
 }

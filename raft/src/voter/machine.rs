@@ -80,8 +80,8 @@ impl Machine {
             .map(|(_, why)| format!("its log is growing because the state cannot be saved: {why}"))
     }
 
-    /// Encodes the state as a snapshot, and verifies that the snapshot can be decoded. The verification
-    /// matters because the log entries that the snapshot covers will be purged.
+    /// Encodes the state as a snapshot, and verifies that the snapshot can be decoded. The log entries that
+    /// the snapshot covers will be purged, so an unreadable snapshot would lose them.
     async fn save(&self) -> Result<Snapshot, String> {
         let (applied, load) = (self.applied.clone().lock_owned().await, self.codec.load);
         let save = move || {

@@ -77,9 +77,11 @@ impl Client {
         Unreachable::from_string(format!("{}: {}", self.name, why.to_string()))
     }
 
-    /// Returns a handle to the node of the target voter, after checking that the voter's command type is
-    /// compatible with this node's. Vote requests are checked too, because a leader with an incompatible
-    /// command type could never commit anything.
+    /// Checks that the target voter's command type is compatible with this node's, and returns a handle to
+    /// the voter's node.
+    ///
+    /// This check also runs before a vote request, because a leader with an incompatible command type could
+    /// never commit anything.
     async fn peer(&self, within: Duration) -> Result<Peer, Unreachable<Types>> {
         let peer = self.group.peer(&self.name).map_err(|why| self.unreachable(why))?;
         // openraft's spans last as long as the voter, and would collect every heartbeat into one endless trace.
@@ -124,10 +126,10 @@ impl Client {
 /// The last log id of each unanswered request in a pipeline of append requests. Used to suppress responses
 /// that openraft would misinterpret.
 ///
-/// openraft treats one response as acknowledging every request that ends with the same entry, including later
-/// empty requests. It then assumes that the follower still accepted this leader when those later requests
-/// were sent, so a deposed leader could serve stale reads. To prevent that, only the response to the last
-/// such request is passed to openraft.
+/// Several requests can end with the same log entry, for example when empty requests follow. openraft treats
+/// a response to one of them as acknowledging them all. It then assumes that the follower still accepted this
+/// leader when the later requests were sent. A deposed leader could therefore serve stale reads. To prevent
+/// that, only the response to the last of these requests is passed to openraft.
 #[derive(Clone, Default)]
 struct InFlight(Arc<Mutex<VecDeque<Option<LogId>>>>);
 
@@ -136,8 +138,8 @@ impl InFlight {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks the oldest in-flight append request as answered. Returns whether the next in-flight request ends
-    /// with the same log entry as the answered one.
+    /// Marks the oldest in-flight append request as answered. Returns `true` if that request and the next
+    /// in-flight request end with the same log entry.
     fn is_repeated(&self) -> bool {
         let mut requests = self.requests();
         let answered = requests.pop_front();

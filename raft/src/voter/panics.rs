@@ -18,8 +18,8 @@ tokio::task_local! {
 pub(super) struct TaskPanics(watch::Sender<Option<String>>);
 
 impl TaskPanics {
-    /// Runs `future`, and records in `self` any panic in the tasks that `future` spawns, directly or
-    /// indirectly.
+    /// Runs `future`. If a task that `future` spawns directly or indirectly panics, the panic is recorded in
+    /// `self`.
     pub(super) async fn scope<T>(&self, future: impl Future<Output = T>) -> T {
         SESSION.scope(self.clone(), future).await
     }
@@ -48,8 +48,10 @@ pub(super) async fn catch<T>(future: impl Future<Output = T>) -> Result<T, Strin
     AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| describe(&*panic))
 }
 
-/// Returns a description of a panic. The panic message is included only if it is a string literal, because a
-/// formatted message could contain application data and the description is sent to other nodes.
+/// Returns a description of a panic.
+///
+/// The description is sent to other nodes, and a formatted panic message could contain application data. The
+/// message is therefore included only if it is a string literal.
 fn describe(panic: &(dyn Any + Send)) -> String {
     match panic.downcast_ref::<&str>() {
         Some(message) => format!("a task of the voter panicked: {message}"),

@@ -16,7 +16,8 @@ pub(super) struct PeerTypes {
     group: Arc<str>,
     check: Arc<TypeCheck>,
     /// The description of each type mismatch, with the time at which the mismatch last blocked a message.
-    /// Blocked messages are retried, so an old timestamp means that the mismatch has been resolved.
+    /// Blocked messages are retried, and each blocked retry updates the timestamp. An old timestamp therefore
+    /// means that the mismatch has been resolved.
     refusals: Mutex<BTreeMap<String, Instant>>,
     retention: Duration,
 }

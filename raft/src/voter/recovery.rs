@@ -8,7 +8,7 @@ use redb::Database;
 use super::disk::{self, Owner, Write};
 use super::types::{Entry, LogId, Membership, Node, Vote};
 
-/// Turns a voter's file into the log of a new group that has only this voter. To do so, it appends a
+/// Turns a voter's file into the log of a new group that has only this voter. The function appends a
 /// membership entry as if this voter had been elected leader. The voter and the group get new ids, so that
 /// the former voters cannot interfere.
 ///

@@ -1,5 +1,5 @@
-//! RPCs between voters. As in etcd, log entries and each snapshot are sent on separate connections, so that
-//! they do not delay heartbeats and votes.
+//! RPCs between voters. As in etcd, log entries have their own connection, and so does each snapshot. They
+//! therefore do not delay heartbeats and votes.
 //!
 //! Every RPC includes the id of the target voter. A node with a new file has lost its votes and its log, so
 //! it must not respond under its previous id.

@@ -1,6 +1,8 @@
-//! A tokio runtime for openraft that spawns all tasks on the `LocalSet` of the voter's actor, so that the
-//! tasks run, pause and stop together with the actor. openraft's `single-threaded` feature is not used for
-//! this, because it would affect every other user of openraft in the application.
+//! A tokio runtime for openraft that spawns all tasks on the `LocalSet` of the voter's actor. The tasks
+//! therefore run, pause and stop together with the actor.
+//!
+//! openraft's `single-threaded` feature is not used for this, because it would affect every other user of
+//! openraft in the application.
 
 use std::time::Duration;
 

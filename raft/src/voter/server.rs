@@ -30,8 +30,8 @@ const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default capacity of an actor's mailbox.
 const MAILBOX: usize = 16;
 
-/// The voter's running `Session`. If no session is running, the `Err` holds the id that the voter last had
-/// and the reason why it is not running.
+/// The voter's running `Session`. If no session is running, the `Err` holds the voter's last id and the
+/// reason why the voter is not running.
 pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
 
 #[derive(Clone)]
@@ -40,7 +40,8 @@ pub(super) struct Server {
     descriptions: Vec<Bytes>,
 }
 
-/// A guard that keeps the voter's actor running, and its message handlers registered, until it is dropped.
+/// A guard for the voter's actor. Until the guard is dropped, the actor keeps running and its message
+/// handlers stay registered.
 pub(super) struct Serving {
     _subscriptions: Vec<Subscription>,
     _supervisor: Supervisor,
@@ -215,8 +216,8 @@ impl Handler<Request<Call>> for Server {
         let session = self.session();
         let until = request.deadline.map_or_else(|| Instant::now() + DEFAULT_CALL_TIMEOUT, Instant::from_std);
         Box::pin(async move {
-            // After a process pause, the actor may receive a call before the timer that would have cancelled
-            // it fires.
+            // A timer cancels a call at its deadline. After a process pause, the actor may receive an expired
+            // call before that timer fires.
             let Some(session) = session.ok().filter(|_| Instant::now() < until) else {
                 return Reply { membership_index: 0, result: Err(Failure::NotLeader) };
             };

@@ -197,8 +197,8 @@ impl Session {
         }
     }
 
-    /// Returns true if `id` is this voter's own id, or if voter `id` has recently acknowledged a heartbeat
-    /// from this voter. Only a leader sends heartbeats.
+    /// Returns `true` if the voter `id` has recently acknowledged a heartbeat from this voter. Only a leader
+    /// sends heartbeats. Always returns `true` for this voter's own id.
     pub(super) fn is_responsive(&self, metrics: &RaftMetrics<Types>, id: u64) -> bool {
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
         id == metrics.id || last.is_some_and(|last| last.elapsed() < self.timing.absence())
@@ -272,8 +272,8 @@ impl Session {
     }
 }
 
-/// Returns a concise reason why openraft stopped. For a storage error, openraft provides only a string that
-/// starts with a dump of the failed operation, so that prefix is removed.
+/// Returns a concise reason why openraft stopped. openraft reports a storage error only as a string, which
+/// starts with a dump of the failed operation. This function removes the dump.
 fn reason(fatal: &Fatal<Types>) -> String {
     let text = fatal.to_string();
     match text.split_once(&format!("{}: ", std::any::type_name::<std::io::Error>())) {

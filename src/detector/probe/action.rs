@@ -59,9 +59,10 @@ pub enum Action {
         rtt: Duration,
         /// The payload of the ack.
         payload: Bytes,
-        /// Whether the membership [digest](crate::membership::member_map::MemberMap::digest) in this ack and
-        /// in the previous ack both differed from the local digest. Two mismatches in a row suggest that this
-        /// node has missed updates. A single mismatch could equally mean that the peer has missed them.
+        /// Whether this ack and the previous ack each carried a membership
+        /// [digest](crate::membership::member_map::MemberMap::digest) that differed from the local digest.
+        /// Two mismatches in a row suggest that this node has missed updates. A single mismatch could equally
+        /// mean that the peer has missed them.
         differs: bool,
     },
     /// A ping that the application requested was acknowledged.
@@ -80,8 +81,8 @@ pub enum Action {
         /// The reason why the ping failed.
         why: PingFailure,
     },
-    /// A node that tried to join under an existing member's name has responded to a ping, so it is known to
-    /// be running.
+    /// A node that tried to join under an existing member's name has responded to a ping. The joining node is
+    /// therefore known to be running.
     Found {
         /// The most recent alive message from the node that is trying to join under the existing member's
         /// name.

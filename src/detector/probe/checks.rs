@@ -1,8 +1,8 @@
 //! Liveness checks: unscheduled probes that follow a name conflict.
 //!
-//! When another instance claims a member's name at a different address, the member has probably restarted
-//! there, and its dead message is late or lost. The member's next regular probe may be minutes away, so the
-//! detector checks it out of turn:
+//! Another instance (the claimant) may claim a member's name at a different address. The member has then
+//! probably restarted at that address, and its dead message is late or lost. The member's next regular probe
+//! may be minutes away, so the detector checks it out of turn:
 //!
 //! ```text
 //!                                           ┌─ ack ────────────────────► alive
@@ -12,10 +12,10 @@
 //!                                                      └─ no ack ──────► suspect
 //! ```
 //!
-//! The claimant is pinged as well: once when the name's holder becomes suspect, and again when the name is
-//! free, before the claimant may join. This is necessary because the claimant's alive message may be stale,
-//! forwarded by a node that missed its death. The claimant is not pinged any earlier, because an unknown
-//! sender could then make members ping arbitrary addresses.
+//! The claimant's alive message may be stale, because a node that missed the claimant's death may have
+//! forwarded it. The detector therefore pings the claimant too. It sends one ping when the existing member
+//! becomes suspect. It sends another when the name is free, before the claimant may join. The claimant is not
+//! pinged any earlier, because an unknown sender could then make members ping arbitrary addresses.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -107,8 +107,8 @@ impl LivenessChecks {
 }
 
 impl Detector {
-    /// Schedules a liveness check of the member `id`, because another node is trying to join under the same
-    /// name. The check starts after one probe interval.
+    /// Schedules a liveness check of the member `id`. The check starts after one probe interval. Called when
+    /// another node tries to join under that member's name.
     pub fn claimed(&mut self, id: NodeId, now: Instant) {
         if !self.config.probe_interval.is_zero() {
             self.checks.begin(CheckTarget::Holder(id), now + self.config.probe_interval);

@@ -41,8 +41,8 @@ struct RelayedPing {
     /// The time at which a nack must be sent to the peer that requested the ping. Set when this node starts
     /// connecting to the ping's target, and cleared when the connection attempt finishes.
     dialling: Option<Instant>,
-    /// Whether both this node and the peer that requested the ping use a protocol version that can report an
-    /// unreachable host.
+    /// Whether this node can report an unreachable host to the peer that requested the ping. Both nodes must
+    /// use a protocol version that supports such reports.
     supports_silence_reports: bool,
     step: RelayStep,
     expires: Instant,
@@ -59,11 +59,11 @@ impl RelayedPing {
         Message::Nack(Nack { seq: self.requester_seq })
     }
 
-    /// Builds the response to an indirect ping request whose target has not sent an ack in time. The response
-    /// is a nack. If the target's host is unreachable, the response also includes a report of that fact.
+    /// Builds the response to an indirect ping request after the target has failed to send an ack in time.
+    /// The response is a nack. If the target's host is unreachable, the response also reports that.
     ///
-    /// The report is omitted if this node was stalled, because its connection to the target may have been
-    /// established during the stall.
+    /// If this node was stalled, its connection to the target may have been established during the stall. The
+    /// report is then omitted.
     fn unanswered(&self, local: &Member, can_confirm: bool, now: Instant) -> Action {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
         let in_time = self.dialling.is_some_and(|due| now <= due + MAX_NACK_LATENESS);
@@ -157,7 +157,7 @@ impl Detector {
     /// unknown requester receives an immediate nack (see [`allowance`](crate::detector::allowance)).
     ///
     /// # Errors
-    /// Returns [`ProbeDropReason::UnknownTarget`] if the target is not such a member. Returns
+    /// Returns [`ProbeDropReason::UnknownTarget`] if the target is not a member at its known address. Returns
     /// [`ProbeDropReason::TooManyRelays`] or [`ProbeDropReason::TooManyRelaysOfSource`] if too many relayed
     /// pings are in flight.
     pub fn indirect_ping(
@@ -227,8 +227,8 @@ impl Detector {
     }
 }
 
-/// Returns the target of an indirect ping, provided that it is a known peer at the requested address and has
-/// not left.
+/// Returns the target of an indirect ping. Returns `None` if the target is not a known peer at the requested
+/// address, or if the target has left.
 pub fn pingable<'a>(view: &'a View, request: &IndirectPing) -> Option<&'a Arc<Member>> {
     let own = &view.local().id;
     view.get(request.target.name()).filter(|m| {

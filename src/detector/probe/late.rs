@@ -36,7 +36,7 @@ impl LatePings {
         self.0.iter().find(|ping| ping.seq == seq)
     }
 
-    /// Returns the send time of the most recent ping to the member `id` that is still waiting for a late ack.
+    /// Returns the time at which this node last sent the member `id` a ping that is still unacknowledged.
     pub(super) fn sent_to(&self, id: &NodeId) -> Option<Instant> {
         self.0.iter().rev().find(|ping| ping.run == id.run()).map(|ping| ping.sent)
     }

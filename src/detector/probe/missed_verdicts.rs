@@ -17,11 +17,10 @@ use crate::membership::{Member, MemberState, Name, View};
 pub(super) struct MissedVerdicts {
     /// Whether the next neighbour probe should target a suspected member instead of the ring neighbour.
     is_due: bool,
-    /// Identifies the suspicion that was most recently checked by a probe: its start time and the name of the
-    /// suspected member.
+    /// The start time and member name of the suspicion that a probe checked most recently.
     ///
-    /// Suspicions are checked oldest first. Each is checked only once, because the mismatch of membership
-    /// digests that triggers these probes may be permanent.
+    /// Suspicions are checked oldest first. A mismatch of membership digests triggers these probes, and the
+    /// mismatch may be permanent. Each suspicion is therefore checked only once.
     last: Option<(Instant, Name)>,
 }
 
@@ -43,8 +42,8 @@ impl MissedVerdicts {
 }
 
 impl Detector {
-    /// Schedules an immediate probe of a suspected member, if there is one that has not been probed this way.
-    /// Called when the digest of the local membership view differs from the peers' digests.
+    /// Schedules an immediate probe of a suspected member, unless every current suspicion has already been
+    /// checked this way. Called when the digest of the local membership view differs from the peers' digests.
     pub(super) fn probe_a_suspect(&mut self, view: &View, now: Instant) {
         if self.can_confirm()
             && self.missed_verdicts.next(view).is_some()

@@ -56,7 +56,7 @@ fn neighbour(own: u64, others: &Places) -> Option<Name> {
 impl Detector {
     /// Records a ping received from the address `from`.
     ///
-    /// A ping from the ring neighbour proves that the neighbour is alive, so this node postpones its own
+    /// A ping from the ring neighbour proves that the neighbour is alive. This node then postpones its own
     /// probe until the neighbour's next ping is overdue. [`Detector::due`] may therefore return a later time
     /// afterwards.
     pub fn pinged_by(&mut self, ping: &Ping, from: SocketAddr, view: &View, now: Instant) {

@@ -30,9 +30,9 @@ impl ProbeOrder {
         }
     }
 
-    /// Returns the next member to probe. A member is eligible if it is alive or suspect, or if flap damping
-    /// is delaying its return to the cluster. Once every member has been probed, the members of `view` are
-    /// shuffled into a new order.
+    /// Returns the next member to probe. Alive and suspect members are eligible. So are members whose return
+    /// to the cluster is delayed by flap damping. Once every member has been probed, the members of `view`
+    /// are shuffled into a new order.
     pub(super) fn next(&mut self, view: &View, rng: &mut impl Rng) -> Option<Arc<Member>> {
         // A push/pull can add hundreds of members without calling `insert`. Start a new pass so that they are
         // probed soon.

@@ -17,7 +17,7 @@ use crate::wire::message::{IndirectPing, Message, Ping, Suspect};
 const SLOW_ACK_RTT_FACTOR: u32 = 3;
 
 /// Minimum ack timeout, as a multiple of the median round-trip time. Without this minimum, a short burst of
-/// work on an overloaded CPU would make many pings time out together, and handling those timeouts would
+/// work on an overloaded CPU would make many pings time out together. Handling those timeouts would then
 /// prolong the overload.
 const MIN_ACK_RTT_FACTOR: u32 = 8;
 
@@ -49,8 +49,9 @@ impl ProbeRound {
 pub(super) enum ProbePhase {
     /// The probe round is waiting for the ack to its direct ping until the given time.
     Direct(Instant),
-    /// The probe round is waiting for a direct or indirect ack until its deadline. If a time is given, the
-    /// indirect ping request is resent at that time to the peers that have not responded to it.
+    /// The probe round is waiting for a direct or indirect ack until its deadline. The field is the time, if
+    /// any, at which to resend the indirect ping request. Only peers that have not responded receive the
+    /// request again.
     Indirect(Option<Instant>),
 }
 
@@ -133,7 +134,7 @@ impl Detector {
     /// Returns an extended ack timeout if most acks are slow, or `None` otherwise.
     ///
     /// Without the extension, an overloaded cluster would suspect healthy members and create even more load.
-    /// The timeout is capped at half the duration that a probe round has when local health is at its worst.
+    /// The timeout is capped at half the length of a probe round at the worst local health score.
     fn slow_ack_timeout(&self) -> Option<Duration> {
         let longest = self.config.probe_interval * self.config.awareness_max_multiplier;
         let slow_ack_timeout = (SLOW_ACK_RTT_FACTOR * self.usual_round_trip()).min(longest / 2);

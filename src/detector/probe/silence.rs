@@ -26,8 +26,10 @@ use crate::wire::message::Suspect;
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
 
 /// The packet loss history of recent direct pings, with one bit per ping. A set bit means that a packet was
-/// probably lost. Either the probe succeeded only after its direct ping had timed out, or the probe failed
-/// and a nack was missing.
+/// probably lost. The bit is set in two cases:
+///
+/// - The probe succeeded, but only after its direct ping had timed out.
+/// - The probe failed, and a nack was missing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecentLosses(u16);
 
@@ -36,8 +38,9 @@ impl RecentLosses {
         self.0 = self.0 << 1 | u16::from(lost);
     }
 
-    /// Records a failed probe round as packet loss, unless every peer that was asked for an indirect ping
-    /// sent a nack. If all of those peers sent a nack, the network works and the probed member has failed.
+    /// Records a failed probe round as packet loss, unless `all_nacked` is `true`. `all_nacked` means that
+    /// every peer that was asked for an indirect ping sent a nack. In that case, the network works and the
+    /// probed member has failed.
     pub(super) fn note_failed(&mut self, all_nacked: bool) {
         if !all_nacked {
             self.note(true);
@@ -84,15 +87,18 @@ impl Detector {
         }
     }
 
-    /// Returns `true` if `report` states that the host of a member that is currently being probed is
-    /// unreachable. The report must come from a peer that was asked to ping that member.
+    /// Returns `true` if this node is waiting for `report`. All of the following must hold:
+    ///
+    /// - The report states that a member's host is unreachable.
+    /// - This node is currently probing that member.
+    /// - This node asked the reporting peer to ping that member.
     pub fn expects_report(&self, report: &Suspect, from: SocketAddr) -> bool {
         report.evidence == Evidence::Silent { helpers: 0 }
             && self.rounds.iter().flatten().any(|round| round.helper(report, from).is_some())
     }
 
-    /// Handles a peer's report that the host of a probed member is unreachable. The probe round ends once all
-    /// peers that were asked to ping the member have sent such a report.
+    /// Handles a peer's report that the host of a probed member is unreachable. This node asked several peers
+    /// to ping that member. The probe round ends once all of them have sent such a report.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if the report does not belong to a current round.
@@ -113,8 +119,8 @@ impl Detector {
         Ok(())
     }
 
-    /// Returns evidence that the probed member's host is unreachable. Returns `None` unless both this node
-    /// and all peers that it asked to ping the member failed to reach the host.
+    /// Returns evidence that the probed member's host is unreachable. This node must have failed to reach the
+    /// host, and so must every peer that it asked for an indirect ping. Otherwise, returns `None`.
     pub(super) fn silence(&self, round: &ProbeRound) -> Option<Evidence> {
         let helpers = round.helpers.len() as u8;
         (self.can_confirm() && round.found_silence()).then_some(Evidence::Silent { helpers })
