@@ -55,8 +55,8 @@ pub(crate) struct QueueState {
     last_round: Instant,
     /// Whether a newly queued update should be gossiped early, before the next regular gossip round.
     fresh: bool,
-    /// The reply channel of a pending flush request, which is made while the node is leaving. The reply is
-    /// sent once all of this node's own broadcasts have been sent.
+    /// The reply channel of a pending flush request. The node requests a flush while it is leaving. The reply
+    /// is sent once all of this node's own broadcasts have been sent.
     flushing: Option<Reply<()>>,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct QueueNode {
     /// Counts this node's own broadcasts that are queued for gossip. Each queued broadcast holds one
     /// reference. The reference count is shared with the node's handle.
     pub(crate) own_broadcasts: Weak<()>,
-    /// The members that gossip does not reach, together with the recent broadcasts that must be sent to those
+    /// The members that gossip does not reach. Also stores the recent broadcasts, which must be sent to those
     /// members over streams.
     pub(crate) stream_fallback: RefCell<StreamFallback<UserBroadcast>>,
 }
@@ -210,9 +210,9 @@ impl BroadcastQueue {
         });
     }
 
-    /// Forwards a broadcast immediately in dedicated packets. This is needed for a broadcast that is too
-    /// large for this node's regular packets, which can happen if the originating node uses a larger packet
-    /// size.
+    /// Forwards a broadcast immediately in dedicated packets. The node that created the broadcast may use a
+    /// larger packet size than this node. In that case, the broadcast may not fit into this node's regular
+    /// packets.
     fn forward_in_own_packets(&self, bytes: &[u8]) -> Result<(), TooLarge> {
         let (node, max) = (&self.node, self.node.longest_datagram());
         if bytes.len() > max {
@@ -239,8 +239,8 @@ impl BroadcastQueue {
         }
     }
 
-    /// Sends the leave message to random members immediately, because the node may stop before the next
-    /// round. Returns the number of recipients.
+    /// Sends the leave message to random members, and returns the number of recipients. The message is sent
+    /// immediately, because the node may stop before the next gossip round.
     fn send_leave(&self, bytes: &[u8]) -> usize {
         let (node, limit) = (&self.node, self.node.retransmit_limit());
         let members = node.random_peers((limit as usize).max(LEAVE_RECIPIENTS), &mut node.rng.borrow_mut());

@@ -124,7 +124,7 @@ impl Delegates {
                     self.broadcast(&message, None);
                 }
                 match relay_header {
-                    // Pass on duplicates too, because the sender expects an acknowledgement.
+                    // Pass on duplicates too, because the relaying peer expects an acknowledgement.
                     Some(relay_header) => {
                         self.node.push_update(ToQueue::Relay {
                             relayed: Box::new((message, relay_header)),

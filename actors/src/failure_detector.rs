@@ -193,9 +193,9 @@ impl FailureDetector {
         );
     }
 
-    /// Sends another UDP ping to a member to check whether UDP is blocked. Called after a ping to or from the
-    /// member succeeded only over a stream. The check is needed because a single lost datagram has the same
-    /// symptom as blocked UDP.
+    /// Sends another UDP ping to a member to check whether UDP is blocked. Called after a ping between this
+    /// node and the member succeeded only over a stream. That result alone does not prove that UDP is
+    /// blocked, because a single lost datagram has the same effect.
     fn check_datagrams(&self, member: &NodeId) {
         if let Some(present) = self.node.present(member) {
             self.ping(member.clone(), present.addr, AfterPing::FallBackToStreams(member.clone()));

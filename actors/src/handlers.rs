@@ -140,7 +140,8 @@ pub(crate) struct Handlers {
     table: RefCell<HandlerTable>,
     /// The total number of handler registrations since the node started.
     registrations: Cell<u64>,
-    /// The mismatches between peers' message types and local handlers' types that have already been logged.
+    /// The type mismatches that have already been logged. A mismatch occurs when a peer's message type is
+    /// incompatible with the local handler's type.
     mismatches: LoggedMismatches,
     pub(crate) remote_types: RemoteTypes,
     /// Tracks the total number of bytes that the handler queues hold beyond their normal size limits.
@@ -191,8 +192,8 @@ impl Handlers {
         self.excess.get_or_init(|| Rc::new(ExcessBytes::new(core.config.total_queue_bytes))).clone()
     }
 
-    /// Adds a handler's route to the table. Returns false if a running handler with the same name is already
-    /// registered for a different message type.
+    /// Adds a handler's route to the table. Returns false on a conflict, which occurs if a running handler
+    /// has the same name but a different message type.
     fn add(&self, core: &Core, route: Route) -> bool {
         let first = self.table.borrow().find(route.name).filter(|first| first.is_open()).cloned();
         if !check_same_type(core, first.as_ref().map(|first| &first.of), &route.of) {
@@ -212,8 +213,8 @@ impl Handlers {
         true
     }
 
-    /// Returns whether the queues of all handlers registered under `name` are at most half full. If not,
-    /// `waker` is woken when a queue may have drained that far.
+    /// Returns whether every handler registered under `name` has a queue that is at most half full. If this
+    /// returns false, `waker` is woken when a queue may have drained to half its capacity.
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         self.table.borrow().queues(name).all(|queue| queue.is_half_free(waker))
     }
@@ -295,9 +296,10 @@ impl Handlers {
         !table.bytes.is_empty()
     }
 
-    /// Returns whether `more` additional messages of this `kind` can be delivered without waiting. That is
-    /// the case if every handler for `kind` has enough queue capacity, ignoring handlers that are marked as
-    /// too slow. If this returns false, `waker` is woken when capacity may be available.
+    /// Returns whether `more` additional messages of this `kind` can be delivered without waiting. Every
+    /// handler for `kind` must have enough queue capacity. Handlers that are marked as too slow are ignored.
+    ///
+    /// If this returns false, `waker` is woken when capacity may be available.
     pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
         self.table.borrow().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
     }

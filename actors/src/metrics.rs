@@ -69,7 +69,8 @@ impl Counters {
         up(&self.dropped[reason.into().0]);
     }
 
-    /// Returns the number of messages received and delivered over links, excluding the bulk lane.
+    /// Returns the sum of two counts: the messages that this node received over links, and the messages that
+    /// it delivered to peers over links. The bulk lane is excluded.
     pub(crate) fn small(&self) -> u64 {
         self.lanes[..2].iter().map(lanes::LaneCounters::both_ways).sum()
     }
@@ -146,8 +147,8 @@ pub struct InboxMetrics {
     pub taken: u64,
     /// Membership updates that were evicted to make room for newer updates.
     pub dropped: u64,
-    /// Notices that this node is suspect or dead that were replaced in the inbox by a notice with a higher
-    /// incarnation number.
+    /// Notices that were replaced in the inbox by a notice with a higher incarnation number. This applies
+    /// only to notices that report this node as suspect or dead.
     pub coalesced: u64,
     /// Commands that were refused because the inbox was full. They are not included in `offered`.
     pub refused: u64,

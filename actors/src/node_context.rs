@@ -1,8 +1,8 @@
 //! The per-node state that actors and callers share.
 //!
 //! [`shared::NodeShared`] holds the parts that any thread may use. [`local::NodeLocal`] holds the parts that
-//! stay on the node's thread and therefore need no locks. [`packets`] and [`held_packets`] send and retry
-//! packets.
+//! stay on the node's thread and therefore need no locks. [`packets`] sends packets, and [`held_packets`]
+//! stores packets for a retry.
 
 /// Implements `Deref` for a struct, so that the struct dereferences to the node context stored in one of its
 /// fields.

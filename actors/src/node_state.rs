@@ -115,8 +115,8 @@ pub(crate) struct NodeState {
     timer: Timer,
     /// The source of the update that is being handled.
     source: Cell<UpdateSource>,
-    /// The highest incarnation of this node that peers have declared dead. It is stored so that the warning
-    /// about being declared dead is logged only once per incarnation.
+    /// The highest incarnation of this node that peers have declared dead. This node logs a warning when it
+    /// is declared dead, and uses this value to log only one warning per incarnation.
     last_death: Cell<u32>,
 }
 
@@ -135,8 +135,8 @@ impl NodeState {
         self.note_source(&item);
         match item {
             ToState::Alive { alive, answered } => {
-                // A probe answer from a node that is claiming an existing member's name only confirms that
-                // claim, and is not applied as an update.
+                // A node may claim the name of an existing member. If that node answers a probe, the answer
+                // only confirms the claim. It is not applied as an update.
                 if !answered || !self.state.borrow_mut().members.answered(&alive.id, now) {
                     let quiet = self.state.borrow().schedule.is_learning(now);
                     self.apply(Remembered { alive: *alive, state: MemberState::Alive }, quiet, None, now);

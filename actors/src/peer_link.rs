@@ -66,8 +66,8 @@ pub(crate) struct LinkNode {
     senders: Rc<Senders>,
     /// The receive-side state of the links from peers to this node.
     inbounds: Inbounds,
-    /// The last time that a peer's connection was rejected because the limit on the number of links had been
-    /// reached. For a short time afterwards, idle connections are closed to make room for new connections.
+    /// The last time that this node rejected a peer's connection because it had too many links. For a short
+    /// time afterwards, the node closes idle connections to make room for new connections.
     last_refused_at_limit: Cell<Option<Instant>>,
     /// Permits for concurrent dials.
     dials: Semaphore,
@@ -170,7 +170,8 @@ impl PeerLink {
         self.link.end(&self.node, cause);
     }
 
-    /// Dials if messages are queued and the backoff has expired. Fails messages that have waited too long.
+    /// Dials the peer if messages are queued and the backoff has expired. Also fails any messages that have
+    /// waited too long.
     fn on_timer(&self) {
         if let Some(cause) = self.link.gone() {
             return self.end(cause);

@@ -17,8 +17,8 @@ use crate::user_messages::broadcasts::addressed;
 const MAX_LARGE_BROADCASTS: usize = 256;
 
 impl BroadcastQueue {
-    /// Cancels any in-flight large broadcast that is named `name` or is listed in `replaces`, because a newer
-    /// broadcast replaces it.
+    /// Cancels the in-flight large broadcasts that a newer broadcast replaces. A broadcast is replaced if its
+    /// name equals `name` or appears in `replaces`.
     pub(super) fn invalidate_large(&self, name: Option<&str>, replaces: &[String]) {
         let mut has_replaced = false;
         self.state.borrow_mut().large.retain(|(known, fanout)| {

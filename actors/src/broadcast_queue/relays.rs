@@ -74,8 +74,9 @@ impl BroadcastQueue {
         }
     }
 
-    /// Spreads a broadcast to other members after this node received it over a stream. This is necessary
-    /// because the node that created the broadcast may be unable to reach any member by datagram.
+    /// Spreads a broadcast to other members after this node received it over a stream. The node that created
+    /// the broadcast may be unable to reach any member by datagram, so this node spreads the broadcast on its
+    /// behalf.
     pub(super) fn adopt(&self, broadcast: UserBroadcast) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         let is_relayed = self.can_relay(&broadcast);

@@ -35,8 +35,7 @@ fn send_missing(node: &QueueNode) {
         if message.origin == *to {
             return;
         }
-        // A failure is only logged, because the outcome that is reported to the application is that of
-        // gossip.
+        // A failure is only logged. The application is told the outcome of gossip, not of this fallback.
         let outbound = OutboundMessage::new(MessageKind::Broadcast, addressed(message), DeliveryReport::Log);
         let link = node.link_to(to);
         let sent = link.and_then(|link| link.send(node, Lane::Bulk, outbound).map_err(|(error, _)| error));

@@ -14,8 +14,8 @@ use crate::node_context::NodeShared;
 use crate::public_types::{Export, Merge, NodeEvent};
 use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
 
-/// The reserved shared-state key under which schemas are sent during a push/pull. The value stored under this
-/// key is a map from each typed state's key to that state's schema.
+/// The reserved shared-state key under which schemas are sent during a push/pull. Its value is a map with one
+/// entry per typed shared state. Each entry contains the state's key and the state's schema.
 const SCHEMAS: &str = "memberlist.schemas/1";
 
 impl Delegates {
@@ -76,8 +76,8 @@ impl Delegates {
         });
     }
 
-    /// Passes each shared state received from a peer to the local actor that is registered under the state's
-    /// key.
+    /// Passes the shared states received from a peer to local actors. Each state goes to the actor that is
+    /// registered under the state's key.
     pub(super) fn merge(&self, from: &NodeId, joining: bool, shared: Bytes) {
         if !self.node.config.wire.has_keyed_states() {
             if let Some(share) = self.state.borrow().shares.first() {
@@ -149,8 +149,8 @@ impl Delegates {
         self.run(pump);
     }
 
-    /// Starts a push/pull if shared states were registered after the node joined, in order to fetch the
-    /// peers' copies. One push/pull covers all states registered since the last call.
+    /// Fetches the peers' copies of any shared states that were registered after the node joined. To do so,
+    /// this starts one push/pull, which covers all states registered since the last call.
     pub(super) fn catch_up_on_shares(&self) {
         if std::mem::take(&mut self.state.borrow_mut().needs_catch_up) {
             let node = self.node.shared.clone();

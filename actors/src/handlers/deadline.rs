@@ -1,9 +1,11 @@
-//! Passes a request's deadline to the library's own handlers, which check the deadline immediately before
-//! they process the request.
+//! Passes a request's deadline to the library's own handlers. These handlers check the deadline immediately
+//! before they process the request.
 //!
-//! A timer normally cancels expired requests, but after a process pause the handler may run before that timer
-//! fires. The deadline is passed in a thread-local because `Recipient::send` has no deadline parameter. This
-//! works because `send` builds the message envelope on the calling thread.
+//! A timer normally cancels expired requests. After a process pause, however, the handler may run before that
+//! timer fires.
+//!
+//! The deadline is passed in a thread-local, because `Recipient::send` has no deadline parameter. This works
+//! because `send` builds the message envelope on the calling thread.
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -20,8 +22,8 @@ thread_local! {
 pub(crate) struct Deadline(Instant);
 
 impl Deadline {
-    /// Removes and returns the deadline of the request that the current thread is sending to an actor's
-    /// mailbox, if there is one.
+    /// Takes the deadline out of the thread-local storage. The deadline belongs to the request that the
+    /// current thread is sending to an actor's mailbox. Returns `None` if no deadline is stored.
     pub(crate) fn take() -> Option<Self> {
         SENDING.take()
     }

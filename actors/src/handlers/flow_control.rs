@@ -1,5 +1,5 @@
-//! Per-kind flow control on the receiving side. A peer that sends faster than a handler can process is asked
-//! to pause that kind of message. Other kinds are unaffected.
+//! Per-kind flow control on the receiving side. If a peer sends messages faster than their handler can
+//! process them, this node asks the peer to pause that kind of message. Other kinds are unaffected.
 
 use std::cell::RefCell;
 use std::task::Waker;
@@ -33,8 +33,8 @@ impl PausedKinds {
         }
     }
 
-    /// Marks all pause frames as unsent, so that they are sent again. Called when the link's main connection
-    /// is re-established, because a pause applies only to the connection on which it was sent.
+    /// Marks all pause frames as unsent, so that they are sent again. A pause applies only to the connection
+    /// on which it was sent, so this is called whenever the link's main connection is re-established.
     pub(crate) fn begin(&self) {
         self.paused.borrow_mut().iter_mut().for_each(|(_, sent)| *sent = false);
     }

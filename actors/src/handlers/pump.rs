@@ -67,7 +67,7 @@ struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
     /// Whether the actor has panicked and has not handled a message since. One panic fails all requests in
-    /// the mailbox, so this flag is used to log one warning per panic instead of one per request.
+    /// the mailbox. This flag ensures that only one warning is logged for all of those requests.
     panicked: bool,
 }
 
@@ -142,8 +142,8 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
 
     /// Forwards queued messages to the handler, and sends the handler's results back to the requesters.
     ///
-    /// Returns `Ready(None)` once the queue is closed and its messages are handled, or `Ready(Some(arbiter))`
-    /// if the pump must move to another thread.
+    /// Returns `Ready(None)` once the queue is closed and all its messages have been handled. Returns
+    /// `Ready(Some(arbiter))` if the pump must move to another thread.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ArbiterHandle>> {
         let Self { core, window, bytes, .. } = self;
         let (mut failed, mut handled) = (false, false);

@@ -1,7 +1,7 @@
 //! Transfers messages to a handler on another thread.
 //!
-//! Messages are transferred in batches, because waking another thread and sharing memory with it costs more
-//! than handling a small message.
+//! Each transfer must wake the other thread and share memory with it, which costs more than handling a small
+//! message. Messages are therefore transferred in batches.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -25,8 +25,8 @@ struct PumpChannelState<T> {
     feeder: Option<Waker>,
 }
 
-/// A channel that carries messages from the node's thread to a pump, the task that feeds them to a handler on
-/// another thread.
+/// A channel that carries messages from the node's thread to a pump on another thread. The pump is the task
+/// that feeds the messages to their handler.
 pub(super) struct PumpChannel<T>(Mutex<PumpChannelState<T>>);
 
 impl<T: Handled> PumpChannel<T> {

@@ -24,12 +24,12 @@ const PAUSE_DEPTH: usize = 1024;
 /// a separate limit of the same size. A single message may exceed either limit.
 pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
-/// Hard limit on the queued messages per handler. The margin above [`PAUSE_DEPTH`] absorbs messages that were in
-/// flight when their senders were asked to pause.
+/// Hard limit on the number of queued messages per handler. Some messages are already in flight when their
+/// senders are asked to pause. This limit is higher than [`PAUSE_DEPTH`] to leave room for those messages.
 const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
 
-/// Tracks how many bytes each handler queue holds in excess of [`PAUSE_BYTES`], and limits the sum of these
-/// amounts across all of a node's queues.
+/// Tracks the excess bytes in all of a node's handler queues, and limits their total. A queue's excess is the
+/// number of bytes that it holds beyond [`PAUSE_BYTES`].
 pub(super) struct ExcessBytes {
     used: Cell<usize>,
     max: usize,
@@ -66,13 +66,18 @@ pub(super) trait MessageQueue {
     /// Returns whether the handler appears to be running.
     fn is_open(&self) -> bool;
 
-    /// Returns whether the queue is closed or at most half full. If not, `waker` is woken once either
-    /// condition holds.
+    /// Returns true if the queue is closed or at most half full. Otherwise, returns false and wakes `waker`
+    /// once either condition holds.
     fn is_half_free(&self, waker: &Waker) -> bool;
 
-    /// Returns whether `more` additional messages can be queued without waiting. That is the case if the
-    /// queue has capacity or is closed, or if the handler has been marked as too slow. If this returns false,
-    /// `waker` is woken once the queue is closed or at most half full.
+    /// Returns whether `more` additional messages can be queued without waiting. No wait is needed in any of
+    /// these cases:
+    ///
+    /// - The queue has enough capacity.
+    /// - The queue is closed.
+    /// - The handler has been marked as too slow.
+    ///
+    /// If this returns false, `waker` is woken once the queue is closed or at most half full.
     fn takes(&self, more: usize, waker: &Waker) -> bool;
 
     /// Marks the handler as too slow, so that receiving tasks no longer wait for capacity in its queue. The
@@ -125,8 +130,8 @@ struct HandlerQueueState<T> {
     /// The wakers of the tasks that are waiting for capacity in this queue.
     capacity_wakers: Vec<Waker>,
     /// Number of messages that the handler must still process before it is no longer considered too slow.
-    /// While this is nonzero, tasks that deliver messages do not wait for capacity in this queue. It is set
-    /// when such a task has waited too long.
+    /// While this is nonzero, tasks that deliver messages do not wait for capacity in this queue. The count
+    /// is set when one of those tasks has waited too long.
     no_wait: usize,
 }
 
@@ -161,9 +166,9 @@ impl<T: Handled> HandlerQueue<T> {
         Rc::new(Self { to, waiting: RefCell::new(waiting), excess })
     }
 
-    /// Returns whether the queue can accept a message of `len` bytes. If the sender supports flow control
-    /// (`can_pause`), a higher limit applies, because the sender still has messages in flight when it is
-    /// asked to pause.
+    /// Returns whether the queue can accept a message of `len` bytes. `can_pause` is true if the sender
+    /// supports flow control. Such a sender may still have messages in flight when it is asked to pause, so a
+    /// higher limit applies to it.
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
         let items = &self.waiting.borrow().items;
         let has_more = || items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len);

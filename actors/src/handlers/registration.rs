@@ -28,9 +28,9 @@ pub(crate) struct HandlerRegistration(Box<Register>);
 /// handler, if one is needed.
 type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
 
-/// A function that takes a message's sender and deadline, and returns a closure that puts the message into a
-/// wrapper type such as [`FromPeer`]. The function returns `None` if the wrapper type requires the sender's
-/// name and that name is unknown.
+/// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
+/// sender and deadline, and returns a closure that does the wrapping. It returns `None` if the wrapper type
+/// requires the sender's name but the name is unknown.
 pub(super) type Wrap<W> = fn(&Sender, Option<Instant>) -> Option<W>;
 
 impl HandlerRegistration {
@@ -63,8 +63,9 @@ impl HandlerRegistration {
         })
     }
 
-    /// Creates a registration for a handler that receives each message of type `M` together with its sender,
-    /// if the sender is known. The handler also receives messages from unverified senders.
+    /// Creates a registration for a handler of messages of type `M`. The handler receives each message
+    /// together with the sender's ID, if that ID is known. The handler also receives messages from unverified
+    /// senders.
     pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
         Self::queued(number, 0, None, to, |from, _| {
             let from = from.id().cloned();

@@ -1,5 +1,5 @@
-//! Caches the schemas of peers' message types, and buffers datagrams and broadcasts until their schemas have
-//! been fetched.
+//! Caches the schemas of peers' message types. If a datagram or broadcast has an unknown schema, this module
+//! buffers the message until the schema has been fetched.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -18,9 +18,9 @@ const MAX_LOOKUPS: usize = 256;
 
 const MAX_SCHEMAS: usize = 256;
 
-/// Limit on the total size of the messages that are buffered while their schemas are being fetched, in bytes.
-/// Once the limit is reached, further messages are rejected. The last accepted message may exceed the limit,
-/// so that a broadcast of any size can be buffered.
+/// Size limit for the buffer of messages that are waiting for their schemas, in bytes. Once the limit is
+/// reached, further messages are rejected. The last accepted message may exceed the limit, so that a
+/// broadcast of any size can be buffered.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
 /// Estimated memory overhead of each message that is waiting for a schema, in bytes.
@@ -88,8 +88,8 @@ impl RemoteTypes {
         schemas.insert(tagged.into(), RemoteType { schema, compared: None });
     }
 
-    /// Buffers a message until its schema is known, and returns whether it is the first message buffered
-    /// under `key`. If the buffer is full, returns the message as the error.
+    /// Buffers a message until its schema is known. Returns `Ok(true)` if no other message is buffered under
+    /// `key`, and `Ok(false)` otherwise. If the buffer is full, returns the message as the error.
     pub(crate) fn hold(
         &self,
         key: &LookupKey,

@@ -153,8 +153,8 @@ pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &Mes
     false
 }
 
-/// Asks the sending peer to pause messages for the handler `name`, if the handler's queue is full and the
-/// peer supports flow control.
+/// Asks the sending peer to pause messages for the handler `name` if the handler's queue is full. Does
+/// nothing if the peer does not support flow control.
 pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: HandlerName<'static>) {
     if let Some(paused) = paused.filter(|_| is_full) {
         paused.add(name);

@@ -20,9 +20,8 @@ use crate::send_queues::answers::HandlerResult;
 /// Maximum number of concurrent uploads per handler.
 const MAX_CONCURRENT_UPLOADS: usize = 64;
 
-/// The result of starting an upload. On success, it contains the channel for the handler's response and a
-/// task that the caller must spawn. On failure, it contains a receipt that states why the upload was
-/// rejected.
+/// The result of starting an upload. The success value is a pair: the channel for the handler's response, and
+/// a task that the caller must spawn. The error is a receipt that states why the upload was rejected.
 pub(crate) type StartedUpload = Result<(oneshot::Receiver<HandlerResult>, LocalTask), Receipt>;
 
 /// The route to the handler for an upload type.

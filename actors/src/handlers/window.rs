@@ -3,10 +3,12 @@
 //! A request's future is polled only after it has been woken. The cost of a wakeup therefore depends on the
 //! number of completed requests, not on the number of pending requests.
 //!
-//! A request that reaches its deadline is cancelled by dropping its future, because actix skips a message
-//! whose result nobody awaits. If the handler has already started, it keeps running and its completion cannot
-//! be observed. A cancelled request therefore counts towards the in-flight limit for a while longer.
-//! Otherwise, a slow concurrent handler would accumulate requests without limit.
+//! actix skips a message if nobody awaits its result. So when a request reaches its deadline, this module
+//! cancels the request by dropping its future.
+//!
+//! If the handler has already started the request, the handler keeps running, and its completion cannot be
+//! observed. A cancelled request therefore counts towards the in-flight limit for a while longer. Otherwise,
+//! a slow concurrent handler would accumulate requests without limit.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -47,9 +49,10 @@ thread_local! {
     static IS_THREAD_UNBOUND: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Calls `wake`, a closure that completes requests for a handler that is not tied to one thread. During the
-/// call, the task that feeds the handler is prevented from moving to the current thread's arbiter, because
-/// that arbiter may stop before the handler does.
+/// Calls the closure `wake`, which completes requests for a handler that is not tied to one thread.
+///
+/// Normally, the task that feeds a handler moves to the arbiter on which the requests complete. For this kind
+/// of handler, that arbiter may stop before the handler does. So this function prevents the move.
 pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
     struct RestoreGuard(bool);
     impl Drop for RestoreGuard {
@@ -124,9 +127,9 @@ enum SlotState {
 
 /// Storage for one in-flight request. It is reused after the request completes.
 struct RequestSlot<T: Handled, C> {
-    /// A clone of the actor's `Recipient` that only this slot uses. Even when an actix mailbox is full, it
-    /// accepts one message from each `Recipient` that has no message queued. If the slots shared one
-    /// `Recipient`, it would have to be cloned for most messages.
+    /// A clone of the actor's `Recipient`, used only by this slot. A full actix mailbox still accepts one
+    /// message from a `Recipient`, provided that this `Recipient` has no message queued. If the slots shared
+    /// one `Recipient`, most messages would need a new clone.
     to: Recipient<T>,
     state: SlotState,
     request: Pin<Box<Option<RecipientRequest<T>>>>,
@@ -171,8 +174,8 @@ pub(super) struct Slots<T: Handled, C> {
     started_below: u64,
     /// Whether the handler has been seen to process requests concurrently.
     is_concurrent: bool,
-    /// The time at which to check next for expired requests, and for cancelled requests whose slots can be
-    /// reused.
+    /// The time of the next check. Each check cancels expired requests, and looks for cancelled requests
+    /// whose slots can be reused.
     next_check: Option<Instant>,
     /// The time at which the slot of the next cancelled request becomes reusable. `None` if no release is
     /// scheduled.
@@ -215,7 +218,7 @@ impl<T: Handled, C> Slots<T, C> {
         }
     }
 
-    /// Returns a bit set of the slots whose requests were cancelled and that can now be reused.
+    /// Returns a bit set of the slots that can be reused after their requests were cancelled.
     fn releasable(&self) -> u64 {
         let releasable = self.all.iter().enumerate().filter(|(_, slot)| slot.state == SlotState::Releasable);
         releasable.fold(0, |bits, (at, _)| bits | 1 << at)

@@ -35,8 +35,8 @@ pub(crate) struct Accusers {
 }
 
 impl Accusers {
-    /// Counts a suspicion. `own` is true if this node raised the suspicion. `member` is true if the raising
-    /// node is a cluster member, which it must be to get a counter under its own name.
+    /// Counts a suspicion. `own` is true if this node raised the suspicion. `member` is true if a cluster
+    /// member raised it. Only members can get a counter under their own name.
     pub(crate) fn count(&self, why: &Accusation, own: bool, member: bool) {
         let by_kind = if own { &self.own } else { &self.heard };
         up(&by_kind[kind(why.evidence)]);

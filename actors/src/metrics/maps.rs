@@ -25,11 +25,15 @@ pub struct MapMetrics {
     /// members have.
     pub is_synced: bool,
     /// The members whose copy of the map has differed from this node's copy for more than a minute. Possible
-    /// causes are rejected or deferred writes, failures to fetch entries, and incompatible types.
+    /// causes are:
+    ///
+    /// - Writes were rejected or deferred.
+    /// - Entries could not be fetched.
+    /// - The members use incompatible types.
     pub differing_holders: Vec<Name>,
-    /// The members on which the map has no TTL, although it has a TTL on some other member. Entries never
-    /// expire on the listed members. The list may include this node. Version 0.1.2 does not support TTLs, so
-    /// a map never has a TTL on nodes that run that version.
+    /// The members that have the map open without a TTL, while some other member uses a TTL for the same map.
+    /// Entries never expire on the listed members. The list may include this node. Version 0.1.2 does not
+    /// support TTLs, so a map never has a TTL on nodes that run that version.
     pub holders_without_ttl: Vec<Name>,
     /// The number of failed attempts to save the map to its file.
     pub save_failures: u64,

@@ -104,8 +104,8 @@ drop_reasons! {
     DeferredWrite "users" "deferred_write"
     /// A write to a shared map was received from a peer, but its TTL had already expired on this node.
     ExpiredWrite "users" "expired_write"
-    /// The entries of a shared map were lost when the map was closed or this node left. The map was not
-    /// stored in a file, and no other member had a copy.
+    /// The entries of a shared map were lost, because the map was not stored in a file and no other member
+    /// had a copy. The loss occurs when the map is closed or when this node leaves.
     LostMap "users" "lost_map"
     /// A joining node rejected this node at the end of the join handshake.
     JoinRefused "exchanges" "join_refused"
@@ -143,8 +143,8 @@ impl DropReason {
     }
 }
 
-/// The index of a drop counter. There is a counter for each [`DropReason`], and for each kind of decoding
-/// error, ignored membership update and ignored probe message.
+/// The index of a drop counter. Each [`DropReason`] has a counter. So does each kind of decoding error, each
+/// reason for ignoring a membership update, and each reason for ignoring a probe message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reason(pub(super) usize);
 

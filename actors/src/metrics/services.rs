@@ -28,8 +28,8 @@ pub struct KeyedMetrics {
     pub events: BTreeMap<&'static str, u64>,
     /// The number of lost actor states, by reason.
     pub lost_states: BTreeMap<&'static str, u64>,
-    /// The number of actor states that this node handed off to another node, but that the receiving node
-    /// could not deserialize. The receiving node reports these states as lost.
+    /// The number of actor states that another node could not deserialize after this node handed them off.
+    /// The receiving node reports these states as lost.
     pub refused_states: u64,
 }
 

@@ -21,8 +21,7 @@ pub(crate) struct HeldPacket {
     pub(crate) report: Option<u32>,
 }
 
-/// The queue of packets that are waiting for a retry, together with a flag that records whether the socket is
-/// blocked.
+/// The queue of packets that are waiting for a retry. It also records whether the socket is blocked.
 #[derive(Default)]
 pub(crate) struct HeldPackets {
     blocked: bool,

@@ -37,8 +37,8 @@ pub(crate) struct NodeLocal {
     pub(crate) held_packets: RefCell<HeldPackets>,
     pub(crate) rng: RefCell<Xoshiro256PlusPlus>,
     pub(crate) supervisor: OnceCell<Supervisor>,
-    /// The number of running tasks that forward events or messages to the application's subscribers and
-    /// handlers.
+    /// The number of running forwarding tasks. Each task forwards events to one of the application's
+    /// subscribers, or messages to one of its handlers.
     pub(crate) pumps: Rc<Latest<usize>>,
     /// The gossip queue that BroadcastQueue manages. Outgoing packets piggyback messages from this queue.
     pub(crate) gossip: RefCell<Gossip<QueuedBroadcast>>,
@@ -95,8 +95,8 @@ impl NodeLocal {
     /// Records a received ping as evidence that peers can reach this node.
     ///
     /// The ping is ignored unless `target` names the current instance of this node. A sender can know the
-    /// instance ID only from its membership table, so such a ping must have been sent to this node's
-    /// advertised address.
+    /// instance ID only from its membership table, which also lists this node's advertised address. A ping
+    /// with the right instance ID must therefore have been sent to that address.
     pub(crate) fn note_probe(&self, target: &NodeId) {
         if target.run() == self.run() {
             self.contact.probed();

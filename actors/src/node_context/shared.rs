@@ -31,7 +31,7 @@ pub(crate) struct NodeShared {
     pub(crate) broadcasts: Arc<()>,
     /// The node's encryption keys, cluster labels and encryption mode.
     pub(crate) credentials: Credentials,
-    /// Dead members that peers know about but that are not in this node's membership table. The list is
+    /// Dead members that are known to peers but missing from this node's membership table. The list is
     /// refreshed whenever this node asks its peers for their dead members.
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
     /// Recent suspicions and deaths of members, with their outcomes.
@@ -76,7 +76,7 @@ impl NodeShared {
         Self { faults, ..self }
     }
 
-    /// Tells the test fault injector which peer a stream belongs to, and then waits until no injected fault
+    /// Tells the test fault injector which peer a stream belongs to. Then waits until no injected fault
     /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
     #[cfg(feature = "testing")]
     pub(crate) async fn pass_injected_faults(&self, seen: SocketAddr, addr: SocketAddr) {
@@ -154,8 +154,9 @@ impl NodeShared {
         self.datagrams.push_bytes(to, bytes, self.max_broadcast.load(Relaxed), self.longest_datagram())
     }
 
-    /// Returns an error if a typed message cannot be sent because the cluster's wire protocol supports only
-    /// untyped messages. A message is typed if `kind` is not empty.
+    /// Checks that the cluster's wire protocol can carry a message of this `kind`. A message is typed if
+    /// `kind` is not empty. Returns an error if the message is typed but the protocol supports only untyped
+    /// messages.
     pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
         let known = kind.is_empty() || self.config.wire.has_typed_messages();
         if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
@@ -176,8 +177,9 @@ impl NodeShared {
         cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
     }
 
-    /// Returns the maximum size of a user message, in bytes. With HashiCorp's wire protocol, the result is
-    /// capped at that protocol's size limit, because HashiCorp's memberlist silently drops larger messages.
+    /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops messages
+    /// that exceed its size limit. So if the cluster uses HashiCorp's wire protocol, the result is capped at
+    /// that limit.
     pub(crate) fn max_message(&self) -> usize {
         let has_keys = self.credentials.keyring.is_some();
         // Allow for encryption even while it is off, because it may be enabled before the message is sent.

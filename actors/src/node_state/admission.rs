@@ -33,9 +33,13 @@ impl NodeState {
         });
     }
 
-    /// Applies a membership update. If the application controls admission, an update that introduces a new
-    /// member is deferred until the application admits that member. `admitted` names a node that has already
-    /// been admitted, so its update is not deferred. If `quiet` is true, a member's join is not gossiped.
+    /// Applies a membership update.
+    ///
+    /// If the application controls admission, an update that introduces a new member is deferred until the
+    /// application admits that member. `admitted` names a node that has already been admitted, so its update
+    /// is not deferred.
+    ///
+    /// If `quiet` is true, a member's join is not gossiped.
     pub(super) fn apply(&self, update: Remembered, quiet: bool, admitted: Option<&NodeId>, now: Instant) {
         if update.state == MemberState::Dead {
             self.report_own_death(&update.alive.id, update.alive.incarnation, None);
@@ -54,7 +58,7 @@ impl NodeState {
     }
 
     /// Asks the application to admit a new member. Does nothing if an admission request for that member is
-    /// pending, or if the application has already rejected the member.
+    /// pending. Also does nothing if the application has already rejected the member.
     pub(super) fn request_admission(&self, update: Remembered, quiet: bool, question: Admit, now: Instant) {
         let node = &self.node;
         let name = update.alive.id.shared_name().clone();

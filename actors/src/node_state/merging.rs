@@ -69,8 +69,8 @@ impl NodeState {
         own
     }
 
-    /// Returns this node's reply to a push/pull that a peer initiated. The reply is either this node's full
-    /// state or the part of it that the peer requested.
+    /// Returns this node's reply to a push/pull that a peer initiated. If the peer requested only part of
+    /// this node's state, the reply contains that part. Otherwise, the reply contains the full state.
     pub(super) fn answer_state(&self, peer: &State) -> OwnBytes {
         match peer.question() {
             Some(Question::Known(known)) => push_pull::rest(&self.state.borrow().members, known),
@@ -95,8 +95,8 @@ impl NodeState {
         }
     }
 
-    /// Checks whether a peer's state may be merged. The state must pass the admission checks and fit into the
-    /// merge queue, whose size limit is four times `max_state_size`.
+    /// Checks whether a peer's state may be merged. The state must pass the admission checks, and it must fit
+    /// into the merge queue. The queue's size limit is four times `max_state_size`.
     ///
     /// `why` is the reason for the push/pull, or `None` if the peer initiated it.
     pub(super) fn admit(&self, peer: &State, why: Option<PushPull>) -> Result<(), Refusal> {
@@ -121,7 +121,8 @@ impl NodeState {
         Err(Refusal::Vetoed("too many states are waiting to be merged".into()))
     }
 
-    /// Merges one batch of member records from the peers' membership states that are queued for merging.
+    /// Merges one batch of member records into the local table. The records come from the peers' membership
+    /// states in the merge queue.
     pub(super) fn merge_some(&self, now: Instant) {
         self.source.set(UpdateSource::State);
         let (mut left, mut learned) = (MERGED_PER_TURN, 0);
@@ -170,10 +171,11 @@ impl NodeState {
     }
 
     /// Returns whether this node is merely catching up on members that the rest of the cluster already knows.
-    /// If so, the members in the state being merged need not be gossiped.
+    /// If so, this node need not gossip the members in `merging`.
     ///
-    /// This applies to the members that a joining node learns from its seed, or from other peers shortly
-    /// after the join. If those members were gossiped, n nodes that join together would gossip n * n records.
+    /// A joining node is catching up when it learns members from its seed. It is also catching up when it
+    /// learns members from other peers shortly after the join. If it gossiped those members, n nodes that
+    /// join together would gossip n * n records.
     fn is_behind(&self, merging: &Merging, now: Instant) -> bool {
         match merging.why.map(|(why, _)| why) {
             Some(PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. }) => true,
@@ -184,8 +186,8 @@ impl NodeState {
         }
     }
 
-    /// Completes a merge by scheduling any follow-up push/pulls. If a caller is waiting, replies after
-    /// publishing a view that includes the merged state.
+    /// Completes a merge by scheduling any follow-up push/pulls. If a caller is waiting, first publishes a
+    /// view that includes the merged state, and then replies to the caller.
     fn finish_merge(&self, merging: Merging, now: Instant) {
         let (len, digest, version) = merging.before;
         let changes = self.state.borrow().members.version() - version;

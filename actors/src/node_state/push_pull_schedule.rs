@@ -18,8 +18,8 @@ use crate::metrics::up;
 
 use super::{MembershipState, NodeState};
 
-/// Maximum number of follow-up push/pulls that a node performs after joining, to discover nodes that joined
-/// at the same time. If a follow-up finds no new members, the node performs at most one more.
+/// Maximum number of follow-up push/pulls after a join. Follow-ups discover other nodes that joined at the
+/// same time. If a follow-up finds no new members, the node performs at most one more.
 const MAX_FOLLOW_UPS: u32 = 8;
 
 /// An early push/pull is triggered once this many suspected or dead members have become alive again. This
@@ -113,12 +113,12 @@ impl NodeState {
         }
     }
 
-    /// Runs a catch-up push/pull with a random member every few seconds while gossip has a backlog, for
-    /// example after thousands of restarts. Only the differences between the two membership tables are
-    /// exchanged.
+    /// Runs a catch-up push/pull with a random member every few seconds while gossip has a backlog. A backlog
+    /// can occur after thousands of restarts, for example. The two nodes exchange only the differences
+    /// between their membership tables.
     ///
-    /// The usual comparison of membership digests cannot detect missed updates during a backlog, because the
-    /// digests keep changing.
+    /// Nodes usually detect missed updates by comparing membership digests. That does not work during a
+    /// backlog, because the digests keep changing.
     pub(super) fn catch_up(&self, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
         let is_due = schedule.catch_up.take_if(|at| *at <= now).is_some();
@@ -172,8 +172,9 @@ impl NodeState {
     /// Schedules a follow-up push/pull with `from`, the seed through which this node joined. `left` is the
     /// number of follow-ups that remain.
     ///
-    /// The delay is half of the time that has elapsed since the join started. A slow join thus leads to a
-    /// longer delay, because it suggests that many other nodes are joining through the same seed.
+    /// The delay is half of the time that has elapsed since the join started, so a slow join leads to a
+    /// longer delay. This is intended, because a slow join suggests that many other nodes are joining through
+    /// the same seed.
     fn follow_up_with_seed(&self, from: &Name, left: u32, now: Instant) {
         let so_far = now.saturating_duration_since(self.state.borrow().schedule.joined);
         let rounds = so_far.as_secs_f64() / 2.0 / self.node.config.gossip_round().as_secs_f64();
@@ -262,8 +263,8 @@ fn catch_up_delay(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> D
 
 /// Returns the number of suspected or dead members that are alive again according to `changes`.
 ///
-/// `raised` is true if a member's incarnation number increased. If `raised` is true but `changes` is empty,
-/// the result is 1, because this node must have missed that member's earlier suspicion or death.
+/// `raised` is true if a member's incarnation number increased. If the number increased but `changes` is
+/// empty, this node must have missed that member's earlier suspicion or death. The result is then 1.
 pub(super) fn returned_members<'a>(changes: impl Iterator<Item = &'a Change>, raised: bool) -> u32 {
     let (mut all, mut back) = (0, 0);
     for change in changes {

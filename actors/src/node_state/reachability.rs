@@ -30,8 +30,9 @@ impl NodeState {
         }
     }
 
-    /// Checks whether any peer's probe has reached this node since peers suspected it or declared it dead.
-    /// Reports when this node becomes unreachable, and when it becomes reachable again.
+    /// Checks whether this node is reachable after peers have suspected it or declared it dead. The node is
+    /// reachable if any peer's probe has arrived since then. Reports when this node becomes unreachable, and
+    /// when it becomes reachable again.
     pub(super) fn check_reachability(&self, now: Instant) {
         let node = &self.node;
         let probed = node.contact.take_probed();

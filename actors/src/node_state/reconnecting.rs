@@ -47,8 +47,8 @@ impl NodeState {
     }
 }
 
-/// Tries once to reconnect to a missing member by starting a push/pull with it. Most attempts end before that
-/// push/pull starts, because the member does not answer or has become alive again in the meantime.
+/// Tries once to reconnect to a missing member by starting a push/pull with it. Most attempts end before the
+/// push/pull starts: either the member does not answer, or it has become alive again in the meantime.
 async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
     let addr = attempt.addr;
     if let (ReconnectMethod::Ping, ReconnectTarget::Member(name)) = (attempt.way, &attempt.whom) {

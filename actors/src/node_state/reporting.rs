@@ -42,8 +42,8 @@ impl UpdateSource {
     }
 }
 
-/// The times at which an unresolved suspicion and the probe that caused it started. Used for the metrics on
-/// how long suspicions last.
+/// The start time of an unresolved suspicion, and the start time of the probe that caused the suspicion. Used
+/// for the metrics on how long suspicions last.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspected {
     at: Instant,

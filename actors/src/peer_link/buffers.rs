@@ -137,8 +137,8 @@ pub(super) struct ReadBuffer {
     discard_len: usize,
     /// Whether the last read filled the buffer, in which case the buffer should grow.
     was_filled: bool,
-    /// Maximum frame length, in bytes. A frame that is within this limit but longer than the `long` field is
-    /// read only if `LinkEnd::accepts_long_frame` returns true.
+    /// Maximum frame length, in bytes. The `long` field sets a second, lower threshold. A frame whose length
+    /// is between the two values is read only if `LinkEnd::accepts_long_frame` returns true.
     max: usize,
     long: usize,
 }
@@ -236,8 +236,8 @@ impl ReadBuffer {
     }
 
     /// Returns the part of the next frame that has been received so far, and the frame's total length.
-    /// Returns `None` if the frame's header has not arrived yet, or if the frame is at most `self.long` bytes
-    /// long.
+    /// Returns `None` if the frame's header has not arrived yet. Also returns `None` if the frame is at most
+    /// `self.long` bytes long.
     pub(super) fn partial_frame(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
         let there = &self.buffer[self.from..self.to];
         match self.length()? {
