@@ -126,7 +126,7 @@ impl Core {
     }
 
     /// Returns true if this node and `member` send each other clock readings. They do so only if both support
-    /// protocol version 3. The check is symmetric, because both ends of a link must reach the same result.
+    /// protocol version 3. Both ends of a link must reach the same result, so the check is symmetric.
     pub(crate) fn exchanges_clocks(&self, member: &Member) -> bool {
         let wire = self.config.wire;
         wire.has_version_3(member.versions) && wire.has_version_3(self.view.borrow().local().versions)
@@ -159,9 +159,10 @@ impl Core {
         }
     }
 
-    /// Records that a peer answered a message that this node sent at time `sent`. If the node had been out of
-    /// contact long enough for peers to declare it dead, returns the duration of that outage. Otherwise
-    /// returns `None`.
+    /// Records a peer's answer to a message. `sent` is the time at which this node sent the message.
+    ///
+    /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
+    /// returns the duration of the outage. Otherwise, returns `None`.
     pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
         self.contact.answered(sent, &self.config, members)
     }

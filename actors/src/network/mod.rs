@@ -49,8 +49,8 @@ pub trait Network: Send + Sync + 'static {
     /// Fails if the address is in use, does not belong to this host, or may not be bound.
     fn bind(&self, addr: SocketAddr) -> Binding;
 
-    /// Returns the host's IP addresses. A node chooses its advertised address from them if it is bound to a
-    /// wildcard address and has no advertised address configured.
+    /// Returns the host's IP addresses. A node uses them to choose its advertised address. It does so only if
+    /// it is bound to a wildcard address and has no advertised address configured.
     ///
     /// Implementations must not block for long. The default implementation returns no addresses.
     fn host(&self) -> Host {
@@ -136,8 +136,8 @@ pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
     len
 }
 
-/// Returns true if an error on a shared socket concerns only one peer, so that the next call on the socket
-/// may succeed.
+/// Returns true if an error on a shared socket concerns only one peer. After such an error, the next call on
+/// the socket may succeed.
 ///
 /// For example, Windows reports a receive error after a datagram was sent to a closed port. Similarly,
 /// `accept` can fail because one peer closed its connection while that connection was still queued.
@@ -154,7 +154,7 @@ pub(crate) fn is_peer_specific_error(error: &io::Error) -> bool {
     ) || (cfg!(windows) && error.raw_os_error() == Some(WSAENETRESET))
 }
 
-/// Splits a buffer into datagrams of `len` bytes and sends them one at a time, stopping at the first failure.
+/// Splits a buffer into datagrams of `len` bytes, and sends them one at a time. Stops at the first failure.
 /// Returns the number of datagrams sent.
 fn one_by_one(
     datagrams: &[u8],
@@ -172,7 +172,7 @@ fn one_by_one(
     Ok(sent)
 }
 
-/// A bound address that sends and receives datagrams, and dials and accepts streams.
+/// A bound network address. An endpoint sends and receives datagrams. It also dials and accepts streams.
 ///
 /// The endpoint closes when the last reference is dropped. The node calls it from one thread at a time. Its
 /// methods must not block.
@@ -198,8 +198,8 @@ pub trait Endpoint: Send + Sync + 'static {
     /// cannot be sent.
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()>;
 
-    /// Sends several datagrams that are stored consecutively in one buffer. Returns the number sent, which is
-    /// at least one.
+    /// Sends several datagrams from one buffer, where they are stored consecutively. Returns the number of
+    /// datagrams sent, which is at least one.
     ///
     /// Each datagram is `len` bytes long, except that the last may be shorter. The default implementation
     /// calls [`Endpoint::try_send`] for each datagram.

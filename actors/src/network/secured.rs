@@ -175,8 +175,8 @@ impl TlsConnection {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the stream on which application data is read and written. Fails with `NotConnected` unless the
-    /// TLS handshake is complete or the connection is plaintext.
+    /// Returns the stream that carries application data. This stream is available if the TLS handshake is
+    /// complete, or if the connection is plaintext. Otherwise, the method fails with `NotConnected`.
     fn open(&mut self) -> io::Result<Pin<&mut dyn Connection>> {
         match &mut self.stage {
             Stage::Open(stream) => Ok(Pin::new(&mut **stream)),

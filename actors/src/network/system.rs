@@ -18,8 +18,8 @@ mod datagrams;
 #[cfg(target_os = "linux")]
 mod offload;
 
-/// The listen backlog. Tokio's default of 128 overflows when a few hundred nodes join one seed concurrently,
-/// and a dropped connection attempt is retried only after a second.
+/// The listen backlog. Tokio's default of 128 overflows when a few hundred nodes join one seed concurrently.
+/// An overflow is costly, because a dropped connection attempt is retried only after a second.
 const BACKLOG: i32 = 4096;
 
 /// The requested size of the UDP receive buffer, in bytes. The kernel may grant less. Linux doubles the value
@@ -100,7 +100,9 @@ fn enlarge_receive_buffer(udp: &Socket) {
     set_largest_accepted(RECEIVE_BUFFER, least, |size| udp.set_recv_buffer_size(size));
 }
 
-/// Calls `set` with `size`, halving the size until the call succeeds or the size is no larger than `least`.
+/// Calls `set` with `size`, and retries with half the size after each failure. Gives up once the size is no
+/// larger than `least`.
+///
 /// This is needed on macOS and the BSDs, which reject an oversized buffer. Linux and Windows clamp the size
 /// instead.
 fn set_largest_accepted(mut size: usize, least: usize, set: impl Fn(usize) -> io::Result<()>) {

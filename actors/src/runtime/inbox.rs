@@ -32,8 +32,8 @@ pub(crate) const BATCH: usize = 64;
 const MAX_UPDATE_BYTES: usize = 8 << 20;
 
 /// The maximum capacity, in items, that an empty inbox queue keeps allocated. The value is small because a
-/// node in a stable cluster queues only one or two items at a time. A larger allocation is freed as soon as
-/// the queue is empty, because each node has ten such queues.
+/// node in a stable cluster queues only one or two items at a time. Each node has ten such queues. To save
+/// memory, a queue frees any larger allocation as soon as it becomes empty.
 const IDLE_CAPACITY: usize = 4;
 
 /// The channel on which an actor replies to a message. If it is dropped without a reply, the caller gets an
@@ -101,8 +101,8 @@ pub(crate) struct Traffic {
     pub(crate) dropped: AtomicU64,
     /// Items refused because the inbox was full.
     pub(crate) refused: AtomicU64,
-    /// The number of messages reporting this node as suspect or dead that the inbox has discarded. The inbox
-    /// keeps only the report with the highest incarnation number.
+    /// The number of discarded reports that this node is suspect or dead. The inbox keeps only the report
+    /// with the highest incarnation number, and discards the rest.
     pub(crate) coalesced: AtomicU64,
 }
 
@@ -211,8 +211,11 @@ impl<T: Item> Inbox<T> {
         }
     }
 
-    /// Removes and returns the next item. A message that reports this node as suspect or dead has the highest
-    /// priority, followed by control messages and then updates.
+    /// Removes and returns the next item. Items are returned in this order of priority:
+    ///
+    /// 1. A report that this node is suspect or dead.
+    /// 2. Control messages.
+    /// 3. Updates.
     pub(crate) fn take(&self) -> Option<T> {
         let mut queues = lock(&self.queues);
         queues.nudged = false;
@@ -338,8 +341,8 @@ impl Timer {
 /// the source is ready.
 pub(crate) type ReadyCheck = Box<dyn FnMut(&mut Context<'_>) -> bool>;
 
-/// The endless stream of wakeups for one actor. This stream is the only future in the actor's context,
-/// because actix polls every future in a context whenever one of them is woken.
+/// The endless stream of wakeups for one actor. Actix polls every future in an actor's context whenever one
+/// of them is woken. To avoid those extra polls, this stream is the only future in the context.
 pub(crate) struct Wakeups<T> {
     inbox: Arc<Inbox<T>>,
     timer: Timer,

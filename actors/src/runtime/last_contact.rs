@@ -29,9 +29,10 @@ impl ContactClock {
         Self { time_of_day, last: Mutex::default(), probed: AtomicBool::new(false) }
     }
 
-    /// Records that a peer answered a message that this node sent at time `sent`. If the node had been out of
-    /// contact long enough for peers to declare it dead, returns the duration of that outage. Otherwise
-    /// returns `None`.
+    /// Records a peer's answer to a message. `sent` is the time at which this node sent the message.
+    ///
+    /// The answer may end an outage that was long enough for peers to declare this node dead. In that case,
+    /// returns the duration of the outage. Otherwise, returns `None`.
     pub(crate) fn answered(&self, sent: Instant, config: &Config, members: usize) -> Option<Duration> {
         let wall = (self.time_of_day)();
         let mut contact = lock(&self.last);
@@ -57,8 +58,8 @@ impl ContactClock {
         self.probed.swap(false, Relaxed)
     }
 
-    /// Returns true if this node's last contact with a peer is so recent that the other members cannot have
-    /// declared the node dead yet.
+    /// Returns true if this node was recently in contact with a peer. A contact is recent if the other
+    /// members cannot have declared the node dead since then.
     pub(crate) fn is_recent(&self, config: &Config, members: usize) -> bool {
         let (contact, since) = *lock(&self.last);
         long_silence(since, (self.time_of_day)(), config, members).is_none()

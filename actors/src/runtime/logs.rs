@@ -42,8 +42,9 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// reaches this limit.
 const MAX_CHANGE_LINES: u32 = 10_000;
 
-/// Maximum number of log lines per rate-limit interval about commands that change the keys, the cluster label
-/// or the encryption mode. The limit is high enough to log several consecutive key rotations in full.
+/// Maximum number of log lines about security commands per rate-limit interval. These commands change the
+/// keys, the cluster label or the encryption mode. The limit is high enough to log several consecutive key
+/// rotations in full.
 const MAX_COMMAND_LINES: u32 = 20;
 
 /// Maximum number of characters of untrusted text that are written to the log. This limit does not apply to
@@ -67,8 +68,8 @@ macro_rules! log_lines {
             $( $line, )*
         }
 
-        /// The `LogLine` variants that have no fields, each with its log level and the text that describes it
-        /// in a summary of suppressed lines.
+        /// The `LogLine` variants that have no fields. Each entry holds the variant, its log level, and its
+        /// description for the summary of suppressed lines.
         const PLAIN: &[(LogLine, Level, &str)] = &[$( (LogLine::$line, Level::$level, $summary), )*];
     };
 }
@@ -152,8 +153,8 @@ log_lines! {
     Reachable INFO "reports that this node is reachable again"
 }
 
-/// The names of the actors whose panic log lines have a separate rate limit each. The last entry covers all
-/// other actors and tasks.
+/// The names of the actors that have their own rate limit for log lines about panics. The last entry covers
+/// all other actors and tasks.
 const PANICKING: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, NODE, "a task"];
 
 const STREAM: usize = WireError::ALL.len();
@@ -220,8 +221,8 @@ fn summary(index: usize) -> (Level, String) {
 /// The state of the log's rate limiter for the current interval.
 struct LogState {
     throttle: LogRateLimit<LINES>,
-    /// For each log line category, the subjects (such as peers) that its lines have mentioned in the current
-    /// rate-limit interval. The map key is the index of the category.
+    /// The subjects, such as peers, that log lines have mentioned in the current rate-limit interval. The
+    /// subjects are grouped by log line category, and the map key is the category's index.
     subjects: BTreeMap<usize, Subjects>,
 }
 
@@ -239,7 +240,7 @@ pub(crate) struct Logs {
     view: Follower<View>,
     state: Mutex<LogState>,
     /// Wakes the task that writes summaries of suppressed log lines. The task is notified when the first line
-    /// in a category is suppressed, so that it can write a summary at the end of the interval.
+    /// in a category is suppressed. It then writes a summary at the end of the interval.
     wake: Notify,
     left_out: AtomicU64,
 }
@@ -304,8 +305,8 @@ impl Logs {
         }
     }
 
-    /// Returns the name of the member that `who`, the subject of a log line, refers to. Returns `None` if no
-    /// such member is known.
+    /// Looks up the member that a log line is about, and returns the member's name. `who` is the subject of
+    /// the line. Returns `None` if no such member is known.
     pub(crate) fn member(&self, who: &Subject) -> Option<DisplayValue<String>> {
         who.member(&self.view.borrow()).map(|member| display(name(member.name()).to_string()))
     }
@@ -328,8 +329,9 @@ impl Logs {
         }
     }
 
-    /// Logs summaries of suppressed lines, calling `next` for each summary until it returns `None`. `next`
-    /// returns the index of a log line category, and the number of suppressed lines in that category.
+    /// Logs summaries of suppressed lines. Calls `next` repeatedly until it returns `None`, and writes one
+    /// summary per result. Each result holds the index of a log line category, and the number of suppressed
+    /// lines in that category.
     fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<LINES>) -> Option<(usize, u64)>) {
         loop {
             let mut state = lock(&self.state);
@@ -390,7 +392,7 @@ pub(crate) fn node(id: &NodeId) -> impl Display + '_ {
     ShownId(id)
 }
 
-/// Formats a list of names for the log, showing at most five names and the number of omitted names.
+/// Formats a list of names for the log. Shows at most five names, followed by a count of any omitted names.
 pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
     /// Maximum number of node names that are listed in one log line.
     const MAX_NAMES: usize = 5;

@@ -15,8 +15,8 @@ use crate::supervisor::lock;
 /// least often is evicted.
 const MAX_PEERS: usize = 64;
 
-/// How long a peer stays in the list of refused peers after this node last rejected a packet or stream from
-/// that peer.
+/// How long a peer stays in the list of refused peers. The time is measured from the last rejected packet or
+/// stream from that peer.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 /// Minimum interval between updates of the recorded reason for rejecting a peer. Updates are throttled
@@ -107,7 +107,8 @@ impl RefusedPeers {
         peers
     }
 
-    /// Returns the peers from which this node has rejected a packet or stream within the last `time`.
+    /// Returns the peers whose packets or streams this node has rejected recently. `time` specifies how far
+    /// back to look.
     pub(crate) fn lately(&self, time: Duration) -> Vec<Subject> {
         let now = now();
         let known = lock(&self.0);

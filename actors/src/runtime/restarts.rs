@@ -84,8 +84,9 @@ impl Restarts {
     }
 }
 
-/// Runs a task. If the task panics, logs and counts the panic but does not restart the task. Use this for
-/// tasks that cannot be restarted and that run on a thread outside the node's supervisor.
+/// Runs a task. If the task panics, this function logs and counts the panic, but does not restart the task.
+///
+/// Use this function for non-restartable tasks on threads that the node's supervisor does not manage.
 pub(crate) async fn report_panic(core: Arc<Core>, task: &'static str, future: impl Future<Output = ()>) {
     if let Err(panic) = CatchPanic(Box::pin(future)).await {
         core.counters.drop(DropReason::Panicked);

@@ -50,8 +50,8 @@ impl<T> SubscriberQueue<T> {
         Arc::new(Self { waiting: Mutex::new(waiting), overflow })
     }
 
-    /// Adds an item that occupies `bytes` bytes of the queue's memory limit. Returns false if the queue was
-    /// full.
+    /// Adds an item, and charges `bytes` bytes against the queue's memory limit. Returns false if the queue
+    /// was full.
     pub(crate) fn push(&self, item: T, bytes: usize) -> bool {
         let mut waiting = lock(&self.waiting);
         if waiting.closed {

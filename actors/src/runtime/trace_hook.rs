@@ -24,8 +24,8 @@ impl SpanLabel {
 }
 
 impl Core {
-    /// Returns the current trace context, as reported by the application's trace hook. Returns `None` if
-    /// there is no hook or no context, or if the hook panics.
+    /// Returns the current trace context, as reported by the application's trace hook. Returns `None` if no
+    /// hook is installed. Also returns `None` if the hook reports no context or panics.
     #[inline]
     pub(crate) fn inject_trace(&self) -> Option<TraceContext> {
         self.call_hook(|hook| hook.inject()).flatten()

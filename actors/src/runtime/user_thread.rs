@@ -26,9 +26,9 @@ pub(crate) type ResultSender<R> = oneshot::Sender<Result<R, ThreadError>>;
 
 type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
 
-/// A handle to a dedicated thread that owns a value, such as a store or a seed source, and runs jobs on that
-/// value. One job can be queued while another runs. When the handle is dropped, the thread finishes any
-/// running and queued jobs and exits.
+/// A handle to a dedicated thread. The thread owns a value, such as a store or a seed source, and runs jobs
+/// on that value. One job can be queued while another runs. When the handle is dropped, the thread finishes
+/// its remaining jobs and then exits.
 pub(crate) struct UserThread<T>(mpsc::Sender<Job<T>>);
 
 impl<T: Send + 'static> UserThread<T> {

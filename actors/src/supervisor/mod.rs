@@ -102,8 +102,8 @@ pub enum Event {
         /// The number of times that the child has panicked so far.
         nth: u32,
     },
-    /// All children were restarted, because the number of delayed restarts of individual children exceeded
-    /// the limit in the restart policy.
+    /// All children were restarted. This happens when the number of delayed restarts exceeds the restart
+    /// policy's limit.
     AllRestarted,
     /// A task panicked. Tasks are not restarted.
     TaskPanicked {

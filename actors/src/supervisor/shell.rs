@@ -148,8 +148,9 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         }));
     }
 
-    /// Stops the child actor by polling its context to completion, for at most one second. This ensures that
-    /// the actor's lifecycle hooks run in a normal poll, and not while a panic is unwinding.
+    /// Stops the child actor, and polls its context until the actor has finished. Waits for at most one
+    /// second. The polling ensures that the actor's lifecycle hooks run normally, and not while a panic is
+    /// unwinding.
     async fn stop(&mut self) {
         self.context.ctx().stop();
         let stopped = CatchPanic(&mut self.context);

@@ -142,8 +142,9 @@ fn panic_in_a_timer_or_in_boot_is_caught() {
     });
 }
 
-/// Checks that the timers of a restarted actor are not cancelled by mistake. This could happen because actix
-/// keeps its list of cancelled futures across a restart, but reuses the futures' handle numbers.
+/// Checks that the timers of a restarted actor are not cancelled by mistake. Actix keeps its list of
+/// cancelled futures across a restart, but it reuses handle numbers. A new timer could therefore get the
+/// handle of a cancelled future.
 #[test]
 fn timers_of_boot_are_not_cancelled_by_the_former_instance() {
     struct Ticker(Rc<Cell<u32>>);

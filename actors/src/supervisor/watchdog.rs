@@ -13,7 +13,7 @@ type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 /// A progress indicator that the watchdog reads to detect a stalled handler. The actors on one thread update
 /// it before and after each poll.
 pub(crate) struct Heartbeat {
-    /// A counter that is incremented before and after each poll of an actor, so its value is odd while a
+    /// A counter that is incremented before and after each poll of an actor. An odd value means that a
     /// handler may be running.
     beats: AtomicU64,
     actor: Mutex<&'static str>,

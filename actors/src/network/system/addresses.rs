@@ -52,8 +52,8 @@ impl Flags {
     /// The flag of a temporary IPv6 privacy address, which is random and is used for about a day (RFC 8981).
     const TEMPORARY: u8 = 0x01;
 
-    /// The flags that make an address unusable: it is a duplicate, is deprecated, or is still undergoing
-    /// duplicate address detection.
+    /// The flags that make an address unusable. They mark duplicate addresses, deprecated addresses, and
+    /// addresses that are still undergoing duplicate address detection.
     const UNUSABLE: u8 = 0x08 | 0x20 | 0x40;
 
     /// Parses `/proc/net/if_inet6`. Its columns are address, interface index, prefix length, scope, flags and

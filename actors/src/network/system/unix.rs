@@ -29,7 +29,7 @@ pub(super) struct Datagrams {
 }
 
 /// A duplicate of the socket's file descriptor, used to wait until the socket is writable. The duplicate is
-/// created in advance, because the process might be out of file descriptors by the time it is needed.
+/// created in advance, because the process might later run out of file descriptors.
 struct WriteReadiness {
     unregistered: Option<UdpSocket>,
     watched: Option<AsyncFd<UdpSocket>>,

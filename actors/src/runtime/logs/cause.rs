@@ -20,8 +20,7 @@ pub enum LogCause {
     Certificate,
     /// A shared map is nearly full, or its replicas on different nodes differ.
     SharedMap,
-    /// The stored record of a scheduled job has a timestamp that is in the future according to this node's
-    /// clock.
+    /// A scheduled job's stored record has a timestamp that is ahead of this node's clock.
     JobRecord,
     /// The event reports how many log lines the rate limit has suppressed.
     Summary,

@@ -20,8 +20,8 @@ const MAX_LISTED: usize = 50;
 /// The peer, seed source, message type or shared value that a log line is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
-    /// A peer that is identified by its address: the source of its datagrams, or the address that this node
-    /// dialled.
+    /// A peer that is identified by its address. The address is either the source of the peer's datagrams, or
+    /// the address that this node dialled.
     At(SocketAddr),
     /// A peer that opened a stream from this IP address. The port is omitted because it differs for each
     /// stream.
@@ -30,7 +30,8 @@ pub(crate) enum Subject {
     Node(Name, SocketAddr),
     /// The seed source with this name.
     Source(Arc<str>),
-    /// The traffic of one message `KIND`, or the broadcast traffic, between this node and the named peer.
+    /// The traffic between this node and the named peer. The first field selects either one message `KIND` or
+    /// broadcasts.
     Messages(&'static str, Name),
     /// The local handler for messages of this `KIND`.
     Kind(&'static str),
@@ -87,7 +88,7 @@ impl Subject {
     }
 }
 
-/// The subjects, such as peers, that the log lines of one category have mentioned in the current rate-limit
+/// The subjects, such as peers, of the log lines in one category. Covers only the current rate-limit
 /// interval.
 #[derive(Debug, Default)]
 pub(super) struct Subjects {
@@ -100,7 +101,8 @@ pub(super) struct Subjects {
 
 impl Subjects {
     /// Returns true if further log lines about `who` must be suppressed in this interval. This is the case if
-    /// `who` has already been recorded as a subject, or if `MAX_LISTED` subjects have been recorded.
+    /// `who` is already in the list of recorded subjects. It is also the case if that list is full
+    /// (`MAX_LISTED` entries).
     pub(super) fn is_done(&self, who: &Subject) -> bool {
         self.known.len() == MAX_LISTED || self.known.iter().any(|(known, _)| known.is(who))
     }

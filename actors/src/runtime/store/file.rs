@@ -11,11 +11,11 @@ use memberlist_protocol::snapshot::MAX_RECORD;
 use super::Store;
 use super::replace::{RealDisk, replace};
 
-/// A [`Store`] backed by a file of at most 256 KiB that only its owner can read.
+/// A [`Store`] that is backed by a file. The file holds at most 256 KiB, and only its owner can read it.
 ///
-/// A record is written to `<name>.new`, flushed to disk and then renamed, so a crash leaves either the old or
-/// the new record. If the path is a symbolic link, the file replaces the link. If the path is a directory,
-/// device, pipe or socket, it is left untouched and nothing is stored.
+/// The store writes each record to `<name>.new`, flushes that file to disk, and then renames it. A crash
+/// therefore leaves either the old or the new record. If the path is a symbolic link, the file replaces the
+/// link. If the path is a directory, device, pipe or socket, it is left untouched and nothing is stored.
 ///
 /// Two nodes must not use the same file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,13 +22,14 @@ const LOCK_BACKOFF: Duration = Duration::from_millis(20);
 /// A [`FileStore`] that holds up to 1 GiB and takes an exclusive lock on its file.
 ///
 /// The first `load` locks `<path>.lock`, and the lock is held until the store is dropped. `save` fails unless
-/// the last `load` succeeded, so that a file that could not be read is never overwritten.
+/// the last `load` succeeded. This prevents the store from overwriting a file that it could not read.
 pub(super) struct LockedFile {
     path: PathBuf,
     max_len: usize,
-    /// The open lock file and the store for the data file, or `None` until the lock has been acquired. The
-    /// lock file is never deleted, because two processes could then each lock a different file with the same
-    /// name.
+    /// The open lock file, paired with the store for the data file. `None` until the lock has been acquired.
+    ///
+    /// The lock file is never deleted. If it were deleted, two processes could each lock a different file
+    /// with the same name.
     locked: Option<(File, FileStore)>,
     is_loaded: bool,
 }
@@ -47,8 +48,8 @@ impl LockedFile {
     }
 }
 
-/// Returns the absolute path of the file, following a symbolic link if there is one. This ensures that all
-/// paths to the file share one lock, and that saving replaces the link's target instead of the link.
+/// Returns the absolute path of the file, following a symbolic link if there is one. As a result, all paths
+/// to the file share one lock. Also, saving replaces the link's target instead of the link itself.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     if !path.is_symlink() {
         // The application may change its working directory later.

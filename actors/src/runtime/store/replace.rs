@@ -68,8 +68,8 @@ pub(super) fn sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
     Ok(sibling.into())
 }
 
-/// Rewrites a `NotFound` error from creating a file, so that its message states that the parent directory is
-/// missing. Other errors are returned unchanged.
+/// Improves the message of an error that occurred while creating a file. For a `NotFound` error, the new
+/// message states that the parent directory is missing. Other errors are returned unchanged.
 pub(super) fn explain_missing_directory(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::NotFound => io::Error::new(error.kind(), "its directory does not exist"),

@@ -173,9 +173,8 @@ fn records(outcomes: &BTreeSet<Files>) -> BTreeSet<Option<&[u8]>> {
     outcomes.iter().map(|files| files.get(Path::new(PATH)).map(Vec::as_slice)).collect()
 }
 
-/// Saves `record` on a simulated disk that contains `files`, and asserts that a power failure at any step
-/// leaves either the old or the new record. Returns every state that a power failure during the save could
-/// leave.
+/// Saves `record` on a simulated disk that contains `files`. Asserts that a power failure at any step leaves
+/// either the old or the new record. Returns all disk states that such a failure could leave.
 fn save_with_power_cuts(files: &Files, record: &[u8]) -> BTreeSet<Files> {
     let mut disk = SimulatedDisk::with(files);
     replace(&mut disk, Path::new(PATH), record).unwrap();
