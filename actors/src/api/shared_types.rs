@@ -171,8 +171,8 @@ impl Cluster {
     }
 }
 
-/// Returns the handler and subscriber registrations that the `Replicator` actor needs. They are registered
-/// only when the first map is opened, so that a node without maps has no replication overhead.
+/// Returns the handler and subscriber registrations that the `Replicator` actor needs. The node registers
+/// them only when the first map is opened. A node without maps therefore has no replication overhead.
 fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
     [
         Registration::messages::<wire::Greet>(0, None, replicator.clone().recipient()),

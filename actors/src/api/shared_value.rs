@@ -58,8 +58,8 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name that identifies the value on the wire, 1 to 64 bytes long. The name must be the same on all
     /// nodes, and must differ from the [`KIND`](PeerMessage::KIND) of every message.
     ///
-    /// A node rejects a peer's value if the fields of the peer's type are incompatible with the local type,
-    /// so choose a new name when you change the type. To be able to add fields without changing the name,
+    /// A node rejects a peer's value if the fields of the peer's type are incompatible with the local type.
+    /// So choose a new name when you change the type. If you want to add fields without changing the name,
     /// wrap the data in a [`Json`](crate::Json).
     const KEY: &'static str;
 
@@ -111,7 +111,7 @@ const MAX_UNSENT: usize = 8 << 20;
 #[derive(Clone, Copy, Debug)]
 struct SizeEstimate {
     bytes: usize,
-    /// Whether `bytes` is the exact size, which is the case if nothing has been merged since the value was
+    /// Whether `bytes` is the exact size. The size is exact if nothing has been merged since the value was
     /// last encoded.
     exact: bool,
 }
@@ -221,10 +221,10 @@ impl<T: SharedValue> Shared<T> {
         Ok(())
     }
 
-    /// Checks that the encoded value will stay within `max` bytes if a change of `more` bytes is merged.
+    /// Checks that the encoded value will stay within `max` bytes after merging a change of `more` bytes.
     ///
-    /// Merging grows the value by at most the size of the change, so a running size estimate is checked
-    /// first. The value is encoded and measured only if that estimate exceeds `max`.
+    /// A merge grows the value by at most the size of the change, so the node keeps a running upper bound on
+    /// the size. This method encodes and measures the value only if that bound plus `more` exceeds `max`.
     fn check_capacity(&self, more: usize, max: usize) -> Result<(), ShareError> {
         let size = *lock(&self.0.size);
         let fits = |bytes: usize| bytes.saturating_add(more) <= max;

@@ -179,7 +179,8 @@ impl GracefulShutdown {
     }
 
     /// Returns a future to pass to the server as its shutdown signal. The future completes when the server
-    /// must stop accepting connections, or when this `GracefulShutdown` and all its clones have been dropped.
+    /// must stop accepting connections. It also completes once this `GracefulShutdown` and all its clones
+    /// have been dropped.
     pub fn stop_serving(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         self.until(|progress| progress.should_stop_serving)
     }

@@ -59,9 +59,9 @@ impl Signals {
     }
 }
 
-/// Waits for a termination signal, and reports it through the `signal` channel. Then starts a grace period of
-/// length `requests`, during which open requests can finish. Drops the `end` sender when the grace period
-/// expires or a second signal arrives.
+/// Waits for a termination signal, and reports it through the `signal` channel. Open requests then get a
+/// grace period to finish, and `requests` is the length of that period. Drops the `end` sender when the grace
+/// period expires or a second signal arrives.
 async fn watch(
     mut signal: oneshot::Sender<io::Result<()>>,
     mut end: oneshot::Sender<()>,

@@ -1,7 +1,7 @@
 //! Provides an additional mailbox for an actor, so that each message is handled inside its own tracing span.
 //!
-//! The ordinary mailbox cannot do this, because actix has no hook between a mailbox and a handler, and a
-//! `Recipient` hides the type of its actor. Instead, a future in the actor's context drains the additional
+//! The ordinary mailbox cannot do this for two reasons: actix has no hook between a mailbox and a handler,
+//! and a `Recipient` hides the type of its actor. So a future in the actor's context drains the additional
 //! mailbox and calls the handlers directly.
 
 use std::fmt;

@@ -9,8 +9,8 @@ use actix::fut::wrap_future;
 use actix::{Actor, ActorFuture, Handler, Message, ResponseActFuture, ResponseFuture};
 use tracing::{Instrument, Span};
 
-/// Makes `span` the current span whenever `response` is polled, if `response` is a `ResponseFuture` or a
-/// `ResponseActFuture`. Other response types are left unchanged, because actix does not expose their futures.
+/// Wraps a `ResponseFuture` or a `ResponseActFuture` so that `span` is the current span whenever the future
+/// is polled. Other response types are left unchanged, because actix does not expose their futures.
 #[doc(hidden)]
 pub fn instrument_response<A, M>(response: &mut A::Result, span: &Span)
 where

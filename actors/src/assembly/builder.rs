@@ -145,8 +145,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets the address at which peers reach this node, if it differs from the bind address, for example
-    /// behind NAT.
+    /// Sets the address at which peers reach this node. Use this if that address differs from the bind
+    /// address, for example behind NAT.
     ///
     /// Accepts the same forms as [`bind_addr`](Self::bind_addr). If the port is missing or 0, the node
     /// advertises the port to which it is bound. The address stays fixed while the node runs.
@@ -157,9 +157,11 @@ impl ClusterBuilder {
     /// - a loopback address, if the node is bound to a different address;
     /// - an IPv6 link-local address, which requires an interface.
     ///
-    /// The node logs a warning if only some peers could use the address. That applies to IPv4 link-local
-    /// addresses and to addresses reserved for documentation. It also applies to a loopback address if the
-    /// node is bound to all addresses.
+    /// The node logs a warning if only some peers could use the address:
+    ///
+    /// - an IPv4 link-local address;
+    /// - an address reserved for documentation;
+    /// - a loopback address, if the node is bound to all addresses.
     pub fn advertise_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
         self.plan.advertise = self.address("advertise", a.try_into(), 0).or(self.plan.advertise);
         self
@@ -231,19 +233,19 @@ impl ClusterBuilder {
     /// From then on the file takes precedence, and no key needs to be configured. If the configured primary
     /// key differs from the file's primary key, the node logs a warning with both key ids.
     ///
-    /// The file is written before any change to the keys takes effect, whether the change is manual or part
-    /// of a rotation. If the write fails, the change returns an error and the keys stay unchanged.
+    /// The node writes the file before any change to the keys takes effect. This applies both to manual
+    /// changes and to rotations. If the write fails, the change returns an error and the keys stay unchanged.
     ///
-    /// If the node cannot join because peers refuse the key from the file, the node tries the configured key,
-    /// and switches to it if the peers have that key. This helps after an operator has corrected the
-    /// configuration, or after the node has missed a rotation. The node never falls back to a key that it has
-    /// replaced. The ids of replaced keys are kept in a second file, with the suffix `.replaced`.
+    /// If peers refuse the key from the file during a join, the node tries the configured key. If the peers
+    /// have that key, the node switches to it. This helps after an operator has corrected the configuration,
+    /// or after the node has missed a rotation. The node never falls back to a key that it has replaced. The
+    /// ids of replaced keys are kept in a second file, with the suffix `.replaced`.
     ///
     /// The file is a JSON array of base64 keys with the primary key first, as in Serf and Consul. The file is
     /// readable only by its owner. A file with one base64 or hexadecimal key per line is also accepted.
     ///
-    /// If the file cannot be read, startup fails with [`StartError::KeyringFile`], because the configured key
-    /// may have been compromised.
+    /// If the file cannot be read, startup fails with [`StartError::KeyringFile`]. The node does not use the
+    /// configured key instead, because that key may have been compromised.
     pub fn keyring_file(mut self, p: impl Into<PathBuf>) -> Self {
         self.plan.keyring_file = Some(KeyringFile::new(p.into()));
         self
@@ -387,8 +389,8 @@ impl ClusterBuilder {
     /// Enables TLS for all streams, on any network; see [`tls`](crate::security::tls).
     ///
     /// TLS does not protect datagrams, so a node on a non-loopback address still requires a
-    /// [`key`](Self::key). A node with TLS cannot push/pull or open a link with a node without TLS. Both
-    /// nodes log the mismatch.
+    /// [`key`](Self::key). If only one of two nodes uses TLS, they can neither push/pull nor open a link.
+    /// Both nodes log the mismatch.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, t: crate::Tls) -> Self {
         self.plan.tls = Some(t);
@@ -414,13 +416,13 @@ impl ClusterBuilder {
         self
     }
 
-    /// Persists the known members and this node's incarnation in a file, so that the node can rejoin after a
-    /// restart without seeds; see [`store`](crate::runtime::store).
+    /// Persists the known members and this node's incarnation in a file; see
+    /// [`store`](crate::runtime::store). After a restart, the node can then rejoin without seeds.
     ///
     /// The directory must exist. The file contains member addresses, but no secrets.
     ///
-    /// A damaged or missing file does not prevent startup. An unresponsive disk delays startup by one second
-    /// and shutdown by half a second, and has no other effect.
+    /// A damaged or missing file does not prevent startup. An unresponsive disk only causes delays: one
+    /// second at startup, and half a second at shutdown.
     #[doc(alias = "snapshot")]
     pub fn rejoin_file(self, p: impl Into<PathBuf>) -> Self {
         self.store(FileStore::new(p))
@@ -443,13 +445,13 @@ impl ClusterBuilder {
     /// Seeds the random number generator, for deterministic tests. By default, the operating system provides
     /// the seed.
     ///
-    /// **Never set this in a cluster that relies on encryption.** A node that is started twice with the same
-    /// seed reuses encryption state, which lets an eavesdropper read and forge messages.
+    /// **Never set this in a cluster that relies on encryption.** If a node is started twice with the same
+    /// seed, it reuses encryption state. An eavesdropper can then read and forge messages.
     ///
-    /// A node that restarts on the same `MemoryNetwork` with the same seed becomes a new instance, whose id
-    /// is the same in every test run. Other networks may not track restarts (see
-    /// [`Network::note_start`](crate::network::Network::note_start)), so use a different seed for each start
-    /// on those networks.
+    /// A `MemoryNetwork` tracks restarts. If a node restarts on that network with the same seed, the node
+    /// becomes a new instance. The id of that instance is the same in every test run. Other networks may not
+    /// track restarts (see [`Network::note_start`](crate::network::Network::note_start)), so use a different
+    /// seed for each start on those networks.
     pub fn rng_seed(mut self, s: u64) -> Self {
         self.plan.seed = Some(s);
         self

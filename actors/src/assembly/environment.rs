@@ -35,12 +35,12 @@ const HOSTNAME: &str = "HOSTNAME";
 const PREFIX: &str = "MEMBERLIST_";
 
 /// The `MEMBERLIST_` environment variables that are read outside this module, listed without their prefix.
-/// They cause no "unknown variable" warning. They hold the CLI's connection settings and the random seed for
-/// tests.
+/// The variables hold the CLI's connection settings and the random seed for tests. They cause no "unknown
+/// variable" warning.
 const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
 
-/// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes, and the limit protects
-/// against a path that points to a device or to a large unrelated file.
+/// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes. The limit matters if the
+/// configured path points to a device or to a large unrelated file.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 const MAX_SHOWN_PATH_CHARS: usize = 300;
@@ -249,9 +249,9 @@ impl Variables {
     }
 }
 
-/// Rejects a value that has leading or trailing whitespace or is enclosed in quotes. Names, labels and paths
-/// are used literally, so a stray character from an env file could split the cluster or create a file with
-/// the wrong name.
+/// Rejects a value that is enclosed in quotes, or that has leading or trailing whitespace. Names, labels and
+/// paths are used literally. A stray character from an env file could therefore split the cluster, or create
+/// a file with the wrong name.
 fn check_ends(value: &str) -> Result<(), &'static str> {
     if value.trim() != value {
         Err("begins or ends with a space or a line break; remove it")

@@ -176,8 +176,8 @@ impl StartPlan {
         self
     }
 
-    /// Returns a hint for the "missing encryption key" error, which explains that TLS is no substitute for a
-    /// key. The hint is empty if TLS is not configured.
+    /// Returns a hint to append to the "missing encryption key" error. The hint explains that TLS is no
+    /// substitute for a key. It is empty if TLS is not configured.
     fn tls_hint(&self) -> &'static str {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {

@@ -215,8 +215,8 @@ fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     addr
 }
 
-/// Creates this node's own member record. If the node has restored its saved state, the record gets a higher
-/// incarnation number than the node used before the restart.
+/// Creates this node's own member record. If the node has restored its saved state, the record's incarnation
+/// number is higher than the number from before the restart.
 fn local_member(
     plan: &mut StartPlan,
     addr: SocketAddr,

@@ -47,8 +47,8 @@ pub(super) struct ActorStates {
     pub(super) last_run: Option<u64>,
 }
 
-/// Starts the node's actors under a supervisor. The start order matters, because the supervisor restarts the
-/// actors in the same order and stops them in reverse order.
+/// Starts the node's actors under a supervisor. The start order matters: the supervisor restarts the actors
+/// in that order, and stops them in reverse order.
 pub(super) fn start_actors(
     node: &Rc<NodeLocal>,
     ActorStates { handle, membership, delegates, detector, handlers, last_run }: ActorStates,

@@ -35,8 +35,8 @@ pub enum StartError {
     /// A [`Shared`](crate::Shared) value cannot be replicated. Contains the value's key and the cause.
     #[error("cannot share {0:?}: {1}")]
     Share(&'static str, #[source] ShareError),
-    /// An actor that was registered on the builder has stopped. Contains a description of the messages or
-    /// events that the actor was meant to receive.
+    /// An actor that was registered on the builder has stopped. Contains a description of what the actor was
+    /// registered for, such as "member events".
     #[error(
         "the actor for {0} has stopped; start it in an actix system that keeps running, for example with #[actix::main]"
     )]
@@ -96,7 +96,7 @@ pub enum JoinError {
     /// The seed's response could not be decoded.
     #[error("cannot decode the response from {0}: {1}")]
     Garbled(SocketAddr, String),
-    /// TLS could not be established, because one node does not use TLS or rejects the other node's
+    /// TLS could not be established. Either one node does not use TLS, or one node rejects the other node's
     /// certificate.
     #[error("cannot establish TLS with {0}: {1}")]
     Tls(SocketAddr, String),
@@ -305,8 +305,8 @@ pub enum ShareError {
         /// A description of the first difference between that member's types and this node's types.
         why: String,
     },
-    /// The map's [file](crate::MapOptions::persist) is damaged, locked or not writable, or does not belong to
-    /// this map.
+    /// The map's [file](crate::MapOptions::persist) cannot be used. The file is damaged, is locked, is not
+    /// writable, or does not belong to this map.
     #[error("cannot use the file {path} for a shared value: {why}")]
     File {
         /// The path of the file.
@@ -357,8 +357,8 @@ pub enum AskError {
     /// body.
     #[error("cannot read the upload body: {0}")]
     Body(String),
-    /// The handler ran, but its response was too large, or could not be encoded or decoded. Contains the
-    /// reason.
+    /// The handler ran, but its response could not be returned. The response was too large, or encoding or
+    /// decoding it failed. Contains the reason.
     #[error("cannot read the response: {0}")]
     Reply(String),
     /// The target's name or address is invalid. Nothing was sent.

@@ -221,8 +221,8 @@ pub enum NodeEvent {
         /// seeds other than itself.
         failed: Vec<(String, JoinError)>,
     },
-    /// Peers repeatedly declare this node dead, and no member has reached it recently. Check the advertised
-    /// address, and that the network allows inbound UDP and TCP.
+    /// Peers repeatedly declare this node dead, and no member has reached it recently. Check that the
+    /// advertised address is correct and that the network allows inbound UDP and TCP.
     Unreachable {
         /// The peer that declared this node dead, and the address at which that peer tried to reach this
         /// node.
@@ -235,9 +235,9 @@ pub enum NodeEvent {
         /// The oldest member, or `None` if it is unknown.
         member: Option<Arc<Member>>,
     },
-    /// One of the application's shared states is too large to include in a push/pull, so joining nodes will
-    /// not receive it. The event is repeated only if the state shrinks below the limit and later exceeds the
-    /// limit again.
+    /// One of the application's shared states is too large to include in a push/pull. Joining nodes will not
+    /// receive that state. The event is repeated only if the state shrinks below the limit and later exceeds
+    /// the limit again.
     NotShared {
         /// The key that identifies the shared state.
         key: &'static str,
@@ -395,8 +395,8 @@ impl Sender {
 pub enum Replay {
     /// Start with one [`MemberEvent::Snapshot`] of the current membership.
     Snapshot,
-    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. These initial events all have
-    /// the sequence number of the last event that occurred before the subscription.
+    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. These initial events share one
+    /// sequence number, taken from the last event before the subscription.
     Events,
     /// Receive only future events.
     None,

@@ -14,8 +14,8 @@ thread_local! {
     static OFFERED: RefCell<HandlerSpan> = const { RefCell::new(HandlerSpan::NONE) };
 }
 
-/// An optional tracing span for a message. This wrapper occupies only one word in message queues, and lets
-/// the public types that contain it remain `UnwindSafe`.
+/// An optional tracing span for a message. This wrapper occupies only one word in message queues. It is also
+/// `UnwindSafe`, so public types that contain a span keep that property.
 #[derive(Clone)]
 pub(crate) struct HandlerSpan(Option<Arc<AssertUnwindSafe<Span>>>);
 

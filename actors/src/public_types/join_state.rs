@@ -15,7 +15,8 @@ pub enum JoinState {
     Joining,
     /// The node sees other members. If seeds are configured, the node has also reached at least one of them.
     Joined,
-    /// The node sees no other member, or it sees other members but has not reached any of its own seeds.
+    /// The node has not joined a cluster. Either it sees no other member, or it sees other members but has
+    /// not reached any of its own seeds.
     Alone {
         /// The seeds tried in the most recent join attempt, each with its error. The list is empty if the
         /// node has no seeds other than itself. Such a node is the first node of the cluster.
@@ -39,9 +40,11 @@ pub enum JoinState {
 }
 
 impl JoinState {
-    /// Returns whether the membership state allows the node to serve requests. That is the case if the node
-    /// has joined and is reachable. It is also the case for the first node of a cluster, and for the last
-    /// remaining node.
+    /// Returns whether the membership state allows the node to serve requests. Returns `true` in these cases:
+    ///
+    /// - The node has joined and is reachable.
+    /// - The node is the first node of a cluster.
+    /// - The node is the last remaining node.
     pub fn is_ready(&self) -> bool {
         match self {
             Self::Joined => true,

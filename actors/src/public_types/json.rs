@@ -130,9 +130,10 @@ impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for 
     }
 }
 
-/// A marker that is written before the JSON text in binary formats. It distinguishes the schema of `Json<T>`
-/// from the schema of a `T` that has a single string field. Both types have the same `KIND`, so without the
-/// marker a handler for `T` would receive the JSON text in its string field.
+/// A marker that is written before the JSON text in binary formats.
+///
+/// `Json<T>` and `T` have the same `KIND`. If `T` has a single string field, their schemas would also match
+/// without the marker. A handler for `T` would then receive the JSON text in that field.
 const MARKER: char = 'J';
 
 const FIELDS: &[&str] = &["json_marker", "json_text"];

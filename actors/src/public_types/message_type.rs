@@ -116,7 +116,8 @@ impl MessageType {
     }
 
     /// Checks whether a handler for the type `served` can receive messages of this type. Returns `None` if
-    /// the types are compatible, and otherwise the reason why the receiving node would reject the messages.
+    /// the types are compatible. Otherwise, returns the reason why the receiving node would reject the
+    /// messages.
     ///
     /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
@@ -139,8 +140,8 @@ impl MessageType {
     /// come from an earlier or a later release.
     ///
     /// # Errors
-    /// Returns a description of the first difference between the types that would cause a value to be decoded
-    /// incorrectly. The description names the affected field.
+    /// Fails if a difference between the types would cause a value to be decoded incorrectly. The error
+    /// describes the first such difference, and names the affected field.
     pub fn check_written_as(&self, description: &[u8]) -> Result<(), String> {
         if description == self.description() {
             return Ok(());

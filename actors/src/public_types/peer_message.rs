@@ -88,8 +88,8 @@ impl<M: PeerMessage> Message for FromPeer<M> {
     type Result = M::Result;
 }
 
-/// A message with its sender, like [`FromPeer`], except that the message is delivered even if the sender's
-/// address cannot be verified. `from` is `None` in that case.
+/// A message with its sender, like [`FromPeer`]. Unlike `FromPeer`, this message is delivered even if the
+/// sender's address cannot be verified. `from` is `None` in that case.
 pub(crate) struct MaybeFromPeer<M> {
     pub(crate) from: Option<NodeId>,
     pub(crate) msg: M,
@@ -157,8 +157,9 @@ pub(crate) const fn check<M: PeerMessage>() {
     const { assert!(!M::KIND.is_empty() && M::KIND.len() <= MAX_KIND, "KIND must be 1 to 64 bytes long") };
 }
 
-/// Checks at compile time that the message's `KIND` is short enough for a handler that is registered under a
-/// numeric ID. The limit is lower for such handlers, because the ID is sent as part of the `KIND`.
+/// Checks at compile time that the message's `KIND` is short enough for a numbered handler. Such a handler is
+/// registered under a numeric ID. The ID is sent as part of the `KIND`, so the length limit is lower than
+/// usual.
 pub(crate) const fn check_numbered<M: PeerMessage>() {
     const {
         assert!(
@@ -214,8 +215,8 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Takes this thread's reusable encoding buffer. If the buffer is already in use, because a `Serialize`
-/// implementation is itself sending a message, a new buffer is returned.
+/// Takes this thread's reusable encoding buffer. Returns a new buffer if that buffer is already in use. This
+/// happens if a `Serialize` implementation itself sends a message.
 fn take_buffer() -> Vec<u8> {
     let mut bytes = BUFFER.try_with(Cell::take).unwrap_or_default();
     bytes.clear();

@@ -1,4 +1,4 @@
-//! Finds members that died before this node joined, and that are therefore known only to its peers. Without
+//! Finds members that died before this node joined. Only this node's peers know of those members. Without
 //! this search, a key rotation would silently lock those members out.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +15,15 @@ use crate::runtime::logs;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 use crate::supervisor::lock;
 
-/// Maximum number of peers that are asked which dead members they know of. The oldest peers are chosen,
-/// because they have seen the most members die.
+/// Maximum number of peers to query for their lists of dead members. The oldest peers are chosen, because
+/// they have seen the most deaths.
 const MAX_QUERIED_PEERS: usize = 64;
 
-/// Checks whether any peer knows of a dead member that this node has never seen. `first` is the report of the
-/// rotation's first step. It is returned unchanged if all queried peers respond and none reports such a
-/// member. Otherwise, the query is retried until `deadline`, after which a failure report is returned.
+/// Checks whether any peer knows of a dead member that this node has never seen.
+///
+/// `first` is the report of the rotation's first step. If all queried peers respond and none reports such a
+/// member, returns `first` unchanged. Otherwise, retries the query until `deadline`, and then returns a
+/// failure report.
 pub(super) async fn check(node: &Arc<NodeShared>, first: Rollout, deadline: Instant) -> Rollout {
     let mut done = BTreeSet::new();
     loop {
@@ -47,7 +49,7 @@ pub(super) async fn check(node: &Arc<NodeShared>, first: Rollout, deadline: Inst
 /// The members that did not respond, each with the reason.
 type Unresponsive = BTreeMap<NodeId, String>;
 
-/// The dead members that this node has never seen, each with the member that reported it.
+/// The dead members that this node has never seen. Each entry also names the peer that reported the death.
 type Unknown = BTreeMap<NodeId, (Arc<Member>, NodeId)>;
 
 /// Asks peers for dead members that this node has never seen. A peer that reports no such member is added to
@@ -77,15 +79,14 @@ async fn ask(
     (unresponsive, unknown)
 }
 
-/// Queries peers once for dead members that this node has never seen, so that an operator can call
+/// Queries peers once for dead members that this node has never seen. Afterwards, an operator can call
 /// `force_leave` on such a member.
 pub(crate) async fn ask_once(node: Arc<NodeShared>) {
     ask(&node, &mut BTreeSet::new(), Instant::now() + node.config.tcp_timeout).await;
 }
 
-/// Returns the longest-running peers, oldest first. Peers without a start time sort first. A peer's start
-/// time is unknown if the peer runs an older release, or if its member record has no space for the start
-/// time.
+/// Returns the longest-running peers, oldest first. Peers with an unknown start time sort first. The start
+/// time is unknown if the peer runs an older release, or if the peer's member record has no space for it.
 fn oldest_peers(node: &NodeShared) -> Vec<Arc<Member>> {
     let mut oldest_peers = others(node);
     oldest_peers.retain(|member| member.state.is_present());

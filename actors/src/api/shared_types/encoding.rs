@@ -1,5 +1,5 @@
-//! Encodes the keys and values of shared maps. Also checks that a key always encodes to the same bytes, and
-//! that a value can be decoded again.
+//! Encodes the keys and values of shared maps. This module also performs two checks: a key must always encode
+//! to the same bytes, and a value must be decodable.
 
 use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::schema::{Scalar, Shape};
@@ -12,9 +12,9 @@ use crate::replicator::Replica;
 use crate::runtime::{LogLine, Subject, log};
 use crate::supervisor::catch;
 
-/// The number of times that a map key is decoded and re-encoded to test whether its encoding is
-/// deterministic. Each `HashMap` iterates in a different order, so a few round trips are very likely to
-/// reveal a key that contains a `HashMap`.
+/// The number of times that a map key is decoded and re-encoded. These round trips test whether the key's
+/// encoding is deterministic. Each `HashMap` iterates in a different order, so a few round trips are very
+/// likely to detect a `HashMap` inside a key.
 const ROUND_TRIPS: usize = 4;
 
 /// A type that can be a key or a value of a [`SharedMap`](crate::SharedMap). It is implemented for every
@@ -35,8 +35,8 @@ pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendEr
 /// because any of them could be nested too deeply. For other types, only a sample of the values is checked.
 pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
     let bytes = encode(value)?;
-    // Check `(T,)` rather than `T`. If `T` is also a message type, its first check must be left to the send
-    // path, which registers the type for links.
+    // Check `(T,)` rather than `T`, because `T` may also be a message type. The send path registers a message
+    // type for links on its first check, so that check must not happen here.
     readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
     if is_recursive
         && matches!(catch(|| native::diagnose::<T>(&bytes)), Ok(Err(why)) if why.contains("nested too deep"))
@@ -66,8 +66,8 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
     decoded
 }
 
-/// Returns whether a type may be recursive. Schema inference cannot follow recursive types, so any type whose
-/// `Shape` has an unknown part is assumed to be recursive.
+/// Returns whether a type may be recursive. Schema inference cannot follow recursive types. So if a type's
+/// `Shape` has an unknown part, the type is assumed to be recursive.
 pub(super) fn may_be_recursive(shape: &Shape) -> bool {
     has_part(shape, &|part| *part == Shape::Unknown)
 }

@@ -61,8 +61,8 @@ impl<K, V> SharedMap<K, V> {
 impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Returns the value of a key. Expired entries are never returned.
     ///
-    /// If this node cannot decode the value, for example because it is an enum variant added in a newer
-    /// release, the failure is logged and `None` is returned. [`to_vec`](Self::to_vec) also omits such an
+    /// If this node cannot decode the value, it logs the failure and returns `None`. That can happen if the
+    /// value is an enum variant that a newer release added. [`to_vec`](Self::to_vec) also omits such an
     /// entry, but `len` and `contains_key` include it.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
         let key = encode(key).ok()?;

@@ -30,7 +30,8 @@ impl Watcher {
         }
     }
 
-    /// Waits until an entry has been written, has been removed or has expired since the last call.
+    /// Waits for a change to the shared value since the last call. A change is the write, removal or expiry
+    /// of an entry.
     ///
     /// Several changes may be coalesced into one notification. Writes that change nothing are not reported.
     /// This method is cancel safe.

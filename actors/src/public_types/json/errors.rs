@@ -7,8 +7,8 @@ use serde_json::Error;
 
 const DECODING: &str = "cannot decode JSON as ";
 
-/// Prefixes of serde error messages that are safe to log, because the messages contain only names from the
-/// target type and no input values.
+/// Prefixes of the serde error messages that are safe to log. These messages contain only names from the
+/// target type, and no input values.
 const WITHOUT_VALUES: [&str; 6] = [
     "missing field `",
     "duplicate field `",
