@@ -99,8 +99,8 @@ impl Wire {
     }
 
     /// Decodes the next member entry of a push/pull state. Returns the member and the number of bytes
-    /// consumed. The member is `None` if the entry is well-formed but holds values that this library cannot
-    /// represent.
+    /// consumed. A well-formed entry may hold values that this library cannot represent. In that case, the
+    /// member is `None`.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the entry is malformed.
@@ -123,8 +123,8 @@ impl Wire {
 
     /// Converts a node's new tags and metadata to the values that peers will see in this wire format.
     ///
-    /// If the format has no separate field for [tags](Self::has_tags), tags are stored in the metadata, so
-    /// setting either one replaces both.
+    /// If the format has no separate field for [tags](Self::has_tags), the tags are stored in the metadata.
+    /// Setting the tags then replaces the metadata, and vice versa.
     pub fn own_words(self, tags: Option<Tags>, meta: Option<Bytes>) -> (Option<Tags>, Option<Bytes>) {
         match (self, tags, meta) {
             (Self::HashiCorp, tags, Some(meta)) if !meta.is_empty() || tags.is_none() => {
@@ -146,20 +146,21 @@ impl Wire {
         }
     }
 
-    /// Returns whether a member that advertises the protocol versions `versions` answers pings over streams.
-    /// HashiCorp's memberlist supports this in protocol version 3 and later.
+    /// Returns whether a member answers pings over streams. `versions` holds the protocol versions that the
+    /// member advertises. HashiCorp's memberlist supports these pings in protocol version 3 and later.
     pub fn pings_streams(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 3
     }
 
-    /// Returns whether a member that advertises the protocol versions `versions` sends a nack when an
-    /// indirect probe fails. HashiCorp's memberlist supports this in protocol version 4 and later.
+    /// Returns whether a member sends a nack when an indirect probe fails. `versions` holds the protocol
+    /// versions that the member advertises. HashiCorp's memberlist supports nacks in protocol version 4 and
+    /// later.
     pub fn sends_nacks(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 4
     }
 
-    /// Returns whether a member supports version 2 of the native protocol, which adds relayed broadcasts and
-    /// flow control per message kind.
+    /// Returns whether a member supports version 2 of the native protocol. Version 2 adds two features:
+    /// relayed broadcasts, and separate flow control for each message kind.
     pub fn has_version_2(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 2
     }
@@ -171,15 +172,17 @@ impl Wire {
         self == Self::Native && versions.protocol.max >= 3
     }
 
-    /// Returns whether a member supports version 4 of the native protocol, which adds
-    /// [fingerprints](tagged_kind) in datagrams and broadcasts, schemas in uploads and shared states, and
-    /// [trace contexts](link::TraceFrame) on links.
+    /// Returns whether a member supports version 4 of the native protocol. Version 4 adds:
+    ///
+    /// - [Fingerprints](tagged_kind) in datagrams and broadcasts.
+    /// - Schemas in uploads and shared states.
+    /// - [Trace contexts](link::TraceFrame) on links.
     pub fn has_version_4(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 4
     }
 
-    /// Creates the ID of a starting node, with a random [instance ID](Self::has_instances) if the format
-    /// supports instances.
+    /// Creates the ID of a starting node. If the format supports instances, the ID includes a random
+    /// [instance ID](Self::has_instances).
     pub fn identify(self, name: impl Into<Name>, rng: &mut impl Rng) -> NodeId {
         match self {
             Self::Native => NodeId::drawn(name, rng),

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! An attempt normally starts with a ping, which is cheap if packets are being dropped. Every fourth attempt
-//! uses a stream instead, for networks that block UDP. The responder must be the missing member, because its
-//! address may have been reassigned to another cluster. While a seed is missing, another one in four attempts
-//! goes to that seed, and expects the node described by its [`SeedIdentity`].
+//! uses a stream instead, for networks that block UDP. The missing member's address may have been reassigned
+//! to another cluster, so the responder must be that member. While a seed is missing, another quarter of the
+//! attempts go to that seed. The seed's [`SeedIdentity`] determines which node is expected there.
 //!
 //! When a partition heals, many nodes notice at the same time. Each node therefore waits for a random delay
 //! before its push/pull. Usually another node is faster and gossip spreads the result, so the number of
@@ -38,8 +38,7 @@ old_names!(sync::reconnect);
 const NODES_PER_TARGET: usize = 20;
 
 /// Number of reconnection attempts in one cycle. One attempt in each cycle opens a stream instead of sending
-/// a ping. Another attempt in each cycle contacts a seed address at which no live member is known, if there
-/// is such an address.
+/// a ping. If a seed address has no known live member, another attempt in each cycle contacts that address.
 const ATTEMPT_CYCLE: u32 = 4;
 
 /// Maximum number of recently failed members that get priority for reconnection attempts. They are contacted
@@ -84,8 +83,8 @@ pub struct ReconnectAttempt {
 }
 
 impl ReconnectAttempt {
-    /// Returns `true` if this reconnection attempt can be cancelled. That is the case if its target is not
-    /// missing from the cluster any more, or if the local node has left.
+    /// Returns `true` if this reconnection attempt can be cancelled. That is the case once the target has
+    /// stopped being missing from the cluster. It is also the case once the local node has left.
     pub fn is_over(&self, view: &View) -> bool {
         let back = match &self.whom {
             ReconnectTarget::Member(name) => {
@@ -155,8 +154,9 @@ impl Reconnect {
         self.schedule(now, rng);
     }
 
-    /// Returns the reconnection attempt to make now, or `None` if no attempt is due or no member or seed is
-    /// missing. `seeds` supplies the known seeds.
+    /// Returns the reconnection attempt to make now. `seeds` supplies the known seeds.
+    ///
+    /// Returns `None` if no attempt is due yet. Also returns `None` if all members and seeds are present.
     pub fn on_time(
         &mut self,
         view: &View,

@@ -19,7 +19,7 @@ macro_rules! debug_as_display {
     )+};
 }
 
-/// Writes an error's message followed by the messages of its causes, skipping any cause whose message has
+/// Writes an error's message followed by the messages of its causes. A cause is skipped if its message has
 /// already been written.
 pub fn write_with_causes(error: &dyn Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = error.to_string();

@@ -145,13 +145,13 @@ impl<const N: usize> LogRateLimit<N> {
         self.windows.get(&kind).map_or(0, |window| window.left_out)
     }
 
-    /// Returns the earliest time at which [`LogRateLimit::left_out`] will have suppressed lines to report, or
-    /// `None` if there are no such lines.
+    /// Returns the earliest time at which [`LogRateLimit::left_out`] will have suppressed lines to report.
+    /// Returns `None` if there are no such lines.
     pub fn due(&self) -> Option<Instant> {
         self.windows.values().filter(|window| window.left_out > 0).filter_map(|window| window.until).min()
     }
 
-    /// Finds a log category whose rate-limiting interval has ended with suppressed lines. Returns the
+    /// Finds a log category that has suppressed lines and whose rate-limiting interval has ended. Returns the
     /// category and the number of suppressed lines, so that a summary can be logged.
     ///
     /// The summary is treated as the first line of a new interval, so a continuing flood is reported once per
@@ -162,9 +162,11 @@ impl<const N: usize> LogRateLimit<N> {
         Some((kind, self.say(kind, 0, now)?))
     }
 
-    /// Returns a log category that has unreported suppressed lines, together with the number of those lines,
-    /// and resets that count. Does not wait for the rate-limiting interval to end. Used for the final report
-    /// at shutdown.
+    /// Finds a log category that has unreported suppressed lines. Returns the category and the number of
+    /// those lines, and resets that count.
+    ///
+    /// This method does not wait for the rate-limiting interval to end. It is used for the final report at
+    /// shutdown.
     #[doc(alias = "flush")]
     pub fn last_words(&mut self) -> Option<(usize, u64)> {
         let (kind, window) = self.windows.iter_mut().find(|(_, window)| window.left_out > 0)?;

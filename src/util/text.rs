@@ -9,8 +9,8 @@ pub const NAME: usize = 64;
 /// Maximum number of list items displayed.
 const MAX_ITEMS: usize = 5;
 
-/// Displays an untrusted string in escaped form, truncated to the given number of characters, so that the
-/// string cannot garble a terminal or forge a log line.
+/// Displays an untrusted string safely. The string is escaped and truncated to the given number of
+/// characters, so that it cannot garble a terminal or forge a log line.
 #[derive(Clone, Copy, Debug)]
 pub struct Shown<'a>(pub &'a str, pub usize);
 

@@ -78,8 +78,8 @@ impl<K: Ord + Clone> TimerQueue<K> {
         Some(key)
     }
 
-    /// Frees the queue's memory if the queue is empty. This matters because an emptied `BTreeMap` keeps an
-    /// allocation for 11 entries, and most queues are empty in an idle cluster.
+    /// Frees the queue's memory if the queue is empty. An emptied `BTreeMap` would otherwise keep an
+    /// allocation for 11 entries. That memory adds up, because most queues are empty in an idle cluster.
     fn shrink(&mut self) {
         if self.is_empty() {
             *self = Self::default();

@@ -23,8 +23,9 @@ pub const SAME: u8 = 255;
 /// Size of a part's header, in bytes.
 const HEADER_LEN: usize = 3;
 
-/// Maximum size of a bundle whose payloads are all returned as slices of the bundle's buffer, in bytes. In a
-/// larger bundle, small payloads are copied, so that they do not keep the whole buffer alive.
+/// The size limit for sharing a bundle's buffer, in bytes. Up to this bundle size, all payloads are returned
+/// as slices of the buffer. In a larger bundle, small payloads are copied, so that they do not keep the whole
+/// buffer alive.
 const MAX_SHARED_LEN: usize = 4096;
 
 /// Returns the encoded size of one message in a bundle, given the lengths of its kind and payload.

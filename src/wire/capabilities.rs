@@ -48,8 +48,10 @@ macro_rules! capabilities {
 // Columns: native, HashiCorp.
 capabilities! {
     /// Returns whether this format identifies each start of a node as a distinct instance, with a random ID
-    /// and a start time. If not, a node is identified only by its name, so a message about the node may date
-    /// from before a restart.
+    /// and a start time.
+    ///
+    /// Without instances, a node is identified only by its name. A message about the node may then date from
+    /// before a restart.
     has_instances: true false
     /// Returns whether suspect and dead messages include the evidence for the suspicion.
     has_evidence: true false
@@ -61,8 +63,8 @@ capabilities! {
     /// Returns whether a push/pull carries multiple application states, identified by key. Otherwise it
     /// carries a single state.
     has_keyed_states: true false
-    /// Returns whether a joining node can inspect the contacted peer's push/pull response before it commits
-    /// to joining the cluster.
+    /// Returns whether a joining node can inspect the peer's push/pull response first, and then decide
+    /// whether to join the cluster.
     has_tentative_joins: true false
     /// Returns whether messages between two nodes use links, which order and acknowledge them. Otherwise each
     /// message opens its own connection.
@@ -79,26 +81,26 @@ capabilities! {
     has_random_nonces: false true
     /// Returns whether an undecodable message is skipped. Otherwise the rest of its packet is dropped too.
     skips_bad_messages: false true
-    /// Returns whether a node that is still starting may answer a push/pull with a member list that does not
-    /// include the node itself.
+    /// Returns whether a node may omit itself from the member list in its push/pull response while it is
+    /// still starting.
     answers_while_starting: false true
-    /// Returns whether addresses must keep their original encoding (4 or 16 bytes), because nodes compare
-    /// them byte by byte.
+    /// Returns whether addresses must keep their original encoding (4 or 16 bytes). This is necessary if
+    /// nodes compare addresses byte by byte.
     keeps_address_form: false true
     /// Returns whether an address may omit its port, in which case the receiver uses its own port.
     has_default_port: false true
     /// Returns whether nodes forget a dead member after `gossip_to_the_dead_time`. If so, a later message
     /// about that member is treated as if the member had never been seen.
     forgets_the_dead_early: false true
-    /// Returns whether a whole push/pull state is rejected if any member in it has incompatible versions,
+    /// Returns whether one member with incompatible versions causes a whole push/pull state to be rejected,
     /// even if that member is dead.
     checks_versions_of_the_dead: false true
 }
 
 impl Wire {
-    /// Returns the range of protocol versions that this wire format supports, together with the version that
-    /// the node uses. With the HashiCorp format, the node uses version `chosen`. The native format ignores
-    /// `chosen`.
+    /// Returns the range of protocol versions that this wire format supports. The result also includes the
+    /// version that the node uses. With the HashiCorp format, the node uses version `chosen`. The native
+    /// format ignores `chosen`.
     pub fn protocol_versions(self, chosen: u8) -> VersionRange {
         match self {
             Self::Native => Versions::CURRENT.protocol,

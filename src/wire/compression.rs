@@ -29,8 +29,10 @@ const STORED: u32 = 1 << 31;
 /// Maximum size of a compressed block, in bytes.
 const MAX_PACKED: usize = BLOCK + BLOCK / 128 + 64;
 
-/// Compresses `body` and appends the result to `out`, provided that compression saves more than a sixteenth
-/// of the size. Returns `true` if so. Otherwise leaves `out` unchanged and returns `false`.
+/// Compresses `body` and appends the result to `out`. Returns `true` on success.
+///
+/// If compression does not save more than a sixteenth of the size, leaves `out` unchanged and returns
+/// `false`.
 pub fn pack(body: &[u8], out: &mut Vec<u8>) -> bool {
     let Ok(len) = u16::try_from(body.len()) else { return false };
     let start = out.len();

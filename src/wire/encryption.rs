@@ -11,15 +11,15 @@
 //! the sender's counter, so no two packets in a cluster share both key and nonce.
 //!
 //! The associated data covers everything before the body, plus the receiver's instance ID. A packet therefore
-//! fails authentication at any other node, and at the same node after a restart. A [`ReplayWindow`] rejects
-//! the remaining replays. An attacker can still delay a packet until the sender has encrypted [`WINDOW`]
-//! further packets.
+//! fails authentication at any other node. It also fails at the intended receiver once that node has
+//! restarted. A [`ReplayWindow`] rejects the remaining replays. An attacker can still delay a packet until
+//! the sender has encrypted [`WINDOW`] further packets.
 //!
 //! # Streams
 //!
-//! The stream key is derived from the cluster label and from the instance IDs and counters of both ends, so a
-//! recorded stream cannot be replayed or used with another label. A stream is split into records. The nonce
-//! is the record's sequence number in its direction.
+//! The derivation of a stream key includes the cluster label. It also includes the instance ID and counter of
+//! each end. A recorded stream therefore cannot be replayed or used with another label. A stream is split
+//! into records. Each direction numbers its records separately, and a record's number is its nonce.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ pub const TAG: usize = 16;
 /// Maximum plaintext size of a stream record, in bytes.
 pub const MAX_RECORD: usize = 16 * 1024;
 
-/// Maximum number of replay windows that are kept for senders that are not cluster members.
+/// Maximum number of replay windows for senders outside the cluster.
 const MAX_UNKNOWN_SENDERS: usize = 1024;
 
 /// An initialized AES-GCM cipher.
@@ -131,8 +131,8 @@ struct Sender {
     last_used: u64,
 }
 
-/// The authenticated sender of a decrypted packet, and whether the packet was addressed to this node
-/// specifically.
+/// The result of authenticating a packet. It identifies the sender, and indicates whether the packet was
+/// addressed specifically to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketOrigin {
     /// The instance ID of the sender.
@@ -145,12 +145,12 @@ pub struct PacketOrigin {
 /// A node's packet encryption state, with a replay window for each sender.
 pub struct Encryption {
     roots: Vec<DerivationKey>,
-    /// This node's instance ID and the cipher for its outgoing packets, derived from the primary key.
+    /// This node's instance ID and the cipher for its outgoing packets. The cipher's key is derived from the
+    /// primary key.
     own: Option<(u64, Cipher)>,
     counter: u64,
     senders: BTreeMap<u64, Sender>,
-    /// The number of entries in `senders` that belonged to cluster members when replay windows were last
-    /// evicted.
+    /// The number of cluster members in `senders`, as counted at the last eviction of replay windows.
     member_senders: usize,
     opened: u64,
 }
@@ -297,8 +297,8 @@ impl Encryption {
         opens().unwrap_or_default()
     }
 
-    /// Evicts the least recently used replay windows of senders that are not cluster members, once there are
-    /// too many such windows.
+    /// Limits the number of replay windows for senders outside the cluster. If there are too many, evicts the
+    /// least recently used windows.
     fn evict_unknown_senders(&mut self, runs: impl FnOnce(&mut dyn FnMut(u64))) {
         if self.senders.len() < self.member_senders + MAX_UNKNOWN_SENDERS {
             return;
@@ -342,8 +342,7 @@ impl Encryption {
     }
 }
 
-/// The value that one end of a stream contributes to the derivation of the stream's key. No share is used
-/// twice.
+/// One end's input to the derivation of a stream's key. No share is used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyShare {
     /// The instance ID of the node that contributes this share.

@@ -31,8 +31,8 @@ reasons! {
         Replayed "replayed": "replayed, or older than the replay window",
         /// The packet was sent by this node.
         Reflected "reflected": "sent by this node",
-        /// The message is valid only in a packet that is encrypted for one specific receiver, but it arrived
-        /// in a packet that any node with the key can decrypt.
+        /// The message arrived in a packet that any node with the key can decrypt. This kind of message is
+        /// valid only in a packet that is encrypted for one specific receiver.
         Unaddressed "unaddressed": "member-only message in a packet not addressed to this node",
         /// The checksum does not match, so the packet is corrupt.
         Checksum "checksum": "checksum mismatch",

@@ -16,8 +16,8 @@ use super::message::MAX_KIND;
 /// The delimiter around a handler number. No application `KIND` starts with this character.
 const DELIMITER: char = '\x1f';
 
-/// Maximum length of the `KIND` in a name that includes a handler number, in bytes. This leaves space for the
-/// number's 16 digits and two delimiters.
+/// Maximum length of a `KIND` that is combined with a handler number, in bytes. This leaves space in the name
+/// for the number's 16 digits and two delimiters.
 pub const MAX_NUMBERED_KIND: usize = MAX_KIND - 18;
 
 /// A buffer for an encoded handler name.

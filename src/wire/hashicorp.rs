@@ -103,8 +103,10 @@ fn record<T>(alive: &Alive, then: impl FnOnce(MemberRecord<'_>) -> T) -> T {
     })
 }
 
-/// Converts a HashiCorp member record to an alive message. The metadata is kept byte for byte, even if it
-/// encodes tags, because the member compares gossiped metadata with its own metadata byte by byte.
+/// Converts a HashiCorp member record to an alive message.
+///
+/// A member compares its own metadata byte by byte with the metadata that peers gossip about it. The
+/// conversion therefore keeps the metadata unchanged, even if the metadata encodes tags.
 fn alive(record: &MemberRecord<'_>) -> Result<Alive, WireError> {
     let meta = record.meta.unwrap_or_default();
     if meta.len() > MAX_META {

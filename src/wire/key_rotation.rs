@@ -1,5 +1,5 @@
-//! Key rotation messages: commands that change a peer's keys, label or encryption mode, and the status that
-//! the peer returns. Both are sent only over encrypted streams.
+//! Key rotation messages. A command changes a peer's keys, label or encryption mode, and the peer replies
+//! with its status. Both messages are sent only over encrypted streams.
 //!
 //! ```text
 //! request:  length (command)     response:  length (status)
@@ -16,8 +16,8 @@ pub const MAX_ORDER: usize = 2048;
 /// Maximum size of an encoded status, in bytes. This is enough for a status with 16 keys and 17 labels.
 pub const MAX_STANDING: usize = 8192;
 
-/// A command that tells one node to apply one step of a change to its encryption keys, cluster label or
-/// encryption mode.
+/// A command that makes one node perform one step of a rotation. A rotation changes the encryption keys, the
+/// cluster label or the encryption mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RotationCommand {
     /// Report the status without changing anything.
@@ -26,7 +26,8 @@ pub enum RotationCommand {
     Install(Key),
     /// Make the key with this ID the primary key.
     Use(KeyId),
-    /// Remove all encryption keys except the key with this ID, which must be the primary key.
+    /// Remove all other encryption keys and keep only the key with this ID. That key must be the primary
+    /// key.
     Keep(KeyId),
     /// Accept incoming traffic with this cluster label, in addition to the labels already accepted.
     Hear(String),
@@ -67,8 +68,8 @@ pub struct AddressedCommand {
     pub order: RotationCommand,
 }
 
-/// A node's encryption keys, cluster labels and encryption mode, as reported after the node has handled a
-/// rotation command.
+/// The status that a node reports after handling a rotation command. It lists the node's encryption keys,
+/// cluster labels and encryption mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationStatus {
     /// The reporting node.

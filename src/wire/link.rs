@@ -212,8 +212,8 @@ impl<'a> FlowControl<'a> {
 pub enum TypeFrame<'a> {
     /// Announces the schema of the messages that the sender will send to the named handler from now on.
     Sent(&'a str, &'a [u8]),
-    /// Reports the schema of the message type that the named handler accepts. The receiver sends this frame
-    /// if the handler's schema differs from the schema that the sender announced.
+    /// Reports the schema that the named handler expects for its messages. The receiver sends this frame if
+    /// the sender has announced a different schema.
     Served(&'a str, &'a [u8]),
 }
 

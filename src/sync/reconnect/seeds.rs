@@ -1,5 +1,6 @@
-//! Seeds: the addresses that a node has joined through or was configured to join. Each seed has an expected
-//! identity, because its address may have been reassigned to another cluster.
+//! Seeds: the addresses that a node has used to join a cluster, and the addresses configured for that
+//! purpose. A seed's address may have been reassigned to another cluster, so each seed has an expected
+//! identity.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,9 +16,9 @@ pub const MAX_SEEDS: usize = 64;
 pub enum SeedIdentity {
     /// Any node is accepted, because the address was configured explicitly.
     Anybody,
-    /// The seed address came from a DNS host or service name. Any node at the address is accepted, as long as
-    /// the most recent lookup of the name returned that address. The second field is the default port, for
-    /// DNS records that do not specify one.
+    /// The seed address came from a DNS host name or service name. Any node at the address is accepted, but
+    /// only while the name's most recent lookup includes the address. The second field is the default port,
+    /// for DNS records that do not specify one.
     Host(Name, u16),
     /// The named member had this address before the local node restarted. Only that member, or another member
     /// of the same cluster, is accepted.
@@ -73,10 +74,12 @@ impl Seeds {
         self.0.iter().find(|(known, _)| *known == addr).map(|(_, meant)| meant)
     }
 
-    /// Returns the seed addresses that this node should try to reconnect to. An address is included if no
-    /// member is known at it, or if the member at it is dead. The address of a member that has left is
-    /// excluded, because that member rejoins on its own. An address that was recorded for a specific member
-    /// is excluded while that member is in the member table.
+    /// Returns the seed addresses that this node should try to reconnect to. An address is included if it has
+    /// no known member, or only a dead member. There are two exceptions:
+    ///
+    /// - The address of a member that has left is excluded, because that member rejoins on its own.
+    /// - An address that was recorded for a specific member is excluded while that member is in the member
+    ///   table.
     ///
     /// `cached` holds the members that were previously found at seed addresses. Checking them first usually
     /// avoids a scan of the member table.

@@ -1,5 +1,5 @@
-//! Encryption in the HashiCorp format: AES-GCM with the cluster key itself and a unique nonce per message.
-//! The cluster label is authenticated as associated data.
+//! Encryption in the HashiCorp format. Messages are encrypted with AES-GCM, directly under the cluster key.
+//! Each message has a unique nonce. The cluster label is authenticated as associated data.
 //!
 //! ```text
 //! version (1)  nonce (12)  encrypted bytes  tag (16)

@@ -59,8 +59,8 @@ pub fn checked(bytes: &[u8]) -> Result<&[u8], WireError> {
     if u32::from_be_bytes(*checksum) == crc32fast::hash(rest) { Ok(rest) } else { Err(WireError::Checksum) }
 }
 
-/// Appends a single message unchanged, or several messages as a compound message. Returns `None` if there are
-/// no messages or more than 255.
+/// Appends `messages` to `out`. A single message is appended unchanged. Several messages are wrapped in a
+/// compound message. Returns `None` if `messages` is empty or has more than 255 elements.
 pub fn put_compound(messages: &[&[u8]], out: &mut Vec<u8>) -> Option<()> {
     match messages {
         [] => return None,

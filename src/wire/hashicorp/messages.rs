@@ -111,8 +111,8 @@ pub enum RawMessage<'a> {
         #[serde(serialize_with = "shown")]
         payload: Option<&'a [u8]>,
     },
-    /// A report that the target of an indirect ping has not answered yet, sent by the member that was asked
-    /// to ping it.
+    /// A report that the target of an indirect ping has not answered yet. The member that was asked to ping
+    /// the target sends this report.
     Nack {
         /// The sequence number of the indirect ping.
         seq: u32,
@@ -128,7 +128,8 @@ pub enum RawMessage<'a> {
     },
     /// An announcement that a member is alive.
     Alive(MemberRecord<'a>),
-    /// A report that a member is dead, or that it has left if `from` equals `node`.
+    /// A report that a member is dead. If `from` equals `node`, the message instead means that the member has
+    /// left.
     Dead {
         /// The member's name.
         node: &'a str,

@@ -123,8 +123,8 @@ pub(super) fn boolean(rest: &mut &[u8]) -> Result<bool, WireError> {
     }
 }
 
-/// Reads the header of a MessagePack value, which is a type marker and possibly a length. Returns the number
-/// of nested values and the number of payload bytes that follow the header.
+/// Reads the header of a MessagePack value, which is a type marker and possibly a length. Returns two counts:
+/// the nested values in this value, and the payload bytes after the header.
 fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
     Ok(match marker(rest)? {
         Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::True | Marker::False => (0, 0),
@@ -155,8 +155,8 @@ fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
     })
 }
 
-/// An incremental scanner that finds where MessagePack values end while their bytes are still arriving. Each
-/// byte is scanned only once.
+/// An incremental scanner that finds where MessagePack values end. It can run while the input is still
+/// arriving, and scans each byte only once.
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
     /// The byte offset in the input up to which values have been scanned.

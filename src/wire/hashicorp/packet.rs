@@ -18,8 +18,8 @@ old_names!(wire::hashicorp::packet);
 const ENCRYPTED_HEADER_LEN: usize = 5;
 
 /// Maximum payload size that HashiCorp's memberlist accepts on a stream, in bytes. The limit applies to
-/// application messages, to application states, and to encrypted messages including their encryption
-/// overhead.
+/// application messages, application states and encrypted messages. For an encrypted message, the size
+/// includes the encryption overhead.
 pub const MAX_TAKEN: usize = 20 << 20;
 
 /// Size of the header of a large application message, in bytes. The header consists of the kind byte and a
@@ -117,8 +117,9 @@ impl HashiCorpCodec {
     /// Decodes a packet and writes its content to `body`: first a message count, then the messages. Returns
     /// whether the packet was encrypted.
     ///
-    /// If the packet has malformed data after some complete messages, those messages are kept. A trailing
-    /// byte is then appended to `body`, so that parsing `body` yields those messages followed by an error.
+    /// If the packet has malformed data after some complete messages, those messages are kept. This method
+    /// then appends an extra byte to `body`. A parser of `body` therefore sees the complete messages first,
+    /// and then an error.
     ///
     /// # Errors
     /// Returns the reason if the whole packet must be dropped.

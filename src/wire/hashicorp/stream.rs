@@ -37,8 +37,8 @@ pub enum Arrived {
 }
 
 impl Extent {
-    /// Scans `bytes`, which must hold everything received so far. Returns the message's length if the message
-    /// is complete, and otherwise the minimum number of bytes that are still missing.
+    /// Scans `bytes`, which must hold everything received so far. If the message is complete, returns its
+    /// length. Otherwise returns the minimum number of bytes that are still missing.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the message is malformed.

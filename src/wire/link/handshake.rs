@@ -87,9 +87,9 @@ pub struct Hello {
     /// The sequence number of this connection within the link, starting at 1. A connection with a higher
     /// sequence number replaces an earlier connection.
     pub connection: u64,
-    /// The sequence number of the last connection of this kind that the receiver accepted for this link, or 0
-    /// if there was none. If the receiver has no record of that connection, the receiver has lost its state
-    /// for the link.
+    /// The sequence number of the last accepted connection, or 0 if the receiver has accepted none. Only
+    /// connections of the same kind and the same link are considered. If the receiver has no record of that
+    /// connection, the receiver has lost its state for the link.
     pub welcomed: u64,
     /// The range of unacknowledged messages in each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<SentRange>,
