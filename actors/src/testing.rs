@@ -1,5 +1,8 @@
-//! Tools for tests. This module provides a test cluster that simulates deploys in virtual time, and an
-//! in-memory network. It also supports network faults, injected panics and event traces.
+//! Tools for tests. This module provides:
+//!
+//! - a test cluster that simulates deploys in virtual time;
+//! - an in-memory network;
+//! - network faults, injected panics and event traces.
 
 mod cluster;
 

@@ -121,8 +121,8 @@ impl Admin {
     }
 }
 
-/// Middleware that passes a request to its route if the client is authorized and the concurrency limit has
-/// not been reached.
+/// Middleware that guards the admin routes. It passes a request on only if the client is authorized and the
+/// concurrency limit allows another request.
 async fn check(
     admin: Arc<AdminState>,
     access: Access,

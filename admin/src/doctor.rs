@@ -52,11 +52,11 @@ use self::finding::{Finding, Kind, finding, list_names};
 /// `doctor` reports a member whose clock differs from this node's clock by more than this amount.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// Maximum number of peers whose full membership view is fetched for a detailed comparison. A view is fetched
-/// only if it differs from this node's view.
+/// Maximum number of peers whose full membership view `doctor` fetches for a detailed comparison. It fetches
+/// only views that differ from this node's view.
 const MAX_COMPARED_VIEWS: usize = 5;
 
-/// Returns the findings for the whole cluster, most severe first, with one finding per cause.
+/// Returns the findings for the whole cluster, most severe first. Each cause produces one finding.
 pub(crate) async fn all(admin: &AdminState) -> Vec<Value> {
     let reports = reports::all(admin).await;
     let (view, mut found) = (admin.node.view(), Vec::new());
@@ -106,8 +106,8 @@ fn silent(reports: &Reports) -> Option<Finding> {
         .then(|| finding(Kind::Silent, format!("no report received from {}", list_names(&names))))
 }
 
-/// Compares each member's encryption keys, cluster label and clock with those of this node, and adds a
-/// finding for each difference.
+/// Compares each member with this node, and adds a finding for each difference. The comparison covers
+/// encryption keys, the cluster label and the clock.
 fn compare(known: &BTreeMap<&String, &Report>, mine: &Report, found: &mut Vec<(String, Finding)>) {
     for (name, report) in known {
         let mut add = |about, text: String| found.push(((*name).clone(), finding(about, text)));

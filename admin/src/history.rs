@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Maximum number of events kept. This is enough to record 1,000 members being lost in a partition and then
-/// rejoining.
+/// Maximum number of events that the history keeps. This is enough for a partition in which 1,000 members are
+/// lost and later rejoin.
 const MAX_EVENTS: usize = 2500;
 
 /// A recorded membership event, in which a member joined, left or was declared dead.
@@ -98,8 +98,9 @@ pub(crate) fn record(node: &Cluster) -> Result<watch::Receiver<History>, Stopped
     Ok(history)
 }
 
-/// Returns the past joins, leaves and deaths within the last `span`, up to revision `rev` of the membership
-/// view. Waits until the history has caught up with that revision.
+/// Returns the joins, leaves and deaths that happened within the last `span`. Events after revision `rev` of
+/// the membership view are omitted. The function first waits until the history has caught up with that
+/// revision.
 pub(crate) async fn before(mut history: watch::Receiver<History>, rev: u64, span: Duration) -> Value {
     // This fails only if the node has stopped, in which case no more events will arrive.
     let _ = history.wait_for(|history| history.rev >= rev).await;

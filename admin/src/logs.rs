@@ -72,9 +72,10 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the log filter for the level that a reader requested. At `debug` and `trace` level, only this
-/// library's lines are recorded, because the web server would otherwise log every line that it sends to a
-/// reader.
+/// Returns the log filter for the level that a reader requested.
+///
+/// At `debug` and `trace` level, the filter admits only this library's lines. Without this restriction, the
+/// web server would write a new log line for every line that it sends to a reader.
 fn targets(level: LevelFilter) -> Targets {
     let own = level.max(LevelFilter::INFO);
     Targets::new()

@@ -23,7 +23,8 @@ impl Refused {
         Self(StatusCode::NOT_FOUND, format!("no member named {name:?}"))
     }
 
-    /// Returns a 409 error for a request that the state of the node or cluster does not allow.
+    /// Returns a 409 error. It means that the request is not allowed in the current state of the node or
+    /// cluster.
     pub(crate) fn conflict(why: impl fmt::Display) -> Self {
         Self(StatusCode::CONFLICT, why.to_string())
     }

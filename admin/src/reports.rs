@@ -26,8 +26,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// peers act as relays.
 const MAX_DIRECT: usize = 50;
 
-/// Maximum number of members that are tried, one after another, as the relay that collects the reports of a
-/// group of nodes. If every relay fails, each node in the group is queried directly.
+/// Maximum number of relays that are tried for one group of nodes. A relay is a member that collects the
+/// group's reports. Relays are tried one after another. If all of them fail, each node in the group is
+/// queried directly.
 const MAX_RELAY_ATTEMPTS: usize = 2;
 
 /// Maximum number of differences listed when two views are compared.
@@ -48,8 +49,8 @@ struct AskReports {
     of: Vec<String>,
 }
 
-/// Asks a node for the membership state (such as alive or dead) of one member, or of all members, according
-/// to that node's view.
+/// Asks a node for membership states, such as alive or dead. The node answers from its own view. `of` selects
+/// one member, and `None` selects all members.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
@@ -259,8 +260,8 @@ async fn ask_directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
         .await
 }
 
-/// Collects the reports of a group of nodes by using one of those nodes as a relay. If no relay responds, for
-/// example because the nodes run an older version, each node is queried directly.
+/// Collects the reports of a group of nodes. One node of the group acts as a relay. Relays may not respond,
+/// for example if they run an older version. If no relay responds, this function queries each node directly.
 async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
     let names = || group.iter().map(|id| id.name().to_owned());
     let (asked, view) = (AskReports { of: names().collect() }, admin.node.view());

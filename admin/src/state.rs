@@ -14,8 +14,8 @@ pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     pub(crate) exporter: Exporter,
     pub(crate) history: watch::Receiver<History>,
-    /// Two semaphores that limit the number of concurrent event streams. The second is reserved for trusted
-    /// Unix socket connections, and the first is for all other clients.
+    /// Two semaphores that limit the number of concurrent event streams. Trusted Unix socket connections use
+    /// the semaphore at index 1. All other clients use the semaphore at index 0.
     pub(crate) streams: [Arc<Semaphore>; 2],
     pub(crate) requests: Semaphore,
     pub(crate) left: Notify,

@@ -40,9 +40,9 @@ pub(crate) mod testing {
         met: Tally,
     }
 
-    /// Counts how often each pair of strings occurs. A count is updated for every message, so the strings are
-    /// compared by pointer, which is faster than comparing their content. `read` later merges entries that
-    /// have equal content.
+    /// Counts how often each pair of strings occurs. Every message updates a count, so the lookup must be
+    /// fast. The tally therefore compares strings by pointer instead of by content. `read` later merges
+    /// entries that have equal content.
     #[derive(Debug, Default)]
     struct Tally(Vec<(Pair, u64)>);
 
@@ -69,8 +69,8 @@ pub(crate) mod testing {
     }
 
     impl Strikes {
-        /// Arms a fail point. The actor named in `pair` panics the next time it handles a message of the kind
-        /// named in `pair`.
+        /// Arms a fail point. `pair` names an actor and a message kind. The actor panics the next time it
+        /// handles a message of that kind.
         pub fn arm(&self, pair: Pair) {
             self.lock().armed.push(pair);
         }
@@ -90,8 +90,8 @@ pub(crate) mod testing {
             self.lock().heard.read()
         }
 
-        /// Returns the number of membership updates that the node has processed. Each count is keyed by the
-        /// state of the affected member and the kind of update.
+        /// Returns the number of membership updates that the node has processed. The key of each count is a
+        /// pair: the affected member's state, and the kind of update.
         pub fn met(&self) -> BTreeMap<Pair, u64> {
             self.lock().met.read()
         }

@@ -17,8 +17,8 @@ const KEYS: (u64, u64) = (0x6d65_6d62_6572_6c69, 0x7374_2074_7261_6365);
 /// The number of payload bytes shown in a trace line.
 const PREVIEW_BYTES: usize = 16;
 
-/// A trace of recorded events. It keeps a rolling hash, a count per kind and, optionally, the most recent
-/// records as text. Clones write to the same trace.
+/// A trace of recorded events. It keeps a rolling hash of all events, and counts the events of each kind. It
+/// can also keep the most recent records as text. Clones write to the same trace.
 #[derive(Clone)]
 pub struct Trace(Arc<Mutex<Record>>);
 

@@ -164,15 +164,19 @@ impl TestCluster {
         }
     }
 
-    /// Sets a function that adjusts the builder of every node started afterwards, for example to set its
-    /// `Config` or tags. The function must not change the address, the network, the seeds or the arbiter.
+    /// Sets a function that customizes node builders, for example to set a `Config` or tags. The function
+    /// applies to every node that starts after this call. It must not change the address, the network, the
+    /// seeds or the arbiter.
     pub fn configure(&self, configure: impl Fn(ClusterBuilder) -> ClusterBuilder + 'static) {
         self.0.configure.replace(Rc::new(configure));
     }
 
-    /// Starts `count` more replicas concurrently, and waits until they are ready. A replica is ready when
-    /// `app` has returned, the node has joined, and its [readiness checks](Cluster::add_readiness_check) have
-    /// passed.
+    /// Starts `count` more replicas concurrently, and waits until they are ready. A replica is ready when all
+    /// of these conditions hold:
+    ///
+    /// - `app` has returned.
+    /// - The node has joined the cluster.
+    /// - The node's [readiness checks](Cluster::add_readiness_check) have passed.
     ///
     /// # Panics
     /// Panics if a node cannot start, if `app` panics, or if a replica is not ready after ten minutes.

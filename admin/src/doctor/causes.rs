@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use super::finding::{Finding, Kind, MAX_NAMES};
 
-/// Removes counts and durations from the text of a finding, because these numbers vary between findings that
-/// have the same cause. Names and addresses are kept.
+/// Removes counts and durations from the text of a finding. Findings with the same cause can differ in these
+/// numbers. Names and addresses are kept.
 pub(super) fn without_amounts(text: &str) -> String {
     let is_amount = |word: &&str| {
         let number = word.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -40,8 +40,8 @@ pub(super) fn merge<'a>(found: impl Iterator<Item = (&'a str, &'a Finding)>) -> 
     merged.collect()
 }
 
-/// Drops findings that are only side effects of a faulty member, if that member already has its own finding.
-/// Sorts the remaining findings so that the most severe come first.
+/// Drops findings that are only side effects, and sorts the rest with the most severe first. A side effect is
+/// dropped only if another finding already reports the faulty member that caused it.
 pub(super) fn prioritize<'a>(
     mut found: Vec<(String, Finding)>,
     members: impl Iterator<Item = &'a str>,

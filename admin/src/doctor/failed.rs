@@ -7,12 +7,12 @@ use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
 use super::finding::{Finding, Kind, finding, list_names};
 
 /// If two members are declared dead within this interval, `doctor` assumes that the same network partition
-/// caused both failures. The interval is generous because a node with a poor health score takes longer to
-/// declare a member dead.
+/// caused both failures. A node with a poor health score takes longer to declare a member dead, so the
+/// interval is generous.
 const PARTITION_WINDOW: Duration = Duration::from_secs(30);
 
-/// Minimum number of members that must be declared dead at about the same time for `doctor` to report a
-/// network partition.
+/// The minimum number of deaths that indicates a network partition. `doctor` reports a partition if at least
+/// this many members were declared dead at about the same time.
 const MIN_PARTITION_DEATHS: usize = 3;
 
 /// Returns the findings about dead members. Members that died together share one finding, because the likely
@@ -63,8 +63,8 @@ fn describe(node: &Cluster, member: &Member) -> String {
     why.map_or_else(|| member.to_string(), |why| format!("{member}: {why}"))
 }
 
-/// Describes a member that is temporarily excluded by flap damping (probation). The text says when the member
-/// will be considered alive again and how often it has been declared dead.
+/// Describes a member that is temporarily excluded by flap damping (probation). The text states when the
+/// member will be considered alive again. It also states how often the member has been declared dead.
 pub(crate) fn probation(node: &Cluster, view: &View, name: &str) -> Option<String> {
     let left = view.probation_end(name)?.saturating_duration_since(Instant::now()).as_secs();
     let accusations = node.why(name).map(|why| why.accusations).unwrap_or_default();

@@ -116,14 +116,14 @@ impl Kind {
         self.blames_peers() || matches!(self, Self::Alone | Self::Reach | Self::Loss | Self::Paused)
     }
 
-    /// Returns whether findings of this category blame the peers named in their text, rather than the
-    /// reporting node.
+    /// Returns whether findings of this category blame peers instead of the reporting node. The text of such
+    /// a finding names the peers.
     pub(super) fn blames_peers(&self) -> bool {
         matches!(self, Self::Cut | Self::Dead | Self::Unreachable | Self::Probation)
     }
 
-    /// Returns whether a finding of this category can be a side effect of a faulty member that is reported
-    /// separately.
+    /// Returns whether a finding of this category can be a mere side effect of a faulty member. The faulty
+    /// member is reported in a separate finding.
     pub(super) fn can_be_side_effect(&self) -> bool {
         matches!(self, Self::Health | Self::Log | Self::Silent | Self::Views)
     }
@@ -133,9 +133,10 @@ pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
     Finding { about, text: text.into(), job: None }
 }
 
-/// Runs `check` on each map or job in `all`, and returns a finding for each of the first few problems. One
-/// more finding states how many problems were omitted. The list is truncated because a single cause often
-/// affects many maps or jobs.
+/// Runs `check` on each map or job in `all`, and returns the problems as findings.
+///
+/// A single cause often affects many maps or jobs, so only the first few problems get their own finding. If
+/// there are more, a final finding states how many were omitted.
 pub(super) fn for_each_name<T>(
     about: Kind,
     all: &BTreeMap<Name, T>,

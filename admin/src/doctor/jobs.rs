@@ -15,7 +15,8 @@ pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) 
 }
 
 /// Filters the findings about overdue jobs. Every replica reports an overdue job. If the job has failed on
-/// some replicas, only the findings of those replicas are kept, so that the operator knows whose log to read.
+/// some replicas, this function keeps only the findings from those replicas. The operator then knows whose
+/// log to read.
 pub(super) fn prefer_failures(mut found: Vec<(String, Finding)>) -> Vec<(String, Finding)> {
     let jobs = found.iter().filter_map(|(_, finding)| finding.job.as_ref());
     let failing: BTreeSet<_> = jobs.filter(|job| job.has_failures).map(|job| job.name.clone()).collect();

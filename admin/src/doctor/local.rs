@@ -20,9 +20,9 @@ use crate::state::AdminState;
 /// Health score above which the node's failure detection is unreliable.
 const MAX_HEALTHY_SCORE: u8 = 3;
 
-/// `doctor` reports UDP loss only if at least this many probes in the last minute were answered over TCP but
-/// not over UDP. Lower counts are ignored, because every network loses a few datagrams, especially when a
-/// host comes back online.
+/// The threshold for reporting UDP loss. `doctor` counts the probes in the last minute that were answered
+/// over TCP but not over UDP. It ignores counts below this threshold, because every network loses a few
+/// datagrams. Such losses are especially common when a host comes back online.
 const MIN_UDP_LOST: u64 = 3;
 
 /// Maximum number of distinct log warnings reported, newest first.
@@ -31,14 +31,14 @@ const MAX_WARNINGS: usize = 20;
 /// Maximum number of findings about peers whose traffic this node rejects.
 const MAX_REFUSED: usize = 10;
 
-/// Maximum number of peers for which ping loss is reported, highest loss first.
+/// Maximum number of peers for which a node reports ping loss. Peers with the highest loss come first.
 const MAX_LOSSY_PEERS: usize = 64;
 
 /// If no peer has responded for this long, the node may be isolated rather than just busy.
 const ISOLATION_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// Timeout for a test connection. It leaves time for TCP to retransmit a lost first packet, which happens
-/// after one second.
+/// Timeout for a test connection. If the first packet is lost, TCP retransmits it after one second. The
+/// timeout leaves time for that retransmission.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Records a periodic tick, which shows that the process is not paused. Returns `true` if it is time to call
@@ -146,8 +146,8 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     found
 }
 
-/// Returns one finding for each distinct recent log warning, unless another finding already reports the same
-/// problem. Warnings that differ only in counts and durations are treated as duplicates.
+/// Returns one finding for each distinct recent log warning. Skips a warning if another finding already
+/// reports the same problem. Warnings that differ only in counts and durations are treated as duplicates.
 fn log_findings(warnings: &[LogLine], has_joined: bool) -> Vec<Finding> {
     let is_reported = |line: &LogLine| match line.cause {
         None => true,

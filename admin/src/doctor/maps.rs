@@ -10,8 +10,8 @@ use super::finding::{Finding, Kind, for_each_name, list_names};
 /// A map is reported as nearly full once it has used this percentage of its size budget.
 const NEARLY_FULL: u64 = 80;
 
-/// A function that checks a shared map for one kind of problem. It returns a description of the problem and
-/// its remedy, or `None` if the map is not affected.
+/// A function that checks a shared map for one kind of problem. If the map has the problem, the function
+/// describes the problem and its remedy. Otherwise, it returns `None`.
 type Check = fn(&MapMetrics) -> Option<String>;
 
 const CHECKS: [(Kind, Check); 5] = [

@@ -19,8 +19,9 @@ const DIALS_PER_CHECK: usize = 6;
 /// at most this many blocked paths.
 const MAX_BLOCKED: usize = 16;
 
-/// Number of consecutive lost pings after which the UDP path to a peer is considered blocked. If a working
-/// path loses a third of its pings, the probability of losing this many in a row is about 1 in 250.
+/// Number of consecutive lost pings after which the UDP path to a peer is considered blocked. False alarms
+/// are rare. Even if a working path loses a third of its pings, the probability of so many consecutive losses
+/// is only about 1 in 250.
 const MIN_MISSED_PINGS: u32 = 5;
 
 /// The protocol of a path. Firewalls have separate rules for TCP and UDP.
@@ -39,8 +40,8 @@ pub(crate) struct Blocked {
     pub(crate) seconds: u64,
 }
 
-/// Tracks which network paths from this node are blocked, and when each became blocked. It also remembers the
-/// last peer that was tested, so that successive checks rotate through all peers.
+/// Tracks the blocked network paths from this node, and the time at which each became blocked. Also remembers
+/// which peer was tested last, so that successive checks rotate through all peers.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     blocked: BTreeMap<(String, Over), Instant>,
@@ -64,8 +65,11 @@ impl Paths {
         reported.collect()
     }
 
-    /// Chooses the peers to which the next check opens test connections. Returns the next few peers in name
-    /// order, plus up to `MAX_BLOCKED` peers whose last test connection failed.
+    /// Chooses the peers to test in the next check. The check opens a test connection to each of them. The
+    /// result contains:
+    ///
+    /// - the next few peers in name order;
+    /// - up to `MAX_BLOCKED` peers whose last test connection failed.
     pub(super) fn next(&mut self, view: &View) -> Vec<(String, SocketAddr)> {
         let others = view.all().filter(|m| m.state == MemberState::Alive && m.id != view.local().id);
         let mut others: Vec<_> = others.collect();

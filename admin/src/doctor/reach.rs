@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::finding::{Kind, list_names};
 use super::paths::{Blocked, Over};
 
-/// A member is reported as losing packets if, on average, its peers lose at least this fraction of their
-/// pings to it. The threshold is needed because even a healthy path occasionally loses one ping in eight.
+/// The threshold for reporting that a member loses packets. It applies to the fraction of lost pings to that
+/// member, averaged over all peers. The threshold is needed because even a healthy path occasionally loses
+/// one ping in eight.
 const MIN_LOSS: f32 = 0.08;
 
 /// The recent ping loss to one peer.
@@ -20,8 +21,8 @@ pub(crate) struct Loss {
     pub(crate) missed: u32,
 }
 
-/// One node's report of packet loss and blocked network paths between itself and its peers. Healthy paths are
-/// omitted.
+/// One node's report about the network paths to its peers. It lists packet loss and blocked paths. Healthy
+/// paths are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reach {
@@ -29,8 +30,11 @@ pub(crate) struct Reach {
     pub(crate) blocked: Vec<Blocked>,
 }
 
-/// A finding about packet loss or blocked network paths. The fields are the name of the affected member, the
-/// kind of finding, and the message to print after the member's name.
+/// A finding about packet loss or blocked network paths. The fields are:
+///
+/// 1. The name of the affected member.
+/// 2. The kind of finding.
+/// 3. The message to print after the member's name.
 pub(super) type Unreached = (String, Kind, String);
 
 /// The details of a blocked network path between two nodes.
@@ -43,9 +47,9 @@ struct Pair {
     seconds: u64,
 }
 
-/// Finds packet loss and blocked network paths in the reports, which are keyed by node name. If one member
-/// has problems with several peers, a single finding blames that member, and the peers are not reported
-/// separately.
+/// Finds packet loss and blocked network paths in the nodes' reports. `nodes` maps each node's name to its
+/// report. If one member has problems with several peers, a single finding blames that member. The peers are
+/// then not reported separately.
 pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     let mut found = lossy(nodes);
     let lossy: BTreeSet<_> = found.iter().map(|(name, _, _)| name.clone()).collect();
@@ -157,8 +161,8 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
 mod tests {
     use super::*;
 
-    /// Returns the findings for a test cluster of `nodes` nodes. The other arguments specify the ping loss on
-    /// each network path and which paths are blocked.
+    /// Returns the findings for a test cluster of `nodes` nodes. `loss` gives the ping loss on each network
+    /// path. `blocked` lists the blocked paths.
     fn found(
         nodes: usize,
         loss: impl Fn(usize, usize) -> f32,

@@ -48,7 +48,8 @@ pub(crate) struct Recent {
     /// The counter values recorded by previous checks, oldest first. Of the samples older than
     /// [`RECENT_WINDOW`], only the newest is kept.
     samples: VecDeque<(Instant, Counters)>,
-    /// The value of the `file_saves` counter when reading or writing the rejoin file last failed.
+    /// The value of the `file_saves` counter at the time of the last failure to read or write the rejoin
+    /// file.
     failed_at: Option<u64>,
     /// The time of the last tick.
     ticked: Option<Instant>,
@@ -62,7 +63,7 @@ pub(crate) struct Recent {
 }
 
 impl Recent {
-    /// Records a timer tick, and detects a process pause if the previous tick was too long ago. Returns
+    /// Records a timer tick. If the previous tick was too long ago, also records a process pause. Returns
     /// whether the node's periodic self-check is due.
     pub(crate) fn tick(&mut self, now: Instant) -> bool {
         let gap = self.ticked.replace(now).map(|last| now.saturating_duration_since(last));
@@ -76,8 +77,8 @@ impl Recent {
         is_time
     }
 
-    /// Returns how long the process was last paused and how long ago that pause ended. Returns `None` if
-    /// there was no recent pause.
+    /// Returns two durations: the length of the last process pause, and the time since that pause ended.
+    /// Returns `None` if there was no recent pause.
     pub(crate) fn last_pause(&self, now: Instant) -> Option<(Duration, Duration)> {
         let (span, end) = self.last_pause?;
         let ago = now.saturating_duration_since(end);

@@ -24,8 +24,8 @@ use crate::logs::LogLine;
 use crate::refused::Refused;
 use crate::state::AdminState;
 
-/// Idle time after which a keep-alive comment is sent, so that clients and proxies see that the stream is
-/// still open. The live page reports lost contact after missing a few keep-alives.
+/// The idle time after which the server sends a keep-alive comment. The comment shows clients and proxies
+/// that the stream is still open. The live page reports lost contact after missing a few keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
@@ -60,9 +60,11 @@ pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: 
     Ok(event_stream(all))
 }
 
-/// Returns an event for a member that flap damping has put on probation, unless the member is already in
-/// `reported`. The event is created here because the library emits none: a member on probation simply stays
-/// dead.
+/// Returns an event for a member that flap damping has put on probation. Members that are already in
+/// `reported` are skipped.
+///
+/// The library emits no event for probation, because the member simply stays dead. This function therefore
+/// creates the event itself.
 fn probation_event(admin: &AdminState, reported: &mut Option<BTreeSet<Name>>) -> Option<Bytes> {
     let (reported, view) = (reported.as_mut()?, admin.node.view());
     reported.retain(|name| view.is_on_probation(name));

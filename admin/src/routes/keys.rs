@@ -28,8 +28,11 @@ fn keyring(admin: &AdminState) -> Result<Keyring, Refused> {
     admin.node.keyring().ok_or_else(|| Refused::conflict("this node was started without a key"))
 }
 
-/// Lists each key with the number of nodes that have it, the nodes that encrypt with it, and the nodes that
-/// lack it.
+/// Lists the encryption keys in the cluster. For each key, the response contains:
+///
+/// - the number of nodes that have the key;
+/// - the nodes that encrypt with the key;
+/// - the nodes that lack the key.
 pub(super) async fn list(admin: Data<AdminState>) -> Answer {
     keyring(&admin)?;
     let reports = reports::all(&admin).await;
@@ -77,8 +80,8 @@ pub(super) struct KnownKey {
     id: String,
 }
 
-/// Applies `change` to the encryption key that `asked` identifies in this node's keyring, and returns the
-/// key's ID.
+/// Looks up an encryption key in this node's keyring, and applies `change` to that key. `asked` holds either
+/// the key's ID or the key itself. Returns the key's ID.
 fn change(
     admin: &AdminState,
     command: &str,
@@ -129,9 +132,10 @@ fn rollout() -> u64 {
     DEFAULT_ROLLOUT_SECS
 }
 
-/// Returns a failure response if any member is dead or has recently left, because a cluster-wide key or label
-/// change would lock that member out. The route then does not start the change, which would only time out
-/// waiting for the member.
+/// Returns a failure response if any member is dead or has recently left.
+///
+/// A cluster-wide key or label change would lock such a member out. The change would also time out while
+/// waiting for the member. The route therefore returns this response instead of starting the change.
 fn locked_out(admin: &AdminState) -> Option<Value> {
     let absent = admin.node.expected_back();
     let failed: BTreeMap<_, _> =
@@ -183,8 +187,8 @@ pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Ans
     answer(&admin, object)
 }
 
-/// Extends the response to a successful key or label change with the nodes that do not persist the change.
-/// Those nodes will lose the change when they restart.
+/// Adds a list of nodes to the response after a successful key or label change. The listed nodes do not
+/// persist the change, so they will lose it when they restart.
 async fn add_unpersisted(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
     if object["done"] == true {
         let reports = reports::all(admin).await;

@@ -15,13 +15,13 @@ use crate::{Cluster, LeaveReport};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Deploy {
-    /// Whether each new replica starts before or after the replica that it replaces has stopped. By default,
-    /// the new replica starts first.
+    /// The order of the two steps in each replacement: starting the new replica, and stopping the old
+    /// replica. By default, the new replica starts first.
     pub order: DeployOrder,
     /// The number of replicas that are replaced concurrently. `usize::MAX` replaces all in one step. Default: 1.
     pub batch_size: usize,
-    /// How long to wait after a batch of new replicas is ready before terminating the next old replicas.
-    /// Default: zero.
+    /// The delay before the deploy terminates the next old replicas. It is measured from the moment at which
+    /// a batch of new replicas is ready. Default: zero.
     pub ready_delay: Duration,
     /// How long a terminated replica may take to leave the cluster before it is killed. Default: 30 s.
     pub grace_period: Duration,
@@ -53,13 +53,13 @@ impl Default for Deploy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeployOrder {
-    /// The new replica starts before the old replica stops, and has a new name and address, as in a
-    /// Kubernetes Deployment.
+    /// The new replica starts before the old replica stops. The new replica has a new name and address, as in
+    /// a Kubernetes Deployment.
     StartFirst,
     /// The old replica stops before the new replica starts. The new replica has a new name and address.
     StopFirst,
-    /// The old replica stops before the new replica starts. The new replica reuses its name and address, as
-    /// after a restart by systemd.
+    /// The old replica stops before the new replica starts. The new replica reuses the old replica's name and
+    /// address, as after a restart by systemd.
     InPlace,
 }
 
@@ -117,8 +117,8 @@ impl TestCluster {
         reports
     }
 
-    /// Replaces replicas according to `plan`, which pairs each old replica with the application that its
-    /// replacement runs. Returns the new replicas.
+    /// Replaces replicas according to `plan`, and returns the new replicas. Each entry of `plan` holds an old
+    /// replica, and the application to run on its replacement.
     async fn replace(
         &self,
         deploy: &Deploy,

@@ -86,8 +86,8 @@ impl Resolver for NodeResolver {
 #[derive(Clone)]
 pub(super) struct WallClock {
     network: MemoryNetwork,
-    /// The time to which the test last set this clock, paired with the network's own wall-clock time at that
-    /// moment. `None` if the clock was never set.
+    /// The most recent setting of this clock, or `None` if the test has never set it. The first element is
+    /// the time that the test set. The second is the network's own wall-clock time at that moment.
     setting: Arc<Mutex<Option<(SystemTime, SystemTime)>>>,
 }
 

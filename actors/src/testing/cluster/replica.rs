@@ -106,9 +106,12 @@ impl Replica {
         self.0.identity.addr
     }
 
-    /// Returns true if a load balancer would send requests to this replica. This is the case when the
-    /// application's startup function has returned, the node is [ready](Cluster::readiness), and the replica
-    /// is not being stopped.
+    /// Returns true if a load balancer would send requests to this replica. All of these conditions must
+    /// hold:
+    ///
+    /// - The application's startup function has returned.
+    /// - The node is [ready](Cluster::readiness).
+    /// - The replica is not being stopped.
     pub fn is_ready(&self) -> bool {
         self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.readiness().is_ready()
     }

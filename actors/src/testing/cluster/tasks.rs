@@ -12,8 +12,8 @@ use tokio::task::{JoinHandle, LocalSet};
 
 use crate::runtime::tasks::LocalTask;
 
-/// A set of tasks that a test can pause and kill together. Tasks and actors that are spawned by a task in the
-/// set also belong to the set.
+/// A set of tasks that a test can pause and kill together. If a task in the set spawns further tasks or
+/// actors, they also belong to the set.
 pub struct TaskSet {
     new_tasks: mpsc::UnboundedSender<LocalTask>,
     gate: Rc<Gate>,
