@@ -16,14 +16,14 @@ pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 /// A compare-and-swap store that records which nodes host the keyed actors of each name. See
 /// [`Services::numbered`](crate::Services::numbered).
 ///
-/// For each name, the register stores a value of about 30 bytes per host, and a version number that increases
-/// by one with each write.
+/// For each name, the register stores a value and a version number. The value takes about 30 bytes per host.
+/// The version number increases by one with each write.
 ///
 /// Both methods must be linearizable. A read must return the last successful write, so it must not be served
-/// by a replica or a cache, and a failover must not lose writes.
+/// by a replica or a cache. A failover must not lose writes.
 ///
-/// The methods run on the actors' thread and must not block. Calls may overlap, and a call that takes longer
-/// than the lease duration is cancelled.
+/// The methods run on the actors' thread and must not block. Calls may overlap. A call that takes longer than
+/// the lease duration is cancelled.
 #[doc(alias = "compare-and-swap store")]
 pub trait Register: 'static {
     /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.

@@ -53,8 +53,8 @@ struct NodeEntries {
     /// this flag.
     unreachable: Arc<AtomicBool>,
     version: u64,
-    /// The highest version of the described node's entries that has been announced, by that node or by any
-    /// peer.
+    /// The highest announced version of this `NodeEntries`. The announcement may come from the node that owns
+    /// the entries, or from any peer.
     announced: u64,
     covered: Option<u64>,
     /// Whether this copy of the node's entries has been confirmed as up to date since the node last joined or
@@ -229,8 +229,8 @@ impl Registry {
         self.of_name(name).iter().find(|entry| entry.record.is_claim() && entry.kind() == kind)
     }
 
-    /// Returns a claim for `key` whose node has rejoined, but has not yet confirmed that it still claims the
-    /// name.
+    /// Returns an unconfirmed claim for `key`, if any. A claim is unconfirmed if its node has rejoined but
+    /// has not yet confirmed that it still claims the name.
     pub(crate) fn unconfirmed_claim(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         let of_key = |claim: &&Arc<Entry>| claim.name() == &*key.0 && claim.kind() == &*key.1;
         self.hidden_claims.iter().filter(of_key).find(|claim| !self.is_confirmed(&claim.node))

@@ -157,9 +157,11 @@ fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losse
     });
 }
 
-/// Logs the messages that a `Recipient` fails to deliver, because a `Recipient` cannot return the reason to
-/// the sender. The first failure in each category is logged immediately. After that, each category is logged
-/// at most once per minute, with the number of suppressed failures.
+/// Logs the messages that a `Recipient` fails to deliver. A `Recipient` cannot return the reason for a
+/// failure to its caller.
+///
+/// The first failure in each category is logged immediately. After that, each category is logged at most once
+/// per minute, with the number of suppressed failures.
 struct Losses {
     node: NodeId,
     name: Box<str>,

@@ -104,24 +104,29 @@ impl Schedule {
         Self(Kind::Every(Interval::new(interval)))
     }
 
-    /// Sets the time zone of a cron expression. `zone` is an IANA name such as `Europe/Berlin`, in any case.
+    /// Sets the time zone of a cron expression. `zone` is a case-insensitive IANA name such as
+    /// `Europe/Berlin`.
     ///
     /// The zone's rules come from the system's time zone database. If the system lacks the zone, they come
     /// from a copy that is bundled with this crate.
     ///
     /// # Daylight saving time
     ///
-    /// An expression without `*` or a step in its second, minute and hour fields has fixed times. A fixed
-    /// time that the clock skips occurs at the moment of the change. A fixed time that the clock repeats
-    /// occurs only the first time.
+    /// An expression has fixed times if its second, minute and hour fields contain neither `*` nor a step. If
+    /// the clock skips a fixed time, that time occurs at the moment of the change. If the clock repeats a
+    /// fixed time, only the first pass counts.
     ///
     /// Any other expression, such as `*/15 * * * *`, follows the clock: it has no occurrences in a skipped
     /// hour, and occurs in both passes of a repeated hour.
     ///
     /// # Errors
     ///
-    /// Fails if the zone is unknown, if the schedule is an interval or already has a different zone, or if
-    /// the expression never occurs in the zone.
+    /// Fails in these cases:
+    ///
+    /// - The zone is unknown.
+    /// - The schedule is an interval.
+    /// - The schedule already has a different zone.
+    /// - The expression never occurs in the zone.
     pub fn in_zone(self, zone: &str) -> Result<Self, ScheduleError> {
         let calendar = match &self.0 {
             Kind::Cron(calendar) => Zone::find(zone).and_then(|zone| calendar.in_zone(zone)),

@@ -1,9 +1,11 @@
 //! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
-//! A host's lease runs from the time at which it *sent* its last successful register call. Before a peer
-//! takes over one of that host's slots, it waits slightly longer than a lease from the time at which it
-//! *received* the new placement. The host's call was sent before the register changed and the peer's response
-//! arrived afterwards, so their clocks need not be synchronized.
+//! A host's lease starts when the host *sent* its last successful register call. Before a peer takes over one
+//! of that host's slots, the peer waits slightly longer than a lease. That wait starts when the peer
+//! *received* the new placement.
+//!
+//! The host sent its call before the register changed, and the peer received its response after the change.
+//! Their clocks therefore need not be synchronized.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,9 +16,11 @@ use super::placement::{HostId, NumberHistory, Offer, Placement, Rule};
 /// host's lease duration plus `lease / DRIFT_DIVISOR`.
 const DRIFT_DIVISOR: u32 = 50;
 
-/// The maximum delay between a change in the set of ready hosts and the first host's write of a new placement
-/// to the register. Hosts write in turn, so each host waits one additional delay for every host that precedes
-/// it in the write order.
+/// The maximum delay before a host proposes a new placement. The delay starts when the set of ready hosts
+/// changes.
+///
+/// Hosts write to the register in turn. The first host waits for one such delay, the second host for two, and
+/// so on.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// The time at which a register call was sent, and the register version that the host knew at that time.
@@ -30,8 +34,8 @@ pub(super) struct CallStart {
 /// The effect of a register response on the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// The register's response does not renew the lease, because it arrived too late or a newer response has
-    /// already been processed.
+    /// The register's response does not renew the lease. Either it arrived too late, or the host has already
+    /// processed a newer response.
     Late,
     /// The register has lost writes: it returned an older version, or a different placement for a known
     /// version. The lease ends, because the register may reuse version numbers.
@@ -65,14 +69,15 @@ pub(super) struct Lease {
     seen: NumberHistory,
     /// When this host first saw the current register version, or when the lease began if that is later.
     renewed: Instant,
-    /// When this host first noticed that the placement does not list exactly the ready hosts, or `None` if
+    /// When this host first noticed a difference between the placement's hosts and the ready hosts. `None` if
     /// the placement is up to date. `offers_changed` holds the time at which the set of ready hosts last
     /// changed.
     differs_since: Option<Instant>,
     offers_changed: Instant,
     /// When this lease began.
     granted: Instant,
-    /// The hosts in the placement whose readiness announcements this host has seen in the registry.
+    /// The hosts in the placement that are known to have announced their readiness. A host is added when its
+    /// announcement appears in the local registry.
     offered: BTreeSet<HostId>,
 }
 
@@ -135,8 +140,8 @@ impl Lease {
         Renewal::Granted
     }
 
-    /// Returns the oldest register version that may still be in use, because a host may still hold a lease
-    /// that was granted under that version.
+    /// Returns the oldest register version that may still be in use. A version is in use until all leases
+    /// granted under it have expired.
     pub(super) fn oldest(&mut self, now: Instant) -> u64 {
         self.seen.passed(now).max(self.placement.oldest)
     }
@@ -153,10 +158,12 @@ impl Lease {
     /// Returns the placement that this host should write to the register now, or `None` if no write is due.
     /// The placement lists the hosts that are ready to own slots.
     ///
-    /// Hosts in the current placement take turns to write, in list order, provided that they can reach at
-    /// least half of the listed hosts. They also rewrite an unchanged list as a heartbeat. Other hosts may
-    /// write only after that heartbeat stops. This keeps the two sides of a partition from taking slots from
-    /// each other when both can reach the register.
+    /// Hosts in the current placement take turns to write, in list order. To take its turn, a host must be
+    /// able to reach at least half of the listed hosts. These hosts also rewrite an unchanged list as a
+    /// heartbeat. Other hosts may write only after that heartbeat stops.
+    ///
+    /// Both sides of a partition may be able to reach the register. These rules keep the two sides from
+    /// taking slots from each other.
     pub(super) fn proposal(
         &mut self,
         me: &HostId,
@@ -192,9 +199,11 @@ impl Lease {
     }
 
     /// Returns the sorted list of hosts for the next placement. The list contains the hosts that are known to
-    /// be ready. It also keeps recently added hosts whose readiness announcements have not reached the local
-    /// registry yet. Dropping such a host would move its slots back to their previous owners, which may run
-    /// an older release that cannot read the actor states.
+    /// be ready.
+    ///
+    /// The list also keeps a recently added host whose readiness announcement has not reached the local
+    /// registry yet. Dropping such a host would move its slots back to their previous owners. Those owners
+    /// may run an older release that cannot read the actor states.
     fn expected_offers(&mut self, me: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let mut offers = self.placement.without_resigned(offers, oldest);
         self.offered.retain(|host| self.placement.lists(host));

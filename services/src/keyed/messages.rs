@@ -19,8 +19,8 @@ pub(super) struct Deliver<M> {
     /// The ID that matches an [`Answer`] to this request.
     pub(super) ticket: u64,
     pub(super) body: Bytes,
-    /// Always `None`. The field only adds `M` to the message schema, so that the link can check that `body`
-    /// has the message type that the handler expects.
+    /// Always `None`. The field only adds `M` to the message schema. The link can then check that `body` has
+    /// the handler's message type.
     pub(super) of: Option<M>,
 }
 
@@ -156,8 +156,8 @@ pub(super) struct Released {
     pub(super) slot: Slot,
     #[serde(rename = "baton")]
     pub(super) handoff: HandoffState,
-    /// The host to which the responding host has recently handed off this slot, if any. The requesting host
-    /// may not know about that host yet.
+    /// The host that recently received this slot from the responding host, if any. The requesting host may
+    /// not know about that host yet.
     pub(super) given_to: Option<HostId>,
 }
 
@@ -195,8 +195,8 @@ impl HandedState {
 }
 
 /// Notifies another host that the sender's placement or slots have changed. The receiver repeats any pending
-/// release request to the sender. It also reads the register if `number` is newer than the last register
-/// version that it has read.
+/// release request to the sender. If `number` is newer than the receiver's last known register version, the
+/// receiver also reads the register.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]
@@ -206,8 +206,7 @@ pub(super) struct HostUpdate {
     /// The slots that have moved from the sender to the receiver but have not been handed off yet. Used only
     /// in best-effort placement.
     pub(super) unclaimed: Vec<Slot>,
-    /// The handoffs that the sender of this message acknowledges having received, as pairs of slot and
-    /// generation.
+    /// The handoffs that this update acknowledges, as pairs of slot and generation.
     pub(super) acknowledged: Vec<(Slot, u64)>,
 }
 

@@ -21,15 +21,17 @@ use crate::services::Services;
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const MIN_LEASE: Duration = Duration::from_millis(500);
 
-/// A handle for fenced placement, which runs at most one actor per key, or one instance of a job, even during
-/// a partition. Create it with [`Services::numbered`].
+/// A handle for fenced placement. Create it with [`Services::numbered`].
+///
+/// Fenced placement runs at most one actor per key, and at most one instance of a job. This holds even during
+/// a partition.
 ///
 /// A [`Register`] records which nodes own which keys. A node that cannot read the register stops its actors
 /// before other nodes start their successors.
 ///
 /// A lease alone cannot prevent stale writes: a write may already be in flight, and no clock runs in a paused
-/// virtual machine. Each actor and job therefore receives a [`Term`], a fencing token with which your storage
-/// can reject the writes of a predecessor.
+/// virtual machine. Each actor and job therefore receives a fencing token, a [`Term`]. Your storage can use
+/// the token to reject the writes of a predecessor.
 #[derive(Clone)]
 #[doc(alias = "fenced placement")]
 pub struct Numbered {
@@ -63,9 +65,10 @@ impl Numbered {
     ///
     /// The default is five seconds, and the value is clamped to between half a second and one day.
     ///
-    /// All actors stop if the register is unavailable for more than half of the lease. After a crash, the
-    /// node's keys are unavailable for the longest lease of any host. They are unavailable for three times as
-    /// long if most hosts have crashed and none restarts under the same name.
+    /// All actors stop if the register is unavailable for more than half of the lease. After a node crashes,
+    /// its keys are unavailable for one lease duration. If the hosts have different leases, the longest
+    /// applies. The outage is three times as long if most hosts have crashed and none restarts under the same
+    /// name.
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
         let lease = lease.clamp(MIN_LEASE, MAX_LEASE);
@@ -77,8 +80,8 @@ impl Numbered {
     /// Returns a builder for keyed actors with fenced placement.
     ///
     /// This works like [`Services::keyed`], but `start` also receives a [`Term`]. `start` should raise the
-    /// key's fencing token in storage to that term, and load the state in the same statement or afterwards.
-    /// An earlier read could miss the last write of the previous actor.
+    /// key's fencing token in storage to that term. It should load the actor's state in the same statement or
+    /// afterwards, because an earlier read could miss the last write of the previous actor.
     pub fn keyed<A: Actor<Context = Context<A>>>(
         &self,
         name: &str,

@@ -16,8 +16,8 @@ pub(super) struct Permit {
 }
 
 pub(super) enum Basis {
-    /// Best-effort placement. Once the node has lost contact with its peers, actors may not begin requests
-    /// until the host has confirmed with the peers that it still owns its slots.
+    /// Best-effort placement. When the node loses contact with its peers, actors may not begin new requests.
+    /// They may continue once the peers have confirmed that the host still owns its slots.
     View {
         services: Arc<Inner>,
         was_out_of_touch: Cell<bool>,

@@ -95,8 +95,8 @@ impl Rule {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) host: HostId,
-    /// The host's lease duration, which is how long it keeps running actors after it sends a successful
-    /// register call. Peers wait this long before they take over its slots.
+    /// The host's lease duration. After the host sends a successful register call, it may keep running actors
+    /// for this long. Peers wait this long before they take over its slots.
     pub(super) lease: Duration,
 }
 
@@ -172,14 +172,16 @@ impl Placement {
         self.hosts == other.hosts
     }
 
-    /// Returns whether peers may have to wait for `host` before taking over slots. This is the case if the
-    /// placement lists or recently listed the host, and the host has not recorded that it released its slots.
+    /// Returns whether peers may have to wait for `host` before taking over slots. This is the case if both
+    /// of these conditions hold:
+    ///
+    /// - The placement lists the host, or listed it recently.
+    /// - The host has not recorded the release of its slots.
     pub(super) fn waits_for(&self, host: &HostId) -> bool {
         self.hosts.iter().any(|listed| listed.offer.host == *host && !listed.has_released)
     }
 
-    /// Returns whether the host named in `period` has recorded in the placement that it has released its
-    /// slots.
+    /// Returns whether the host named in `period` has released its slots, according to this placement.
     pub(super) fn is_released(&self, period: &OwnershipPeriod) -> bool {
         let is_it = |listed: &&Listed| listed.offer.host == period.host && listed.is_at(period.from);
         self.hosts.iter().find(is_it).is_some_and(|listed| listed.has_released)
@@ -211,12 +213,13 @@ impl Placement {
         Self { oldest, hosts }
     }
 
-    /// Reorders a job's host list so that the hosts added in placement version `number` directly follow the
-    /// job's current or most recent owner. During a rolling deploy the job then moves only once, to a new
-    /// replica, instead of to each old replica in turn.
+    /// Reorders a job's host list so that new hosts take over the job first. The hosts added in placement
+    /// version `number` are moved directly behind the job's current or most recent owner. During a rolling
+    /// deploy, the job then moves only once, to a new replica. Otherwise it would move to each old replica in
+    /// turn.
     ///
-    /// The reordering does not change who owned the job in earlier placement versions, and nodes that run
-    /// version 0.1.2 of this library interpret the list in the same way.
+    /// The reordering does not change who owned the job in earlier placement versions. Nodes that run version
+    /// 0.1.2 of this library interpret the list in the same way.
     pub(super) fn prefer_new_hosts(&mut self, number: u64) {
         let new = self.hosts.iter().filter(|listed| listed.from == number).count();
         if let Some(owner) = self.hosts.iter().position(|listed| listed.is_at(number - 1)) {
@@ -235,9 +238,8 @@ impl Placement {
         }
     }
 
-    /// Filters `offers`, the list of ready hosts, by removing the hosts that withdrew from the placement
-    /// after version `oldest`. The filter is needed because the registry lags behind the register, and may
-    /// still show those hosts as ready.
+    /// Returns the ready hosts in `offers`, except those that withdrew from the placement after version
+    /// `oldest`. The registry lags behind the register, so it may still show a withdrawn host as ready.
     pub(super) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
         let resigned: BTreeSet<_> = resigned.map(|listed| &listed.offer.host).collect();
@@ -295,7 +297,8 @@ pub(super) struct NumberHistory {
 }
 
 impl NumberHistory {
-    /// Records that all placement versions older than `number` will no longer be in use at the time `passes`.
+    /// Records that placement version `number` takes full effect at the time `passes`. From then on, no older
+    /// version is in use.
     pub(super) fn note(&mut self, number: u64, passes: Instant) {
         self.numbers.push_back((number, passes));
     }

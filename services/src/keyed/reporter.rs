@@ -17,8 +17,8 @@ use super::stats::{KeyedStats, SharedStats};
 /// The minimum time between two warnings with the same message.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long reports of lost actor states are collected before they are logged, so that a handoff logs a few
-/// lines instead of one line per actor.
+/// The interval at which lost actor states are logged. Losses are collected in the meantime, so that a
+/// handoff logs a few lines instead of one line per actor.
 const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes the statistics and warnings of a host. The reporter outlives restarts of the host.
@@ -28,8 +28,8 @@ pub(super) struct Reporter {
     pub(super) stats: KeyedStats,
     pub(super) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
-    /// The number of actor states that the watchdog has already reported as lost, but that the hung host has
-    /// not dropped yet. Used to avoid counting them twice.
+    /// The number of actor states that a hung host still holds, although the watchdog has already reported
+    /// them as lost. Used to avoid counting them twice.
     written_off: Arc<AtomicU64>,
     node: Box<str>,
     name: Box<str>,

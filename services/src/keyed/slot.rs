@@ -32,9 +32,11 @@ pub(super) const MAX_SLOT_STATES: usize = 4 << 20;
 /// fetch them.
 const STATE_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a slot's new owner waits for a possible previous owner that might never respond. The timeout
-/// applies if that host's node is not a known member yet, or if the host was asked to release the slot only
-/// as a precaution. Used only in best-effort placement.
+/// How long a slot's new owner waits for a possible previous owner that might never respond. Used only in
+/// best-effort placement, and only in two cases:
+///
+/// - The previous owner's node is not a known member yet.
+/// - The previous owner was asked to release the slot only as a precaution.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +77,8 @@ pub(super) struct PreviousOwner {
     pub(super) is_precaution: bool,
 }
 
-/// Tracks which host is responsible for a slot's latest actor states (has custody of them) while the slot is
-/// not open on this host.
+/// Tracks which host is responsible for a slot's latest actor states. That host is said to have custody of
+/// the states. Applies only while the slot is not open on this host.
 #[derive(Debug, Default)]
 enum Custody {
     /// This host is not responsible for the slot's actor states. Any states that it stores are only a copy.
@@ -103,8 +105,8 @@ enum Awaiting {
     /// All other hosts must release the slot, because its previous owner is unknown. `asked` is the sorted
     /// list of hosts asked so far. Used only in best-effort placement.
     AllHosts { asked: Vec<HostId> },
-    /// No other host needs to release the slot, because the host that was responsible for the slot's actor
-    /// states has already handed them off. Used only in best-effort placement.
+    /// No other host needs to release the slot. The host that was responsible for the slot's actor states has
+    /// already handed them off. Used only in best-effort placement.
     Nobody,
 }
 
@@ -123,19 +125,23 @@ pub(super) struct SlotState {
     pub(super) wait: u64,
     awaiting: Awaiting,
     pub(super) previous_owners: Vec<PreviousOwner>,
-    /// The release responses that redirected this host to another previous owner (`given_to`) during the
-    /// current wait, as pairs of sender and generation. Each redirect is followed only once, which prevents a
-    /// loop when two hosts redirect to each other. Used only in best-effort placement.
+    /// The redirects that this host has followed during the current wait, as pairs of sender and generation.
+    /// A redirect is a release response that names another previous owner in `given_to`. Each redirect is
+    /// followed only once, which prevents a loop when two hosts redirect to each other. Used only in
+    /// best-effort placement.
     followed: Vec<(HostId, u64)>,
-    /// The lowest handoff generation whose actor states are still valid. States from earlier generations are
-    /// stale, because the slot has since had an owner that did not hand off its own states.
+    /// The lowest handoff generation whose actor states are still valid. After the earlier generations, the
+    /// slot had an owner that did not hand off its own states. States from those generations are therefore
+    /// stale.
     min_generation: u64,
     /// The lowest handoff generation for which a copy of actor states is still valid. Used only in fenced
     /// placement.
     ///
-    /// The value is raised when a later owner of the slot has left after releasing all its slots, because
-    /// that owner may have produced newer states than the copy. The limit does not apply to states that
-    /// another host is still responsible for, because the later owner never received them.
+    /// A later owner of the slot may have produced newer states than the copy. The value is therefore raised
+    /// when such an owner has released all its slots and left.
+    ///
+    /// The limit applies only to copies. If another host is still responsible for the states, the later owner
+    /// never received them.
     min_copy_generation: u64,
 
     custody: Custody,
@@ -191,9 +197,11 @@ impl SlotState {
         self.begin_wait(Awaiting::AllHosts { asked: Vec::new() });
     }
 
-    /// Returns the slot to the `Waiting` phase until `hosts` have released it, because one of those hosts may
-    /// still own it. Does nothing if an actor has already run in the slot, or if the slot is assigned to
-    /// another host. Used only in best-effort placement.
+    /// Returns the slot to the `Waiting` phase, because one of `hosts` may still own it. The slot then waits
+    /// until those hosts have released it.
+    ///
+    /// Does nothing if an actor has already run in the slot, or if the slot is assigned to another host. Used
+    /// only in best-effort placement.
     pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
@@ -288,8 +296,8 @@ impl SlotState {
         }
     }
 
-    /// Stops waiting for the previous owners that have recorded in the register that they released all their
-    /// slots. Used only in fenced placement.
+    /// Stops waiting for each previous owner that has released all its slots, according to the register. Used
+    /// only in fenced placement.
     pub(super) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
         for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {
             self.min_copy_generation = self.min_copy_generation.max(owner.period.from);
@@ -358,9 +366,11 @@ impl SlotState {
         false
     }
 
-    /// Returns whether this host should accept a late handoff for a slot that it no longer owns, in order to
-    /// pass the states on to the next owner. Otherwise the sender would redirect the next owner to this host,
-    /// which may have left by then.
+    /// Returns whether this host should accept a late handoff for a slot that it no longer owns. This host
+    /// then passes the states on to the slot's next owner.
+    ///
+    /// If this host ignored the handoff, the previous owner would redirect the next owner to this host. By
+    /// then, this host may have left.
     pub(super) fn forwards(&self, mode: PlacementMode, handoff: &HandoffState) -> bool {
         let is_latest = mode == PlacementMode::ByView || handoff.generation >= self.generation;
         self.phase == Phase::Elsewhere && handoff.is_fresh && is_latest && !self.is_responsible()

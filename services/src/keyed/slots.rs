@@ -18,8 +18,8 @@ pub(super) struct Slots {
     number: u64,
     all: Vec<SlotState>,
     steps: Vec<(Slot, SlotAction)>,
-    /// Whether `lose_all` has been called since the last placement was applied, or no placement has been
-    /// applied yet.
+    /// Whether this host is waiting for a placement to be applied. This is the case at startup and after
+    /// `lose_all`.
     is_lost: bool,
 }
 
@@ -108,15 +108,15 @@ impl Slots {
         }
     }
 
-    /// Asks newly discovered hosts to release the slots in which this host has never run an actor. The other
-    /// hosts may have been serving those slots unnoticed, for example because this node's first connection
-    /// attempt failed. Used only in best-effort placement.
+    /// Asks newly discovered hosts to release this host's unused slots. A slot is unused if this host has
+    /// never run an actor in it. The other hosts may have been serving those slots unnoticed, for example
+    /// because this node's first connection attempt failed. Used only in best-effort placement.
     pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, is_precaution, now));
     }
 
-    /// Adds `hosts` to the previous owners of each slot that must be released by all other hosts. Used only
-    /// in best-effort placement.
+    /// Adds `hosts` as previous owners to some slots. Only the slots that are waiting for a release from all
+    /// other hosts are affected. Used only in best-effort placement.
     pub(super) fn ask_all(&mut self, hosts: &[HostId]) {
         for state in &mut self.all {
             state.ask_all(hosts.iter().filter(|host| **host != self.me));
@@ -154,9 +154,11 @@ impl Slots {
         }
     }
 
-    /// Handles a previous owner's release of a slot. `wait` is the value of the slot's `wait` counter when
-    /// the release was requested, and `filter` removes the actor states that this host cannot decode. Returns
-    /// whether the release was applied and can be acknowledged.
+    /// Handles a previous owner's release of a slot. Returns whether the release was applied and can be
+    /// acknowledged.
+    ///
+    /// `wait` is the value that the slot's `wait` counter had when the release was requested. `filter`
+    /// removes the actor states that this host cannot decode.
     pub(super) fn released(
         &mut self,
         by: &HostId,

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::messages::HandedState;
 use crate::error::RegisterError;
 
-/// A placeholder state that is handed off for actors that use `resume_after_move` without `hand_over`. It
-/// carries no data, and only tells the new host which key to restart.
+/// A placeholder for the state of an actor that has no state to hand off. It is sent when `resume_after_move`
+/// is enabled without `hand_over`. It carries no data, and only tells the new host which key to restart.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.resume/1")]

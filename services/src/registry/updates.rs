@@ -25,9 +25,9 @@ const MAX_PAGE_BYTES: usize = 32 << 10;
 /// The estimated size of one registry change in bytes, excluding its strings.
 const CHANGE_OVERHEAD: usize = 24;
 
-/// The base limit on the number of nodes whose registry entries are stored, whether or not they are members.
-/// The actual limit is this value plus twice the number of members. Updates about any further nodes are
-/// dropped.
+/// The base limit on the number of nodes for which registry entries are stored. The limit counts both members
+/// and non-members. The actual limit is this value plus twice the number of members. Updates about any
+/// further nodes are dropped.
 const MAX_UNKNOWN_NODES: usize = 1024;
 
 /// The version of the sender's copy of one node's entries.
@@ -227,8 +227,8 @@ impl Registry {
         present.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Marks the local copy of a node's entries as up to date. Any of the node's claims that were hidden
-    /// because they might be stale become visible, unless they lose to another claim.
+    /// Marks the local copy of a node's entries as up to date. The node's claims may have been hidden as
+    /// possibly stale. Each such claim becomes visible, unless it loses to another claim.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         if !std::mem::replace(&mut copy.is_confirmed, true) {
@@ -245,9 +245,10 @@ impl Registry {
         self.nodes.get(node).map_or(0, |copy| copy.announced)
     }
 
-    /// Records that `node` has sent all its entries in response to a pull request. `announced` is the highest
-    /// version of those entries that had been announced when the request was sent. If the node sent a lower
-    /// version, the announcement was wrong and is discarded.
+    /// Records that `node` has sent all its entries in response to a pull request.
+    ///
+    /// `announced` is the highest version announced for those entries at the time of the request. If the node
+    /// sent a lower version, the announcement was wrong and is discarded.
     pub(crate) fn has_all_of(&mut self, node: &NodeId, announced: u64) {
         if let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.announced == announced) {
             copy.announced = copy.version;
@@ -263,9 +264,10 @@ impl Registry {
         self.present_nodes().count()
     }
 
-    /// Returns `from` and one page of this node's own registry changes, starting at version `from`. If there
-    /// are no such changes, or the change log does not reach back that far, returns the next unused version
-    /// and an empty list.
+    /// Returns `from` and one page of this node's own registry changes, starting at version `from`.
+    ///
+    /// If there are no such changes, returns the next unused version and an empty list. The result is the
+    /// same if the change log does not reach back to `from`.
     pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {
         let next = self.version(own) + 1;
         let changes = self.nodes.get(own).and_then(|copy| copy.since(from));

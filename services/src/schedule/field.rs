@@ -1,8 +1,10 @@
 //! Validates the fields of a cron expression and writes them in canonical form.
 //!
-//! Only the canonical form is passed to the `croner` crate, for three reasons: its errors do not name the
-//! invalid field, it rejects full month and weekday names, and the stored format must not depend on its
-//! version.
+//! Only the canonical form is passed to the `croner` crate, for three reasons:
+//!
+//! - The errors of `croner` do not name the invalid field.
+//! - `croner` rejects full month and weekday names.
+//! - The stored format must not depend on the version of `croner`.
 
 use super::error::{Problem, shorten};
 use super::input::MAX_INPUT_BYTES;

@@ -117,9 +117,12 @@ impl Services {
 }
 
 impl Numbered {
-    /// Schedules a job like [`Services::schedule`], but stores the job's progress in the register. The job
-    /// runs on only one replica even during a partition, its progress survives a shutdown of all replicas,
-    /// and each execution receives a fencing token.
+    /// Schedules a job like [`Services::schedule`], but stores the job's progress in the register. This adds
+    /// three guarantees:
+    ///
+    /// - The job runs on only one replica, even during a partition.
+    /// - The job's progress survives a shutdown of all replicas.
+    /// - Each execution receives a fencing token.
     ///
     /// ```
     /// # use actix_memberlist_services::{MemoryRegister, Schedule, Services, Term};
@@ -156,11 +159,11 @@ impl<S> ScheduleBuilder<S> {
         self
     }
 
-    /// Sets how many missed occurrences are made up after downtime, or after the job ran longer than its
-    /// period. The most recent occurrences are run, and earlier ones are skipped. The default is 1, and the
-    /// value is capped at 1,000.
+    /// Sets how many missed occurrences are run late. Occurrences can be missed during downtime, or while the
+    /// job runs longer than its period. The most recent occurrences are run, and earlier ones are skipped.
+    /// The default is 1, and the value is capped at 1,000.
     ///
-    /// A delay of up to a minute is not treated as downtime if a standby replica was running, so all
+    /// If a standby replica was running, a delay of up to a minute is not treated as downtime. All
     /// occurrences in that time are run.
     #[doc(alias = "misfire", alias = "backfill")]
     pub fn catch_up(mut self, occurrences: u32) -> Self {
@@ -168,11 +171,13 @@ impl<S> ScheduleBuilder<S> {
         self
     }
 
-    /// Sets how long the job may take to succeed after an occurrence is due, before it is reported as
-    /// overdue. This only affects metrics, alerts and `doctor`.
+    /// Sets when the job is reported as overdue. The job is overdue if it has not succeeded within
+    /// `allowance` after an occurrence is due. This only affects metrics, alerts and `doctor`.
     ///
-    /// The default is the sum of two durations: the schedule's period, clamped to between 1 and 15 minutes,
-    /// and twice the duration of the last successful run.
+    /// The default is the sum of two durations:
+    ///
+    /// - The schedule's period, clamped to between 1 and 15 minutes.
+    /// - Twice the duration of the last successful run.
     pub fn overdue_after(mut self, allowance: Duration) -> Self {
         self.settings.overdue_after = Some(allowance);
         self
@@ -208,8 +213,13 @@ impl ScheduleBuilder<Services> {
     /// move blocking work to `spawn_blocking`.
     ///
     /// # Errors
-    /// Returns a [`JobError`] if the name or the interval is invalid, this node already schedules the name or
-    /// 200 jobs, the thread has no actix system, or the node has stopped.
+    /// Returns a [`JobError`] in these cases:
+    ///
+    /// - The name or the interval is invalid.
+    /// - This node already schedules a job with this name.
+    /// - This node already schedules 200 jobs.
+    /// - The thread has no actix system.
+    /// - The node has stopped.
     ///
     /// # Panics
     /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
@@ -233,8 +243,13 @@ impl ScheduleBuilder<Numbered> {
     /// loses its lease.
     ///
     /// # Errors
-    /// Returns a [`JobError`] if the name or the interval is invalid, this node already schedules the name or
-    /// 200 jobs, the thread has no actix system, or the node has stopped.
+    /// Returns a [`JobError`] in these cases:
+    ///
+    /// - The name or the interval is invalid.
+    /// - This node already schedules a job with this name.
+    /// - This node already schedules 200 jobs.
+    /// - The thread has no actix system.
+    /// - The node has stopped.
     ///
     /// # Panics
     /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
