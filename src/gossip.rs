@@ -60,7 +60,7 @@ pub enum Ticket<T> {
     /// A membership update, with the time at which it was queued.
     News(Instant),
     /// An application broadcast, with the identifier that was supplied when the broadcast was queued. The
-    /// identifier is `None` for broadcasts that were forwarded for a peer.
+    /// identifier is `None` if this node only forwards the broadcast for a peer.
     User(Option<T>),
 }
 
@@ -77,13 +77,14 @@ const BACKLOG_ROUNDS: usize = 4;
 #[derive(Debug)]
 pub struct Gossip<T> {
     queues: GossipQueues<T>,
-    /// Secret key for hashing member IDs. It prevents an attacker from choosing names whose updates collide
-    /// and replace each other.
+    /// Secret key for hashing member IDs. Updates replace each other if their hashes collide, so the key
+    /// prevents an attacker from choosing names that collide.
     key: u64,
     wire: Wire,
     buf: Vec<u8>,
     announcements: Announcements,
-    /// Number of broadcasts that this node has sent along the relay tree and that are still waiting for acks.
+    /// Number of broadcasts that this node has sent along the relay tree and for which it is still awaiting
+    /// acks.
     relayed: usize,
 }
 
@@ -128,8 +129,8 @@ impl<T> Gossip<T> {
         Ok(pruned)
     }
 
-    /// Queues an application broadcast from this node. Queued broadcasts are dropped if their name equals
-    /// `name` or is listed in `replaces`.
+    /// Queues an application broadcast from this node. An already queued broadcast is dropped if its name
+    /// equals `name` or is listed in `replaces`.
     ///
     /// # Errors
     /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
@@ -203,8 +204,7 @@ impl<T> Gossip<T> {
         (self.queues.updates.len(), self.queues.users.len() + self.relayed)
     }
 
-    /// Records how many of the broadcasts that this node has sent along the relay tree are still waiting for
-    /// acks.
+    /// Sets the number of this node's relayed broadcasts that are still waiting for acks.
     pub fn set_relayed(&mut self, relayed: usize) {
         self.relayed = relayed;
     }
@@ -257,8 +257,8 @@ impl<T> Gossip<T> {
         self.queues.users.max_len()
     }
 
-    /// Builds a packet body that starts with `messages`, followed by queued broadcasts if `piggyback` is
-    /// [`Piggyback::Yes`].
+    /// Builds a packet body that starts with `messages`. If `piggyback` is [`Piggyback::Yes`], queued
+    /// broadcasts follow the messages.
     ///
     /// Returns `None` if the first message does not fit. Later messages that do not fit are omitted.
     pub fn packet_with(

@@ -1,7 +1,7 @@
 //! Detects that peers cannot reach this node.
 //!
-//! A node that loses its incoming packets can still send. Its peers declare it dead, it learns of this and
-//! refutes, and the cycle soon repeats.
+//! A node that loses its incoming packets can still send. Its peers declare it dead. The node learns of this
+//! and refutes it, and the cycle soon repeats.
 //!
 //! ```text
 //!             suspected by a peer                           two rounds without a probe
@@ -10,19 +10,20 @@
 //!     └────────────────── probe received ─────────┴─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A node counts as unreachable only if a peer has declared it dead. Peers also declare a node dead after a
-//! partition or a process pause, but in those cases the refutation succeeds and probes resume immediately.
+//! A node is considered unreachable only if a peer has declared it dead. Peers also declare a node dead after
+//! a partition or a process pause. In those cases, however, the refutation succeeds and probes resume
+//! immediately.
 
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
 use crate::membership::Name;
 
-/// Length of one observation round, in probe intervals. An observation round is a period in which this node
-/// waits to be probed, to find out whether peers can reach it.
+/// Length of one observation round, in probe intervals. During an observation round, this node waits for an
+/// incoming probe to find out whether peers can reach it.
 ///
 /// The round is long enough that a reachable node is almost certain to be probed. On average, a node is
-/// probed once per interval, or once in eight intervals if every node has the worst health score.
+/// probed once per interval. If every node has the worst health score, that drops to once in eight intervals.
 const INTERVALS_PER_ROUND: u32 = 20;
 
 /// Number of observation rounds without an incoming probe after which this node considers itself unreachable.
@@ -36,8 +37,8 @@ const MAX_WITNESSES: usize = 32;
 #[derive(Debug)]
 pub struct Reachability {
     interval: Duration,
-    /// Time at which this node stops waiting for an incoming probe and ends the current observation round. If
-    /// the node is already considered unreachable, this is the time of the next reachability check instead.
+    /// The end of the current observation round, when this node stops waiting for an incoming probe. If the
+    /// node is already considered unreachable, this is the time of the next reachability check instead.
     due: Option<Instant>,
     /// Number of consecutive observation rounds in which no peer probed this node.
     silent: u32,
@@ -72,7 +73,7 @@ impl Reachability {
         was_unreachable
     }
 
-    /// Returns `true` if no peer has suspected this node or declared it dead since it last received a probe.
+    /// Returns `true` if no peer has suspected this node or declared it dead since the last incoming probe.
     pub fn is_calm(&self) -> bool {
         self.due.is_none() && self.silent == 0 && self.witnesses.is_empty()
     }
@@ -82,8 +83,8 @@ impl Reachability {
         self.silent >= UNREACHABLE_AFTER_ROUNDS
     }
 
-    /// Returns the peers that have declared this node dead since it last received a probe, in the order in
-    /// which their messages arrived.
+    /// Returns the peers that have declared this node dead since the last incoming probe. The peers are
+    /// listed in the order in which their messages arrived.
     pub fn witnesses(&self) -> &[Name] {
         &self.witnesses
     }

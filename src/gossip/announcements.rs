@@ -1,8 +1,9 @@
 //! Announcements tell peers which recent broadcasts this node has, so that a peer can request any that it
 //! missed.
 //!
-//! These announcements are piggybacked, so they need no extra packets. They reach the few members that missed
-//! both the broadcast itself and the announcements that were sent right after it.
+//! The announcements in this module are piggybacked, so they need no extra packets. A few members miss both a
+//! broadcast and the announcements that immediately follow it. Piggybacked announcements reach those members
+//! later.
 
 use std::collections::VecDeque;
 
@@ -73,8 +74,10 @@ impl Announcements {
         Some(native::encode_i_have(self.own.as_ref()?, &ids, room)).filter(|(_, count)| *count > 0)
     }
 
-    /// Appends an announcement with as many pending broadcast IDs as fit into the packet. It must be the last
-    /// message in the packet, so that a peer that cannot decode it still processes all the other messages.
+    /// Appends an announcement with as many pending broadcast IDs as fit into the packet.
+    ///
+    /// The announcement must be the last message in the packet. A peer that cannot decode it then still
+    /// processes all the other messages.
     pub(super) fn fill(&mut self, packer: &mut Packer<'_>) {
         packer.keep_free(0);
         let encoded = self.encoded(packer.room().saturating_sub(PART_OVERHEAD));

@@ -16,8 +16,8 @@ type SeenNumbers = Box<NumberWindow<64>>;
 /// Maximum number of members whose broadcasts are tracked for duplicates.
 const MAX_MEMBERS: usize = 4096;
 
-/// Maximum number of non-members whose broadcasts are tracked for duplicates. Non-members include former
-/// members, and new nodes whose broadcast arrived before their alive message.
+/// Maximum number of non-members whose broadcasts are tracked for duplicates. A non-member can be a former
+/// member. It can also be a new node whose broadcast arrived before its alive message.
 const MAX_UNKNOWN_ORIGINS: usize = 256;
 
 /// Whether the origin of a broadcast is a known member.

@@ -37,8 +37,8 @@ struct Missing {
 }
 
 impl MissingBroadcasts {
-    /// Creates an empty set of missing broadcasts. `timeout` is how long to wait for a broadcast to arrive,
-    /// both after it is announced and after each request for it.
+    /// Creates an empty set of missing broadcasts. After a broadcast is announced, this node waits `timeout`
+    /// for it to arrive. The node waits the same time after each request for the broadcast.
     pub fn new(timeout: Duration) -> Self {
         Self { timeout, missing: BTreeMap::new(), due: TimerQueue::default() }
     }
@@ -63,9 +63,11 @@ impl MissingBroadcasts {
         self.due.next_due()
     }
 
-    /// Requests missing broadcasts whose timeout has expired, by calling `ask` with a member that has the
-    /// broadcast and the broadcast's ID. `is_received` must return `true` for broadcasts that have already
-    /// arrived, so that they are not requested.
+    /// Requests the missing broadcasts whose timeout has expired.
+    ///
+    /// For each request, this calls `ask` with two arguments: a member that has the broadcast, and the
+    /// broadcast's ID. `is_received` must return `true` if a broadcast has already arrived. Such a broadcast
+    /// is not requested.
     pub fn request(
         &mut self,
         now: Instant,

@@ -1,5 +1,5 @@
-//! The outbox for relayed broadcasts. Batches the messages of one event loop iteration per peer, so that they
-//! share packets.
+//! The outbox for relayed broadcasts. It groups the messages of one event loop iteration by destination peer,
+//! so that messages for the same peer share packets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,8 +19,8 @@ pub(super) type Receiver = (SocketAddr, u64);
 pub(super) struct Outgoing {
     /// Sequence numbers of the relay messages that were received from the peer and still need an ack.
     pub(super) acks: Vec<u32>,
-    /// Relay messages to send to the peer. Each entry holds the message's sequence number, the ring segment
-    /// to which the peer should forward the broadcast, and the broadcast ID.
+    /// Relay messages to send to the peer. Each entry holds the message's sequence number, a ring segment and
+    /// the broadcast ID. The peer should forward the broadcast to that segment.
     pub(super) relays: Vec<(u32, Segment, BroadcastId)>,
     /// Total size in bytes of the broadcasts that the peer has requested since the outbox was last drained.
     pub(super) answered: usize,

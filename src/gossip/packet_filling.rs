@@ -23,15 +23,15 @@ pub(super) struct GossipQueues<T> {
     /// Time at which the update queue last became non-empty.
     pub(super) since: Instant,
     pub(super) users: BroadcastQueue<Option<T>>,
-    /// Starvation counters, which record how many consecutive packets had no space for the first entry of a
-    /// queue. There is one counter each for membership updates, this node's broadcasts and forwarded
-    /// broadcasts, in that order.
+    /// Starvation counters for membership updates, this node's broadcasts and forwarded broadcasts, in that
+    /// order. Each counter records how many consecutive packets had no space for the first entry of its
+    /// queue.
     shares: [FairShare; 3],
 }
 
 /// Prevents starvation of one kind of broadcast.
 ///
-/// The entry at the head of a queue may be larger than that queue's share of a packet, in which case it would
+/// The entry at the head of a queue may be larger than that queue's share of a packet. Such an entry would
 /// never fit while the other queues are busy. Once the entry has been skipped in several consecutive packets,
 /// space is reserved for it.
 #[derive(Debug)]
@@ -93,8 +93,8 @@ impl FairShare {
         Self { source, first: None, skipped: 0 }
     }
 
-    /// Returns the number of bytes to reserve for the entry at the head of `queue`. The result is zero unless
-    /// the entry has been skipped repeatedly and fits into the `room` available bytes.
+    /// Returns the number of bytes to reserve for the entry at the head of `queue`. Returns zero if the entry
+    /// has not been skipped repeatedly. Also returns zero if the entry does not fit into `room` bytes.
     fn due<T, K: Ord + Clone, B: BroadcastBody>(
         &mut self,
         queue: &BroadcastQueue<T, K, B>,
@@ -120,8 +120,9 @@ impl FairShare {
 
 /// Returns how many of the `room` available bytes in a packet one broadcast queue may use.
 ///
-/// The competing queues need `others` bytes, and this queue gets the remainder. However, the result is never
-/// less than the queue's guaranteed share, or than the `due` bytes that are reserved for its first entry.
+/// The competing queues need `others` bytes, and this queue gets the remainder. However, this queue always
+/// gets at least its guaranteed share. It also gets at least the `due` bytes that are reserved for its first
+/// entry.
 fn share(room: usize, others: usize, due: usize) -> usize {
     room.saturating_sub(others).max(room / SHARE_DIVISOR).max(due)
 }

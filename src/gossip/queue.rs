@@ -15,10 +15,15 @@ old_names!(gossip::queue);
 
 /// The unique sort key of an entry in the broadcast queue.
 ///
-/// This node's own broadcasts sort first. Entries are then ordered by fewest transmissions, then longest
-/// first (because long entries are harder to fit), then newest first. The key is packed into 8 bytes to save
-/// memory: it is stored twice per entry, and while a cluster forms, the queue holds an entry for every
-/// member.
+/// Entries are ordered by these criteria, in turn:
+///
+/// 1. This node's own broadcasts come first.
+/// 2. Entries with fewer transmissions come first.
+/// 3. Longer entries come first, because they are harder to fit.
+/// 4. Newer entries come first.
+///
+/// The key is stored twice per entry, and the queue holds an entry for every member while a cluster forms.
+/// The key is therefore packed into 8 bytes to save memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SendOrder(u64);
 
@@ -42,8 +47,8 @@ impl SendOrder {
         (1 << Self::NUMBER) - 1
     }
 
-    /// Returns the lowest sort key that a queue entry from `source` can have if it has been sent `sent` times
-    /// and is at most `len` bytes long.
+    /// Returns the lowest possible sort key for a queue entry from `source` with `sent` transmissions and a
+    /// length of at most `len` bytes.
     fn first(source: BroadcastOrigin, sent: u32, len: u16) -> Self {
         Self::new(source, sent, len, u64::MAX)
     }
@@ -295,8 +300,8 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         Some(entry)
     }
 
-    /// Describes the queued broadcast from `source` that would be sent next. Returns its transmission count,
-    /// its length in bytes, and the sequence number that it was assigned when it was queued.
+    /// Describes the next broadcast from `source` that would be sent. Returns its transmission count, its
+    /// length in bytes, and its sequence number in the queue.
     pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
         let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LEN_SENTINEL)..).next()?;
         (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))

@@ -44,9 +44,8 @@ const ANNOUNCE_FANOUT: usize = 2;
 /// immediately.
 const MAX_ANNOUNCE_BATCH: usize = 64;
 
-/// Maximum number of broadcasts that are tracked because they reached this node by a route other than the
-/// relay tree. This node may have to relay such broadcasts itself. Once the limit is reached, no more are
-/// tracked.
+/// Maximum number of tracked broadcasts that arrived outside the relay tree. This node tracks such broadcasts
+/// because it may have to relay them itself. Once the limit is reached, no more are tracked.
 const MAX_ADOPTED: usize = 1024;
 
 /// Maximum number of retries of an unacknowledged relay.
@@ -69,9 +68,11 @@ pub struct Surroundings<'a, R: ?Sized> {
     pub rtt: &'a dyn Fn(&NodeId) -> Option<Duration>,
 }
 
-/// Tracks the broadcasts that this node is relaying, and those that were announced to it but have not
-/// arrived. `T` is an application-level value that identifies one of this node's own broadcasts when its
-/// outcome is reported.
+/// Tracks the broadcasts that this node is relaying. Also tracks broadcasts that peers have announced but
+/// that have not arrived.
+///
+/// `T` is an application-level value that identifies one of this node's own broadcasts when its outcome is
+/// reported.
 #[derive(Debug)]
 pub struct Relays<T> {
     /// How long to wait for the ack to a relay message. The wait is longer if the receiver's round-trip time
@@ -136,9 +137,10 @@ impl<T> Relays<T> {
         }
     }
 
-    /// If the cluster is large, updates the hash ring to match `view`. Updating the ring in advance keeps
-    /// broadcasts fast, because each node on a broadcast's path would otherwise have to update its ring
-    /// first.
+    /// If the cluster is large, updates the hash ring to match `view`.
+    ///
+    /// Without this advance update, each node on a broadcast's path would have to update its ring before
+    /// relaying. That would slow the broadcast down.
     pub fn keep_ready(&mut self, view: &View, config: &Config) {
         if view.members().is_large() {
             self.ring.follow(view, config.wire);
@@ -187,9 +189,9 @@ impl<T> Relays<T> {
     /// Records a broadcast that arrived outside the relay tree, either over a stream or in response to a
     /// request.
     ///
-    /// If no relay message for the broadcast follows soon, the tree has missed this part of the ring, and
-    /// this node relays the broadcast itself. The wait is randomized, so that other members in the same
-    /// situation do not all start relaying at the same time.
+    /// If no relay message for the broadcast follows soon, the tree has missed this part of the ring. This
+    /// node then relays the broadcast itself. The wait is randomized, so that members in the same situation
+    /// do not all start relaying at once.
     pub fn adopt<R: Rng + ?Sized>(&mut self, id: BroadcastId, now: Instant, rng: &mut R) {
         if self.adopted.len() < MAX_ADOPTED {
             self.adopted.set(id, now + self.ack_timeout.mul_f64(1.0 + rng.random::<f64>()));
@@ -205,7 +207,8 @@ impl<T> Relays<T> {
     }
 
     /// Schedules an announcement that this node has the broadcast `id`. The announcement is delayed briefly,
-    /// so that most members receive the broadcast first and several announcements can share a packet.
+    /// so that most members receive the broadcast first. The delay also lets several announcements share a
+    /// packet.
     #[doc(alias = "announce")]
     pub fn tell(&mut self, id: BroadcastId, now: Instant) {
         self.unannounced.push(id);
@@ -227,8 +230,9 @@ impl<T> Relays<T> {
         self.expected.contains_key(&seq)
     }
 
-    /// Handles the ack for a relay message. If this was the last outstanding ack for one of this node's own
-    /// broadcasts, returns the ticket that was passed to `begin` for that broadcast.
+    /// Handles the ack for a relay message. If the ack completes one of this node's own broadcasts, returns
+    /// the ticket that was passed to `begin`. A broadcast is complete when no more acks are outstanding for
+    /// it.
     pub fn acknowledged(&mut self, seq: u32) -> Option<T> {
         let id = self.expected.remove(&seq)?;
         let open = self.open.get_mut(&id)?;
@@ -254,8 +258,8 @@ impl<T> Relays<T> {
         open.ticket
     }
 
-    /// Handles a request from `asker` for the broadcasts `ids`, and queues the requested broadcasts that this
-    /// node still has.
+    /// Handles a request from `asker` for the broadcasts `ids`. If this node still has a requested broadcast,
+    /// it queues the broadcast for `asker`.
     ///
     /// Each call to [`Self::send`] answers a member's requests with at most one packet of `size` bytes. This
     /// limit guards against amplification attacks, in which the source address of a request is forged.
@@ -326,9 +330,8 @@ impl<T> Relays<T> {
         }
     }
 
-    /// Handles the broadcasts that reached this node by a route other than the relay tree. If such a
-    /// broadcast's deadline has passed and no relay message for it has arrived, this node relays it to all
-    /// peers.
+    /// Handles the expired deadlines of broadcasts that arrived outside the relay tree. If no relay message
+    /// has arrived for such a broadcast, this node relays it to all peers.
     fn relay_adopted<R: ?Sized>(&mut self, context: &Surroundings<'_, R>) {
         while let Some(id) = self.adopted.pop_due(context.now) {
             let is_alone = context.recent.get(&id).is_some() && !context.recent.has_segment(&id);

@@ -23,16 +23,16 @@ pub(crate) use places::Places;
 /// the broadcast to one member in each part, and that member relays it to the rest of the part.
 const PARTS: usize = 4;
 
-/// Target number of members in each part when a very large ring segment is split for relaying a broadcast. A
-/// segment is split into at most [`MAX_PARTS`] parts.
+/// Target number of members in each part of a very large ring segment. To relay a broadcast, a node splits
+/// its segment into at most [`MAX_PARTS`] parts.
 ///
 /// Using more parts reduces the number of hops. Only the first few nodes on a broadcast's path have such
 /// large segments.
 const MEMBERS_PER_PART: usize = 256;
 const MAX_PARTS: usize = 16;
 
-/// Number of random candidates from which one member is chosen to relay a broadcast within a part of the
-/// ring. The candidate with the lowest round-trip time is chosen.
+/// Number of random candidates to consider when choosing a member to relay a broadcast. The candidate with
+/// the lowest round-trip time relays the broadcast within its part of the ring.
 const CANDIDATES: usize = 3;
 
 /// Returns a member's position on the ring. All nodes compute the same position.
@@ -165,7 +165,7 @@ impl Ring {
         nearest(alive, &rtt).or_else(|| nearest(members(), &rtt))
     }
 
-    /// Chooses another member to relay within `segment`, because the member `silent` did not respond. The
+    /// Chooses a member of `segment` to relay a broadcast in place of the unresponsive member `silent`. The
     /// next member in ring order is chosen, so repeated calls cycle through the whole segment.
     pub fn substitute(&self, segment: Segment, silent: &NodeId) -> Option<&Arc<Member>> {
         let behind = Segment { first: place(silent).wrapping_add(1), ..segment };

@@ -18,11 +18,12 @@ use crate::config::Config;
 use crate::membership::NodeId;
 use crate::wire::relay::BroadcastId;
 
-/// How long a broadcast is retained, in probe intervals. This is also how long a node sends broadcasts to a
-/// member over streams after detecting that UDP to or from the member is failing.
+/// How long a broadcast is retained, in probe intervals. This is also how long the stream fallback lasts. The
+/// fallback sends broadcasts to a member over streams, and starts when a node detects that UDP to or from
+/// that member is failing.
 ///
-/// Four intervals are enough, because gossip reaches nearly all members within one or two intervals, and some
-/// node detects a persistent UDP failure about once per interval.
+/// Four intervals are enough for two reasons. Gossip reaches nearly all members within one or two intervals.
+/// In addition, some node detects a persistent UDP failure about once per interval.
 pub const SPAN: u32 = 4;
 
 /// Maximum number of members to which a node sends broadcasts over streams at the same time. A node typically
@@ -146,8 +147,8 @@ impl<T> StreamFallback<T> {
         self.members.entry(member).or_insert(FallbackMember { until: now, next: 0 }).until = now + self.span;
     }
 
-    /// Calls `to` with a member and a retained broadcast, once for every broadcast that has not yet been sent
-    /// to that member over a stream. Only members with failing UDP are considered.
+    /// Catches up the members with failing UDP, which receive broadcasts over streams. For each such member,
+    /// calls `to` once per retained broadcast that the member has not been sent yet.
     pub fn send_missing(&mut self, now: Instant, mut to: impl FnMut(&NodeId, &T)) {
         self.expire(now);
         let next = self.first + self.recent.len() as u64;
@@ -159,8 +160,8 @@ impl<T> StreamFallback<T> {
         }
     }
 
-    /// Returns the next time at which a retained broadcast expires or this node stops streaming broadcasts to
-    /// a member.
+    /// Returns the time of the next expiry. Either a retained broadcast expires then, or this node stops
+    /// streaming broadcasts to a member.
     pub fn next_due(&self) -> Option<Instant> {
         let members = self.members.values().map(|served| served.until);
         members.chain(self.recent.front().map(|recent| recent.until)).min()

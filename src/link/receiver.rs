@@ -6,11 +6,12 @@ use std::collections::VecDeque;
 use super::{ConnectionId, Hello, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
-/// Maximum number of rejected messages that the receiver remembers for each lane, so that it can report the
+/// Maximum number of rejected messages that the receiver remembers for each lane. The receiver reports these
 /// rejections again after a reconnect.
 ///
 /// Beyond this limit, the oldest rejections are forgotten. If the connection then breaks, the sender cannot
-/// learn the outcome of unacknowledged messages that are no newer than the last forgotten rejection.
+/// learn the outcome of some unacknowledged messages. This affects all messages up to and including the last
+/// forgotten rejection.
 const MAX_REFUSED: usize = if cfg!(any(test, fuzzing)) { 8 } else { 8192 };
 
 /// The highest message sequence number that a handshake may contain. A well-behaved peer never reaches this
@@ -47,8 +48,8 @@ pub struct LinkAck {
     pub lane: Lane,
     /// The sequence number of the next message that the receiver expects.
     pub next: u64,
-    /// The sequence numbers of the messages that the receiver has rejected since the previous
-    /// acknowledgement, in ascending order, each with the reason.
+    /// The messages that the receiver has rejected since the previous acknowledgement. Each entry holds a
+    /// sequence number and the reason for the rejection. The entries are in ascending order.
     pub refused: Vec<(u64, Receipt)>,
 }
 
@@ -78,15 +79,15 @@ impl LinkReceiver {
     }
 
     /// Accepts a new connection, which replaces the previous connection of the same kind (main or bulk).
-    /// Returns the sequence numbers that have already been received, as one range for each lane that uses the
-    /// connection.
+    /// Returns the sequence numbers that have already been received. The result has one range for each lane
+    /// that uses the connection.
     ///
     /// If the connection belongs to a newer link, all state of the previous link is discarded.
     ///
     /// # Errors
     /// Returns [`StaleConnection::Replaced`] if a newer connection already exists. Returns
-    /// [`StaleConnection::Gap`] if the sequence numbers in the handshake message `hello` are invalid, or show
-    /// fewer sent messages than this receiver has received.
+    /// [`StaleConnection::Gap`] if the handshake message `hello` has invalid sequence numbers. That includes
+    /// a `hello` that reports fewer sent messages than this receiver has received.
     pub fn begin(&mut self, hello: &Hello) -> Result<Vec<ReceivedRange>, StaleConnection> {
         let known = match hello.link.cmp(&self.link) {
             Ordering::Less => return Err(StaleConnection::Replaced),
@@ -108,8 +109,8 @@ impl LinkReceiver {
         {
             return Err(StaleConnection::Gap);
         }
-        // If the sender completed a handshake on a connection that this receiver does not know, the receiver
-        // has no record of the messages sent on that connection.
+        // The sender may have completed a handshake on a connection that this receiver does not know. The
+        // receiver then has no record of the messages sent on that connection.
         let remembers = known.is_some_and(|known| known >= hello.welcomed);
         // Modify state only after the hello has been validated.
         if hello.link > self.link {
@@ -173,8 +174,9 @@ impl LinkReceiver {
         track.next += 1;
     }
 
-    /// Returns `true` if an acknowledgement must be sent before the next message on `lane` is handled. That
-    /// is the case when the list of rejected messages is full and its oldest entry has not been reported to
+    /// Returns `true` if an acknowledgement must be sent before the next message on `lane` is handled.
+    ///
+    /// This happens when the list of rejected messages is full and its oldest entry has not been reported to
     /// the sender. One more rejection would evict that entry.
     #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
@@ -182,8 +184,8 @@ impl LinkReceiver {
         track.refused.len() == MAX_REFUSED && track.refused.front().is_some_and(|(n, _)| *n >= track.acked)
     }
 
-    /// Returns an acknowledgement for the messages on `lane` that have arrived but have not been acknowledged
-    /// on the current connection. Returns `None` if there are no such messages.
+    /// Returns an acknowledgement for the messages that have arrived on `lane`. Returns `None` if all of them
+    /// have already been acknowledged on the current connection.
     pub fn ack(&mut self, lane: Lane) -> Option<LinkAck> {
         let track = &mut self.tracks[lane as usize];
         if track.acked == track.next {

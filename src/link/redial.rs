@@ -28,8 +28,8 @@ impl RedialBackoff {
         self.due
     }
 
-    /// Starts a backoff after a connection attempt failed or a connection was lost. `up` is the time at which
-    /// the lost connection had been established, or `None` for a failed attempt.
+    /// Starts a backoff after a failed connection attempt or a lost connection. For a lost connection, `up`
+    /// is the time at which it was established. For a failed attempt, `up` is `None`.
     pub fn failed(&mut self, up: Option<Instant>, now: Instant, rng: &mut impl Rng) {
         if up.is_some_and(|up| now.saturating_duration_since(up) >= RESET_AFTER) {
             self.failures = 0;

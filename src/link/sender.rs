@@ -12,7 +12,8 @@ pub struct SendBufferFull;
 
 crate::debug_as_display!(SendBufferFull);
 
-/// The peer acknowledged a message that was never sent, or whose outcome is already known.
+/// The peer sent an invalid acknowledgement. Either the acknowledged message was never sent, or its outcome
+/// is already known.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the peer has acknowledged messages that were not sent")]
 pub struct InvalidAck;
@@ -91,8 +92,8 @@ impl<T> LinkSender<T> {
         carrier.lanes().iter().all(|lane| is_empty(&self.lanes[*lane as usize]))
     }
 
-    /// Returns `true` if no message that was sent over the given kind of connection is still waiting for an
-    /// acknowledgement.
+    /// Returns `true` if every message sent over the given kind of connection has been acknowledged or
+    /// abandoned.
     pub fn is_settled(&self, carrier: Carrier) -> bool {
         carrier.lanes().iter().all(|lane| self.lanes[*lane as usize].sent == 0)
     }
@@ -118,8 +119,8 @@ impl<T> LinkSender<T> {
 
     /// Returns `true` if the send buffer can accept a message of `bytes` bytes.
     ///
-    /// The buffer's limits on message count and total size are 25 % higher while any messages are paused, so
-    /// that paused messages cannot occupy the whole buffer.
+    /// While any messages are paused, the limits on message count and total size are 25 % higher. Paused
+    /// messages therefore cannot occupy the whole buffer.
     pub fn has_room(&self, bytes: usize) -> bool {
         let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
         let with = |max: usize| max + max.checked_div(more).unwrap_or(0);
@@ -176,8 +177,8 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Returns the next message to send on the current connection, with its lane and sequence number, and
-    /// marks the message as sent.
+    /// Marks the next message for the current connection as sent. Returns the message with its lane and
+    /// sequence number.
     pub fn next(&mut self, carrier: Carrier) -> Option<(Lane, u64, &mut T)> {
         let lane = self.next_lane(carrier)?;
         let track = &mut self.lanes[lane as usize];
@@ -228,9 +229,9 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Returns the sequence numbers of the messages that were sent but not yet acknowledged, as one range for
-    /// each lane that uses the connection kind `carrier`. The ranges are sent in the [`Hello`](super::Hello)
-    /// handshake of a new connection.
+    /// Returns the sequence numbers of the messages that were sent but not yet acknowledged. The result has
+    /// one range for each lane that uses the connection kind `carrier`. The ranges are sent in the
+    /// [`Hello`](super::Hello) handshake of a new connection.
     pub fn sent(&self, carrier: Carrier) -> Vec<SentRange> {
         let of = |lane: &Lane| {
             let track = &self.lanes[*lane as usize];
@@ -246,8 +247,8 @@ impl<T> LinkSender<T> {
     /// as [`DeliveryOutcome::InDoubt`].
     ///
     /// # Errors
-    /// Returns [`InvalidAck`] if the receiver claims to have messages that were never sent, or to be missing
-    /// messages that it has already acknowledged.
+    /// Returns [`InvalidAck`] if the receiver claims to have messages that were never sent. Also returns that
+    /// error if the receiver claims to be missing messages that it has already acknowledged.
     pub fn welcomed(
         &mut self,
         carrier: Carrier,

@@ -19,8 +19,7 @@ pub enum Evidence {
         direct: bool,
         /// The number of peers that were asked to ping the member indirectly.
         helpers: u8,
-        /// The number of peers that pinged the member on the reporting node's behalf and also got no
-        /// response.
+        /// The number of peers that reported that their indirect ping of the member also got no response.
         nacks: u8,
         /// Whether the reporting node was healthy, meaning that its recent probes had succeeded.
         healthy: bool,
@@ -91,9 +90,12 @@ impl Evidence {
     /// Returns `true` if the evidence shows that the member is at fault, rather than the reporting node or
     /// its network.
     ///
-    /// This is the case if the member's host refused a connection. It is also the case if the reporting node
-    /// was healthy, asked at least one peer to ping the member, and received a confirmation of the failure
-    /// from every peer that it asked.
+    /// This is the case if the member's host refused a connection. It is also the case if all of the
+    /// following hold:
+    ///
+    /// - The reporting node was healthy.
+    /// - The reporting node asked at least one peer to ping the member.
+    /// - Every peer that was asked confirmed the failure.
     #[doc(alias = "is_conclusive")]
     pub fn is_full(self) -> bool {
         match self {

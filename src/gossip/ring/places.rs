@@ -9,17 +9,17 @@ use std::sync::Arc;
 use super::place;
 use crate::membership::{Member, MemberMap, View};
 
-/// Maximum number of membership changes that are applied incrementally to the sorted list of members. Beyond
-/// this limit, rebuilding the list is faster, because each change moves half of the list's entries on
-/// average.
+/// Maximum number of membership changes that are applied incrementally to the sorted list of members. On
+/// average, each change moves half of the list's entries. Beyond this limit, rebuilding the list is therefore
+/// faster.
 const MAX_CHANGES: usize = 128;
 
 /// A subset of a view's peers, sorted by ring position.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     list: Vec<(u64, Arc<Member>)>,
-    /// The member map from which the sorted list of members was built. It is kept to allow incremental
-    /// updates, but only if the map is large enough to justify the memory.
+    /// The member map from which the sorted list of members was built. Keeping the map allows incremental
+    /// updates. It is `None` if the map is too small to justify the memory.
     of: Option<MemberMap>,
 }
 
