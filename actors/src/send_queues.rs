@@ -1,5 +1,5 @@
-//! The queues in which outgoing user messages and answers wait for the network, and the delivery reports that
-//! their senders receive.
+//! The queues in which outgoing user messages and answers wait for the network. This module also defines the
+//! delivery reports that senders receive.
 
 pub(crate) mod answers;
 pub(crate) mod datagrams;

@@ -160,8 +160,8 @@ impl Transport {
         }
     }
 
-    /// Pings a node over a stream. If the stream limit has been reached, the ping is not sent and is
-    /// immediately reported to FailureDetector as unanswered.
+    /// Pings a node over a stream. If the stream limit has been reached, no ping is sent. In that case, this
+    /// immediately reports the ping to FailureDetector as unanswered.
     fn stream_ping(&self, seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant) {
         let report = move |node: &TransportNode, outcome| {
             node.command(ToDetector::StreamPinged { seq, outcome });
@@ -197,8 +197,8 @@ impl Transport {
         self.timer.set(until.into_iter().chain(self.node.datagrams.held_until()).min());
     }
 
-    /// Returns a closure that checks whether the actor has network work to do, meaning that input is ready or
-    /// that pending output can be written.
+    /// Returns a closure that checks whether the actor has network work to do. There is work if input is
+    /// ready, or if pending output can be written.
     fn readiness(&self) -> ReadyCheck {
         let (endpoint, state, node) = (self.node.endpoint.clone(), self.state.clone(), self.node.clone());
         Box::new(move |cx: &mut Cx<'_>| {
@@ -232,11 +232,11 @@ async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
 
 /// Runs a push/pull with the node at `addr`.
 ///
-/// If `whom` is given, the member with that name is pinged first, because a node from another cluster may
-/// have taken over a dead member's address.
+/// A node from another cluster may have taken over a dead member's address. So if `whom` is given, this first
+/// pings the member with that name.
 ///
-/// A rejoin skips this ping, because it may go through any node of the cluster that this node was in before.
-/// Instead, a rejoin checks the peer's membership state before confirming the join.
+/// A rejoin skips this ping, because it may go through any node of this node's former cluster. Instead, a
+/// rejoin checks the peer's membership state before confirming the join.
 async fn join(
     node: &Rc<TransportNode>,
     permit: StreamPermit,

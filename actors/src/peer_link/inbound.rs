@@ -50,8 +50,8 @@ pub(super) struct Inbound {
     pub(super) closed: Cell<Option<Instant>>,
 }
 
-/// The state of one inbound connection. It identifies the connection within its link, and records the sending
-/// peer and the features that the peer supports.
+/// The state of one inbound connection. It identifies the connection within its link. It also records the
+/// sending peer's identity and supported features.
 pub(super) struct InboundConnection {
     pub(super) at: ConnectionId,
     pub(super) from: Sender,
@@ -59,8 +59,8 @@ pub(super) struct InboundConnection {
     pub(super) can_pause: bool,
     /// The message types whose schemas the peer has sent on this connection.
     pub(super) types: ReceivedTypes,
-    /// Whether the peer supports clock frames, which let it send request deadlines as times on this node's
-    /// clock.
+    /// Whether the peer supports clock frames. With these frames, the peer can express a request's deadline
+    /// as a time on this node's clock.
     pub(super) reads_clock: bool,
     /// The trace context of the next message.
     pub(super) trace: Cell<Option<TraceContext>>,
@@ -77,15 +77,15 @@ impl InboundConnection {
         self.trace.set(frame.ok().map(|frame| frame.0));
     }
 
-    /// Clears the trace context. Must be called after every message, even a duplicate, so that the context is
-    /// not applied to the next message.
+    /// Clears the trace context, so that it is not applied to the next message. Must be called after every
+    /// message, even a duplicate.
     pub(super) fn clear_trace(&self) {
         self.trace.set(None);
     }
 }
 
-/// Converts a request's absolute deadline, given as a time on this node's clock, into a relative timeout.
-/// Returns the resulting request frame.
+/// Converts a request's absolute deadline into a relative timeout, and returns the resulting request frame.
+/// The deadline is a time on this node's clock.
 pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Result<Frame<'a>, WireError> {
     match frame {
         ClockFrame::Request { lane, number, kind, until, payload } => {
@@ -98,17 +98,18 @@ pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Re
 
 /// The receive-side state of all links from peers.
 ///
-/// State is kept separately for authenticated and unauthenticated senders, so an unauthenticated sender
-/// cannot affect a peer's link by using that peer's name. A peer is authenticated by encryption or by its
-/// address.
+/// State is kept separately for authenticated and unauthenticated senders. An unauthenticated sender
+/// therefore cannot affect a peer's link by using that peer's name. A peer is authenticated by encryption or
+/// by its address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
     all: RefCell<BTreeMap<(NodeId, bool), Rc<Inbound>>>,
 }
 
 impl Inbounds {
-    /// Returns the receive-side state of the link from a peer, creating the state if necessary. Returns
-    /// `None` if the limit on the number of inbound links has been reached and no idle link can be evicted.
+    /// Returns the receive-side state of the link from a peer, creating the state if necessary. If the number
+    /// of inbound links is at its limit, an idle link is evicted to make room. Returns `None` if room is
+    /// needed but no link is idle.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Rc<Inbound>> {
         let mut all = self.all.borrow_mut();
         // The sender keeps its state for one `link_window`, so two windows are enough here.
@@ -229,8 +230,9 @@ impl AnswerBox {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prepares the response queue for a new connection. `hello`, the peer's handshake message, states which
-    /// responses the peer has already received and the maximum response size that the peer accepts.
+    /// Prepares the response queue for a new connection. `hello` is the peer's handshake message. It states
+    /// which responses the peer has already received. It also gives the maximum response size that the peer
+    /// accepts.
     pub(super) fn begin(&self, hello: &Hello) -> Result<(), InvalidAck> {
         let mut now = self.lock();
         let next = hello.answers;
@@ -280,8 +282,8 @@ impl AnswerSink for AnswerBox {
         let given = QueuedAnswer { lane, question: question >> 2, how, bytes };
         let len = given.bytes.len();
         if let Err((_, given)) = now.out.push(Lane::Ordered, given, len) {
-            // If the peer sends requests without reading the answers, reply with a short error instead, as
-            // long as the queue has capacity for it.
+            // The queue is full, because the peer sends requests without reading the answers. Reply with a
+            // short error instead, if the queue still has room for that.
             self.1.counters.drop(DropReason::AnswerUnfit);
             let why = Bytes::from_static(b"reply dropped: too many unread answers are queued");
             let _ =
@@ -293,7 +295,8 @@ impl AnswerSink for AnswerBox {
     }
 }
 
-/// Returns the error response that is sent in place of a response that exceeds the peer's size limit.
+/// Returns the error response that replaces an oversized response. A response is oversized if it exceeds the
+/// peer's size limit.
 fn oversized_answer(bytes: &Bytes, max: usize) -> (AnswerKind, Bytes) {
     let why = format!("reply too large for the requester: {} bytes (max {max})", bytes.len());
     (AnswerKind::Unfit, Bytes::from(why))

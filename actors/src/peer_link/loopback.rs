@@ -90,8 +90,8 @@ struct Loopback<'a> {
 }
 
 impl Loopback<'_> {
-    /// Delivers queued messages to their handlers. Returns true if any message was queued or the link has
-    /// ended. If this returns false, `waker` is woken when a message is queued.
+    /// Delivers queued messages to their handlers. Returns true if any message was queued. Also returns true
+    /// if the link has ended. Otherwise, `waker` is woken when a message is queued.
     fn turn(&self, waker: &Waker) -> bool {
         // Collect the messages first, because handler code must not run while the link is locked.
         let mut taken: Vec<(Lane, u64, MessageKind, Bytes, Option<TraceContext>)> = Vec::new();

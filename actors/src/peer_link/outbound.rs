@@ -43,8 +43,8 @@ const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
 /// Interval at which an active connection requests a new reading of the peer's clock.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time after which a slow connection attempt no longer counts towards the limit on concurrent dials, so that
-/// the next attempt can start.
+/// Time after which a slow connection attempt stops counting towards the limit on concurrent dials. Another
+/// attempt can then start.
 const DIAL_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A guard that notifies PeerLink when the connection ends, for any reason.
@@ -166,11 +166,12 @@ struct SendingEnd<'a> {
     pinged: Option<Instant>,
     /// The round-trip time that the last ping measured.
     round_trip: Option<Duration>,
-    /// The last time that the peer either sent an acknowledgement or had no messages left to acknowledge.
+    /// The last time that the peer was seen to keep up with this node's messages. The peer keeps up if it
+    /// sends an acknowledgement, or if it has no messages left to acknowledge.
     acknowledged: Instant,
     /// The time at which the link became idle.
     idle: Option<Instant>,
-    /// The time at which to check next whether messages held back by flow control have expired.
+    /// The time of the next expiry check for the messages that flow control is holding back.
     pauses_end: Option<Instant>,
     /// The message types whose schemas have been sent to the peer on this connection.
     types: SentTypes,

@@ -35,8 +35,8 @@ use tokio::time::{Instant, timeout};
 /// Maximum size of a hello, the first message of the link handshake, in bytes.
 const MAX_HELLO: usize = 1024;
 
-/// How long a connection from an unknown peer is kept waiting for gossip to introduce that peer. After this
-/// time, the connection is rejected.
+/// How long this node waits for gossip to introduce an unknown peer that has connected. After this time, the
+/// connection is rejected.
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that counts a connection as open until it is dropped.

@@ -47,8 +47,8 @@ impl HandlerResult {
         let mut out = Vec::new();
         // serde and `Drop` run application code, which may panic.
         let encoded = catch(|| {
-            // Check as a tuple, because `R` may also be a message type, which is described to peers only
-            // after its first check.
+            // `R` may also be a message type, and a message type is described to peers only after its first
+            // check. So check the tuple `(R,)` instead of `R` itself.
             let encoded = codec::encode_payload(&result, &mut out)
                 .and_then(|()| readable::check::<(R,)>(&out).map(drop));
             drop(result);

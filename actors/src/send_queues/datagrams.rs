@@ -1,11 +1,11 @@
 //! The queue of user messages that are sent as datagrams.
 //!
-//! Messages for the same node are packed into shared packets as they are queued, so each message is copied
-//! once and needs no allocation.
+//! Messages for the same node are packed into shared packets as they are queued. Each message is therefore
+//! copied once and needs no allocation.
 //!
-//! When a peer's handler queues are full, the peer requests a pause, and this node sends it no user datagrams
-//! for a few milliseconds. If this queue fills up as a result, senders get an error. Pings bypass this queue,
-//! so user traffic never delays them.
+//! When a peer's handler queues are full, the peer requests a pause. This node then sends no user datagrams
+//! to that peer for a few milliseconds. If this queue fills up as a result, senders get an error. Pings
+//! bypass this queue, so user traffic never delays them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -195,7 +195,7 @@ impl UserDatagrams {
         waiting.held.set(key, until);
     }
 
-    /// Returns the time at which the next paused destination may be sent to again, if any destination is
+    /// Returns the time at which the earliest pause of a destination ends, or `None` if no destination is
     /// paused.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         self.lock().held.next_due()

@@ -12,13 +12,13 @@ use crate::metrics::Counters;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Reply, now};
 
-/// Specifies where the delivery outcome of one message is reported. If this value is dropped without
-/// reporting an outcome, the sender is told that the message was lost.
+/// Specifies where the delivery outcome of one message is reported. If this value is dropped before an
+/// outcome is reported, the sender is told that the message was lost.
 pub(crate) enum DeliveryReport {
     /// The message is one-way, and its outcome is reported to the sender through this reply channel.
     One(Reply<Result<(), NotSent>>),
-    /// The message is a request, and a delivery failure is reported to the caller through this reply channel.
-    /// The link takes the channel out of this variant when it assigns the request a sequence number.
+    /// The message is a request. A delivery failure is reported to the caller through this reply channel.
+    /// When the link assigns a sequence number to the request, it takes the channel out of this variant.
     Ask(Option<Reply<Result<Bytes, AskError>>>),
     /// The outcome contributes to the combined result of a broadcast that is sent to many peers.
     Part(FanoutPart),
@@ -40,9 +40,10 @@ impl DeliveryReport {
         }
     }
 
-    /// Returns how many bytes a message of `len` bytes uses from the memory budget that all links share. The
-    /// result is 0 for a large broadcast, because its deliveries to all peers share one buffer that has a
-    /// separate limit.
+    /// Returns how many bytes a message of `len` bytes uses from the memory budget that all links share.
+    ///
+    /// A large broadcast uses one buffer for all peers, and that buffer has a separate limit. So the result
+    /// is 0 for a large broadcast.
     pub(crate) fn queue_bytes(&self, len: usize) -> usize {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
@@ -61,13 +62,14 @@ impl DeliveryReport {
 pub(crate) struct QueuedBroadcast {
     pub(crate) at: Instant,
     pub(crate) spread: Reply<Result<(), NotSent>>,
-    /// A reference that is held while the broadcast is queued, so that a leaving node can wait until all of
-    /// its own broadcasts have been sent.
+    /// A reference that is held while the broadcast is queued. A leaving node uses the reference count to
+    /// wait until all of its own broadcasts have been sent.
     pub(crate) _own: Arc<()>,
 }
 
 impl QueuedBroadcast {
-    /// Reports a broadcast's outcome to its sender, if the broadcast originated on this node.
+    /// Reports a broadcast's outcome to the local caller that created it. Does nothing if the broadcast
+    /// originated on another node.
     pub(crate) fn ended(queued: Option<Self>, end: BroadcastOutcome) {
         let outcome = match end {
             BroadcastOutcome::Sent => Ok(()),
@@ -118,8 +120,9 @@ fn rank(outcome: Result<(), NotSent>) -> u8 {
     }
 }
 
-/// Tracks a broadcast that is too large for gossip and is therefore sent to each member over its link. The
-/// combined result is reported when this value is dropped, which happens after all deliveries have completed.
+/// Tracks a broadcast that is too large for gossip. Such a broadcast is sent to each member over that
+/// member's link. This value is dropped after all deliveries have completed, and it then reports the combined
+/// result.
 pub(crate) struct BroadcastFanout {
     /// The delivery outcome with the highest precedence so far, according to `rank`.
     highest: Mutex<Option<Result<(), NotSent>>>,

@@ -56,8 +56,8 @@ pub(crate) struct FramedStream<'a> {
     received: usize,
     /// The ID of the key that the stream is encrypted with, if it is encrypted.
     key: Option<KeyId>,
-    /// The encryption state for a stream that is encrypted with an explicitly chosen key instead of one of
-    /// the node's active keys. `None` for all other streams.
+    /// The encryption state for an explicitly chosen key. It is set only if the stream uses such a key
+    /// instead of one of the node's active keys.
     other_key: Option<Encryption>,
     /// The cluster label sent by the node that opened the stream. Empty for an unencrypted stream that this
     /// node opened.
@@ -71,8 +71,8 @@ pub(crate) struct FramedStream<'a> {
     next: Option<Bytes>,
     /// The memory reservation for the most recently read frame.
     held: Option<SemaphorePermit<'a>>,
-    /// The memory that the most recently read frame has reserved from the budget for the peer's IP address.
-    /// Used only for incoming streams.
+    /// The memory reservation for the most recently read frame, taken from the budget for the peer's IP
+    /// address. Used only for incoming streams.
     held_source_memory: Option<OwnedSemaphorePermit>,
     pub(crate) source_memory: Option<Arc<Semaphore>>,
 }
@@ -104,9 +104,8 @@ impl<'a> FramedStream<'a> {
         &mut self.channel
     }
 
-    /// Tells the test fault injector which peer this stream belongs to, and then waits until no injected
-    /// fault blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised
-    /// address.
+    /// Tells the test fault injector which peer this stream belongs to. Then waits until no injected fault
+    /// blocks that peer. `seen` is the stream's remote address, and `addr` is the peer's advertised address.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
         timeout(self.limit, self.node.pass_injected_faults(seen, addr))
             .await
@@ -150,8 +149,8 @@ impl<'a> FramedStream<'a> {
         !self.node.config.wire.has_framed_streams()
     }
 
-    /// Returns whether the peer closed the stream without sending anything. Port checks by `nc -z`, load
-    /// balancers and other nodes behave this way.
+    /// Returns whether the peer closed the stream without sending anything. This happens when `nc -z`, a load
+    /// balancer or another node checks whether the port is open.
     pub(crate) fn was_port_check(&self) -> bool {
         self.ended && self.received == 0 && !self.is_hashicorp()
     }

@@ -53,8 +53,8 @@ impl StreamLimits {
         self.counts[..StreamUse::Linked as usize].iter().map(Cell::get).sum()
     }
 
-    /// Returns whether any streams are waiting to be served, because either the overall stream limit or the
-    /// limit for the address `from` has been reached.
+    /// Returns whether any streams are waiting to be served. Streams wait if the overall stream limit has
+    /// been reached. They also wait if the address `from` has reached its own limit.
     pub(crate) fn is_crowded(&self, from: SocketAddr) -> bool {
         self.crowded.get() || self.sources.borrow().is_crowded(from)
     }

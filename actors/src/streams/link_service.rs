@@ -9,8 +9,8 @@ use super::limits::StreamPermit;
 use super::{FramedStream, StreamError};
 use crate::send_queues::link::Link;
 
-/// The operations that Transport uses to start link actors and to hand incoming link connections over to
-/// them.
+/// The operations through which Transport works with link actors. Transport starts the actors, and hands
+/// incoming link connections over to them.
 pub(crate) trait LinkService {
     /// Starts a link's actor, unless it is already running.
     fn start(self: Rc<Self>, link: Arc<Link>);

@@ -45,8 +45,8 @@ pub(crate) enum StreamEntry {
     Serve(Accepted),
     /// The stream has been queued.
     Wait,
-    /// The stream has been closed, because the limit on queued streams was reached, either for its source
-    /// address or for all addresses together.
+    /// The stream has been closed because too many streams are queued. Either its source address has reached
+    /// the per-address queue limit, or the overall queue limit has been reached.
     Refuse,
 }
 

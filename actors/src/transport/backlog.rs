@@ -32,8 +32,7 @@ const MAX_BYTES: usize = 32 << 20;
 const PAUSE_THRESHOLD: usize = 1 << 20;
 
 /// How long a member is asked to pause sending, in milliseconds per [`PAUSE_THRESHOLD`] bytes of backlog. The
-/// pause is shorter than the time that handlers need to process the backlog, so the handlers do not become
-/// idle.
+/// pause ends before the handlers have processed the backlog, so the handlers do not become idle.
 const PAUSE_MILLIS: u8 = 2;
 
 /// Minimum interval between pause requests to the same member.
@@ -55,7 +54,7 @@ const RETRIES: u8 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Maximum number of packets that may wait for their sender to be verified. Further packets are delivered
-/// without verification, so their handlers see only the sender's address instead of its name.
+/// without verification. The handlers of those packets see only the sender's address instead of its name.
 const MAX_UNVERIFIED: usize = 64;
 
 /// Two representations of a message's sender. The first is passed to handlers of untyped messages, and the
@@ -93,8 +92,8 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Returns true if the packet at the front of the backlog can be delivered, or if a delivery retry is
-    /// due.
+    /// Returns true if the packet at the front of the backlog can be delivered. Also returns true if a
+    /// delivery retry is due.
     pub(super) fn is_ready(&self, node: &TransportNode) -> bool {
         let Some(WaitingPacket { message, count, .. }) = self.packets.front() else { return false };
         self.has_room(node, message, *count) || self.until.is_some_and(|until| until <= Instant::now())

@@ -19,8 +19,8 @@ use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamCredentials, StreamError, count, dial};
 use crate::transport::{TransportNode, answer, push_pull};
 
-/// Sends a key rotation command, or a request for the list of dead members, to `member`. The request is
-/// cancelled if the requester stops waiting for the reply.
+/// Sends `request` to `member`. The request is either a key rotation command or a query for the list of dead
+/// members. It is cancelled if the requester stops waiting for the reply.
 pub(crate) async fn run(
     node: Rc<TransportNode>,
     permit: StreamPermit,
@@ -91,8 +91,8 @@ pub(crate) async fn serve(
     stream.await_member_faults(from, &sender).await?;
     let id = node.view.borrow().local().id.clone();
     // Detect whether the command comes from a peer that is updating a newly joined node. Such a peer may open
-    // this stream with the old key or label, whereas a peer that runs a cluster-wide rotation already uses
-    // the new one.
+    // this stream with the old key or label. In contrast, a peer that runs a cluster-wide rotation already
+    // uses the new one.
     let handed_over = match &command {
         RotationCommand::Use(key) => stream.key() != Some(*key),
         RotationCommand::Say(label) => stream.label() != label.as_bytes(),
@@ -118,11 +118,11 @@ pub(crate) async fn serve(
     stream.write(&[&native::encode_standing(&status)]).await
 }
 
-/// Sends the current key and cluster label to a node that joined with an outdated key or label, because other
-/// members would reject the outdated values.
+/// Updates a node that joined with an outdated encryption key or cluster label, by sending it the current
+/// values. Other members would reject the outdated values.
 ///
-/// The joining node keeps its setting if its operator has configured both the old and the new value, as
-/// happens during a manual rotation.
+/// During a manual rotation, the operator configures both the old and the new value. A joining node that has
+/// both values configured keeps its setting.
 pub(crate) fn hand_over(
     node: &Rc<TransportNode>,
     open: &Rc<StreamLimits>,

@@ -1,13 +1,16 @@
 //! Tries this node's other encryption keys when peers reject the key that it is currently using.
 //!
-//! The current key was set by the last key rotation that reached this node. That key may be wrong, because
-//! the rotation may have continued without this node. The operator may also have corrected the configuration,
-//! or added the key from a rotation that this node missed.
+//! The current key was set by the last key rotation that reached this node. That key may be wrong for several
+//! reasons:
+//!
+//! - The rotation may have continued without this node.
+//! - The operator may have corrected the configuration.
+//! - The operator may have added the key from a rotation that this node missed.
 //!
 //! The correct key is the one that peers accept. If this node has no live peers and its current key is
 //! rejected, it sends one encrypted ping with each of its other keys. Only a peer that has the same key can
-//! answer such a ping. Until a peer answers, a configured key that is being tried is not used for any other
-//! traffic. A key that was replaced on this node is never tried, because it may have been stolen.
+//! answer such a ping. Until a peer answers, a configured key is used only for these pings. A key that was
+//! replaced on this node is never tried, because it may have been stolen.
 
 use std::net::SocketAddr;
 use std::rc::Rc;

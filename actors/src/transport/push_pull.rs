@@ -7,9 +7,9 @@
 //! dialler  -> acceptor:  confirmation (empty), or a refusal   (only for a tentative join)
 //! ```
 //!
-//! Both sides must consent to a join, so the accepting side merges the joining node's state only after the
-//! joining node has confirmed the join. Otherwise, the cluster would list the joining node as a member even
-//! if that node's application had refused the join.
+//! Both sides must consent to a join. The accepting side therefore waits for the joining node's confirmation
+//! before it merges that node's state. Otherwise, the cluster would list the joining node as a member even if
+//! that node's application had refused the join.
 //!
 //! A push/pull that exchanges only the [`differences`] between two membership tables takes two round trips on
 //! one stream.
@@ -188,8 +188,8 @@ async fn send_and_receive(
     Ok(answer)
 }
 
-/// Merges a peer's state into the membership table, unless the peer is rejected by the application or by this
-/// node's own checks.
+/// Merges a peer's state into the membership table. The state is not merged if the application rejects the
+/// peer, or if the peer fails this node's own checks.
 async fn merge(
     node: &Rc<TransportNode>,
     peer: State,
@@ -256,8 +256,8 @@ fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
 
 /// Returns the dead members that are known to the node at `addr` but unknown to this node.
 ///
-/// The members are read from the peer's full membership state, because gossip about a death does not reach
-/// nodes that join later. The peer's state is not merged.
+/// Gossip about a death does not reach nodes that join later. So this function reads the dead members from
+/// the peer's full membership state. It does not merge that state.
 pub(crate) async fn unknown_dead(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -280,8 +280,8 @@ pub(crate) async fn unknown_dead(
     Ok(unknown)
 }
 
-/// Logs that a peer has rejected this node. The log line includes the label or key that this node used,
-/// because the peer's rejection message does not include them.
+/// Logs that a peer has rejected this node. The peer's rejection message does not say which label or key this
+/// node used, so the log line adds that information.
 fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
     let (own, who) = (node.credentials.read(), Subject::At(addr));
     let used = match refusal {
@@ -375,7 +375,7 @@ async fn ask<T>(
 }
 
 /// Asks the Delegates actor for the application's encoded shared states. Returns an empty buffer if no state
-/// is shared or if the actor does not reply.
+/// is shared. Also returns an empty buffer if the actor does not reply.
 async fn export(node: &Rc<TransportNode>, joining: bool) -> Bytes {
     if node.shares.load(Relaxed) == 0 {
         return Bytes::new();

@@ -335,8 +335,9 @@ impl Transport {
 
     /// Queues a message that reports this node as suspect or dead.
     ///
-    /// The inbox keeps only the report with the highest incarnation. Reports that this node would ignore are
-    /// therefore filtered out first. Otherwise, such a report could displace one that this node must refute.
+    /// The inbox keeps only the report with the highest incarnation. A report that this node would ignore
+    /// could therefore displace a report that this node must refute. To prevent that, this method first
+    /// filters out the reports that would be ignored.
     fn queue_accusation(&self, incarnation: u32, accusation: ToState) {
         let own = self.node.view.borrow().local().incarnation;
         match incarnation.checked_sub(own) {

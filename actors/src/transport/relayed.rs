@@ -43,8 +43,10 @@ impl Transport {
     }
 
     /// Returns the member with the ID `claimed` if the packet verifiably came from that member. The member
-    /// need not be alive. A packet is verified if that member's instance encrypted it, or if it was sent from
-    /// one of the member's known addresses.
+    /// need not be alive. A packet is verified in either of these cases:
+    ///
+    /// - That member's instance encrypted the packet.
+    /// - The packet came from one of the member's known addresses.
     fn verified_sender(
         &self,
         claimed: &NodeId,

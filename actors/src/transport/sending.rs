@@ -1,5 +1,5 @@
-//! Sends user datagrams. For backpressure, this module also asks peers to pause their user datagrams, and
-//! honours such requests from peers.
+//! Sends user datagrams, and implements their backpressure. This node asks peers to pause their user
+//! datagrams, and it honours pause requests from peers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -27,7 +27,7 @@ const MAX_BATCH_PACKETS: usize = 16;
 /// Maximum number of bytes per send call, which is about the size of the largest datagram.
 const MAX_BATCH_BYTES: usize = 65_000;
 
-/// Maximum duration of a pause in user datagrams that a peer can request from this node. If a peer requests a
+/// Maximum time for which this node pauses its user datagrams at a peer's request. If a peer requests a
 /// longer pause, the pause is shortened to this value.
 const MAX_PAUSE_DURATION: Duration = Duration::from_millis(20);
 

@@ -51,11 +51,11 @@ const MAX_PREFIX_LEN: usize = 1024;
 /// contains a schema. That schema describes the upload's head message and the handler's result type.
 const HAS_SCHEMA: u8 = 0x80;
 
-/// Maximum time for which either side of an upload may send nothing before the upload times out.
+/// The idle timeout of an upload. The upload fails if either side sends nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Sends an upload to its destination peer, and passes the handler's response or the error to the upload's
-/// reply channel.
+/// Sends an upload to its destination peer. The upload's reply channel then receives either the handler's
+/// response or an error.
 pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut upload: OutboundUpload) {
     // Set once the head is being written, after which the peer may have received it.
     let mut may_have_arrived = false;
@@ -80,8 +80,8 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
 
 /// Sends an upload's head message and then its body, and returns the handler's response.
 ///
-/// `may_have_arrived` is set to true as soon as this function starts writing the head, because from then on
-/// the peer may receive the upload.
+/// This function sets `may_have_arrived` to true as soon as it starts writing the head. From then on, the
+/// peer may receive the upload.
 async fn transfer(
     node: &Rc<TransportNode>,
     to: &NodeId,
@@ -186,8 +186,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Reads the head message of an upload and starts its handler. Returns the channel for the handler's
-/// response, or a receipt that states why the upload was rejected.
+/// Reads the head message of an upload and starts its handler. On success, returns the channel for the
+/// handler's response. If the upload is rejected, returns a receipt that states the reason.
 async fn begin(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,

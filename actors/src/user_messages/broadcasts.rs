@@ -14,7 +14,7 @@ use crate::node_context::NodeShared;
 use crate::runtime::Core;
 
 /// The set of broadcasts that this node has received. The Delegates actor adds entries. The Transport and
-/// BroadcastQueue actors consult the set so that they do not request a broadcast that has already arrived.
+/// BroadcastQueue actors consult the set to avoid requesting a broadcast that has already arrived.
 #[derive(Default)]
 pub(crate) struct SeenBroadcasts(RefCell<DuplicateFilter>);
 

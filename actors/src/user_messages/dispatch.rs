@@ -1,8 +1,8 @@
 //! Dispatches incoming messages and uploads to their handlers.
 //!
-//! Peers may send messages to a handler as soon as the application has registered it, even if the Delegates
-//! actor has not processed the registration yet. If no handler is found for a message, pending registrations
-//! are therefore applied before the message is rejected.
+//! Peers may send messages to a handler as soon as the application has registered it. At that point, the
+//! Delegates actor may not have processed the registration yet. So if a message has no handler, this module
+//! first applies any pending registrations. It rejects the message only if there is still no handler.
 
 use std::rc::Rc;
 

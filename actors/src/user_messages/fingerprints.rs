@@ -38,8 +38,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 impl Handlers {
     /// Delivers a datagram or a broadcast to its handler, unless the handler expects an incompatible type.
     ///
-    /// `tagged` is the message KIND as received, including its type fingerprint. The fingerprint is absent if
-    /// the message is untyped or the sender does not support version 4 of the wire protocol.
+    /// `tagged` is the message KIND as received, including its type fingerprint. An untyped message has no
+    /// fingerprint. The fingerprint is also absent if the sender does not support version 4 of the wire
+    /// protocol.
     pub(crate) fn deliver_unlinked(
         self: &Rc<Self>,
         node: &Rc<NodeLocal>,
@@ -68,8 +69,8 @@ impl Handlers {
         report(reply, receipt);
     }
 
-    /// Buffers a message whose schema is unknown, and requests the schema from the sender unless such a
-    /// request is already in flight.
+    /// Buffers a message whose schema is unknown, and requests the schema from the message's sender. No new
+    /// request is sent if one is already in flight.
     fn look_up(
         self: &Rc<Self>,
         node: &Rc<NodeLocal>,
@@ -125,7 +126,7 @@ async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result
     answer.await.map_err(|_| "the request was lost".to_owned())?.map_err(|error| error.to_string())
 }
 
-/// Answers a peer's request for the schema of a local message type, which the request identifies by its
+/// Answers a peer's request for the schema of a local message type. The request identifies the type by its
 /// fingerprint.
 pub(super) fn describe(request: IncomingMessage<'_>) -> Receipt {
     let Some(of) = MessageType::with_tagged_kind(&request.bytes) else {

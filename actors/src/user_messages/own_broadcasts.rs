@@ -60,11 +60,12 @@ impl Broadcast {
 /// - A gossiped broadcast is finished when it reaches the retransmit limit. If gossip and probes are
 ///   disabled, the broadcast stays queued until peers contact this node.
 ///
-/// Members can reject a broadcast that is sent over streams. The error `Never` with the cause `TooLarge`,
-/// `Undecodable` or `Busy` means that at least one member rejected the broadcast, although other members may
-/// have received it. The log names the member that rejected the broadcast. The error `Never(NoHandler)` means
-/// that no member has a handler for the broadcast. If a broadcast is sent in datagrams, rejections are not
-/// reported.
+/// Members can reject a broadcast that is sent over streams. If at least one member does so, the error is
+/// `Never` with the cause `TooLarge`, `Undecodable` or `Busy`. Other members may still have received the
+/// broadcast. The log names the member that rejected it.
+///
+/// The error `Never(NoHandler)` means that no member has a handler for the broadcast. If a broadcast is sent
+/// in datagrams, rejections are not reported.
 #[derive(Debug)]
 #[doc(alias = "broadcast outcome")]
 pub struct Spread(pub(crate) Outcome);
@@ -84,8 +85,9 @@ impl NodeShared {
         self.queue_broadcast(kind.into(), b)
     }
 
-    /// Queues a broadcast, tagged with the fingerprint of its type. The fingerprint is omitted if any member
-    /// does not support version 4 of the wire protocol, because that member would drop a tagged broadcast.
+    /// Queues a broadcast, tagged with the fingerprint of its type. A member would drop a tagged broadcast if
+    /// it did not support version 4 of the wire protocol. So the fingerprint is included only if all members
+    /// support that version.
     pub(crate) fn broadcast_checked(&self, of: &MessageType, bytes: Bytes) -> Result<Spread, SendError> {
         match of.tagged_kind().filter(|_| self.all_have_version_4()) {
             Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),

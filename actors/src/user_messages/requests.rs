@@ -100,8 +100,8 @@ impl NodeShared {
     }
 }
 
-/// Returns the error to report when a message's reply channel was dropped inside this node, so that the
-/// delivery outcome is unknown.
+/// Returns the error to report when a message's reply channel was dropped inside this node. The error states
+/// that the delivery outcome is unknown.
 pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
     NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
 }

@@ -2,11 +2,14 @@
 //! datagrams, links and uploads.
 //!
 //! An encrypted message is trusted to come from the member that it names as its sender. A datagram must be
-//! encrypted by that member's instance, whereas a stream may come from any node that has the encryption key.
+//! encrypted by that member's instance. A stream may come from any node that has the encryption key.
 //!
-//! An unencrypted message must come from the member's advertised address, or from an address that has
-//! answered a ping sent to the advertised address. If the source address is not known yet, this node pings
-//! the member to verify it.
+//! An unencrypted message must come from one of these addresses:
+//!
+//! - The member's advertised address.
+//! - An address that replied when this node pinged the advertised address.
+//!
+//! If the source address is not known yet, this node pings the member to verify the address.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};

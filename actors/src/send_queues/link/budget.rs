@@ -36,8 +36,8 @@ impl QueueBudget {
         if self.used.fetch_update(SeqCst, SeqCst, more).is_ok() {
             return true;
         }
-        // Set the flag and try again. Any later release notifies the waiters, and the retry sees any release
-        // that came before the flag.
+        // Set the flag and try again. If capacity is released after the flag is set, the waiters are
+        // notified. If it was released earlier, the retry sees it.
         self.has_waiters.store(true, SeqCst);
         self.used.fetch_update(SeqCst, SeqCst, more).is_ok()
     }

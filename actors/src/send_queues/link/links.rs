@@ -33,8 +33,8 @@ impl Links {
         Self { all: Mutex::default(), budget: Arc::new(QueueBudget::new(max_bytes)) }
     }
 
-    /// Returns the link to a peer, creating it if necessary. The flag is true for a new link, whose actor the
-    /// caller must start.
+    /// Returns the link to a peer, creating it if necessary. The returned flag is true if the link is new. In
+    /// that case, the caller must start the link's actor.
     pub(crate) fn to(&self, core: &Core, peer: &NodeId) -> Result<(Arc<Link>, bool), SendError> {
         let mut all = self.lock();
         if all.closed {
@@ -96,8 +96,8 @@ impl Links {
         }
     }
 
-    /// Waits until all queued messages are acknowledged or `deadline` passes, and then abandons any that
-    /// remain. New sends to peers are rejected until [`Links::open`] is called.
+    /// Waits until all queued messages are acknowledged or `deadline` passes. Any remaining messages are then
+    /// abandoned. New sends to peers are rejected until [`Links::open`] is called.
     ///
     /// Returns the number of acknowledged messages and the number of abandoned messages.
     pub(crate) async fn drain(&self, deadline: Instant) -> (u64, u64) {
@@ -155,7 +155,8 @@ impl Links {
     }
 }
 
-/// A guard that allows sends to peers again if a leave is cancelled before the links have been drained.
+/// A guard that handles a cancelled leave. If the leave is cancelled before the links have been drained, the
+/// guard allows sends to peers again.
 struct Leaving<'a>(&'a Links);
 
 impl Drop for Leaving<'_> {

@@ -132,7 +132,7 @@ pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
 }
 
 /// Creates a substitute handshake reply for a peer that supports neither the link handshake nor
-/// acknowledgements. With this reply, the outcome of any message that was still in flight is reported as
+/// acknowledgements. If any message was still in flight, this reply causes its outcome to be reported as
 /// unknown.
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
     let heard = |next| ReceivedRange { next, refused: Vec::new() };

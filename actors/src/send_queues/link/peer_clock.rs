@@ -1,7 +1,7 @@
 //! Estimates the clock of a link's peer.
 //!
-//! A request's deadline is sent as a time on the peer's clock, so that a request that was delayed in transit
-//! does not start after its deadline.
+//! A request's deadline is sent as a time on the peer's clock. Even if the request is delayed in transit, it
+//! therefore does not start after its deadline.
 
 use std::time::{Duration, Instant};
 
@@ -33,10 +33,11 @@ impl PeerClock {
         self.reading.saturating_add(since as u64).saturating_sub(before as u64)
     }
 
-    /// Updates the estimate with a reading of the peer's clock that arrived in the reply to a ping.
+    /// Updates the estimate with a reading of the peer's clock. The reading must come from the reply to a
+    /// ping.
     ///
-    /// The previous estimate is clamped to the range of values that the new reading allows. This is necessary
-    /// because the peer's clock may have stopped while the peer's host was suspended.
+    /// The peer's clock may have stopped while the peer's host was suspended, so the previous estimate may be
+    /// wrong. It is therefore clamped to the range of values that the new reading allows.
     pub(super) fn update(&mut self, reading: u64, at: Instant, round_trip: Duration) {
         let latest = reading.saturating_add(round_trip.as_millis() as u64 + 1);
         *self = Self { reading: self.at(at).clamp(reading, latest), at };

@@ -212,8 +212,8 @@ impl Link {
         Ok(lane)
     }
 
-    /// Returns whether the connection has no queued or unacknowledged messages. The main connection must also
-    /// have no pending requests and no paused message kinds.
+    /// Returns whether the connection is idle. An idle connection has no queued or unacknowledged messages.
+    /// The main connection is idle only if it also has no pending requests and no paused message kinds.
     pub(crate) fn is_idle(&self, carrier: Carrier) -> bool {
         let state = self.lock();
         let answered = state.requests.is_empty() && state.paused.is_empty();
@@ -229,8 +229,8 @@ impl Link {
         self.lock().connections[carrier as usize].up
     }
 
-    /// Returns whether the connection is needed, which is the case if messages are queued or responses are
-    /// expected. If this returns false, the PeerLink actor is notified again when the next message is queued.
+    /// Returns whether the connection is needed. It is needed if messages are queued or responses are
+    /// expected. If this returns false, the next queued message notifies the PeerLink actor again.
     pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
         // Answers and resume frames arrive over the main connection.
@@ -428,7 +428,7 @@ impl Link {
     }
 
     /// Locks the link's state and calls the closure `change` on it. If the closure completes any messages,
-    /// their outcomes are counted, and are reported to the senders after the lock is released.
+    /// this method counts their outcomes. After releasing the lock, it reports the outcomes to the senders.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();
@@ -448,8 +448,8 @@ impl Link {
         self.room.notify_waiters();
         let mut lost: BTreeMap<(Lane, Cause), (u64, u64)> = BTreeMap::new();
         self.budget.release(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
-        // Report in reverse order. Most senders wait for their first message, and then find the other results
-        // ready.
+        // Report in reverse order. Most senders wait for the result of their first message. If that result
+        // comes last, the other results are already available when the sender wakes.
         for message in ended.into_iter().rev() {
             let EndedMessage { lane, bytes, report, outcome } = message;
             let counters = &core.counters.lanes[lane as usize];

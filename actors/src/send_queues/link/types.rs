@@ -1,5 +1,5 @@
 //! Type checks for the messages on a connection. The sender describes a type's schema before the first
-//! message of that type, and the receiver refuses messages that its handler would misread.
+//! message of that type. The receiver refuses messages that its handler would misread.
 //!
 //! ```text
 //!   SentTypes ──► schema of bank::Pay, for "pay/1" ──► ReceivedTypes ◄── type that is served there
@@ -31,7 +31,8 @@ use crate::runtime::{Core, LogLine, log, logs};
 const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
-/// Maximum number of type mismatches that a node remembers to avoid logging the same mismatch twice.
+/// Maximum number of type mismatches that a node remembers. They are remembered so that the same mismatch is
+/// not logged twice.
 const MAX_LOGGED: usize = 4096;
 
 /// The message types whose schemas have been sent to the peer on one connection.
@@ -83,8 +84,8 @@ impl SentTypes {
         describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.description()));
     }
 
-    /// Reserves capacity for sending a type's schema on this connection. Returns false if the limit on the
-    /// number or total size of schemas has been reached.
+    /// Reserves capacity for sending a type's schema on this connection. Returns false if the connection has
+    /// reached either of two limits: the number of schemas, or their total size.
     fn try_reserve(&mut self, sent: Sent, of: &MessageType) -> bool {
         if self.types.iter().all(|known| known.id() != of.id()) {
             if self.bytes + of.description().len() > MAX_BYTES {
@@ -103,8 +104,8 @@ impl SentTypes {
         self.types.iter().map(MessageType::kind).find(|known| *known == kind)
     }
 
-    /// Finds the first message type sent under `kind` that is incompatible with `served`, the schema that the
-    /// peer's handler expects. Returns that type and a description of the mismatch.
+    /// Compares the message types sent under `kind` with `served`, the schema that the peer's handler
+    /// expects. Returns the first incompatible type and a description of the mismatch.
     pub(super) fn differing(&self, kind: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
         let of_kind = self.types.iter().filter(|of| of.kind() == kind);
         let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
@@ -123,16 +124,16 @@ pub(crate) struct ReceivedTypes {
     /// The number of schemas that are stored for this connection. A schema is counted once for each handler
     /// that it applies to.
     count: Cell<usize>,
-    /// A cache of the local handlers that are known to accept the message type that the peer currently sends
-    /// them. Each entry consists of a handler's message type and its handler number.
+    /// A cache of successful compatibility checks. Each entry identifies a local handler by its message type
+    /// and handler number. A listed handler accepts the type that the peer currently sends to it.
     compatible: RefCell<BTreeSet<(TypeId, u64)>>,
     /// The most recently used entry of `compatible`. Consecutive messages are usually for the same handler.
     last: Cell<Option<(TypeId, u64)>>,
     /// The total number of handler registrations on this node, as of the last compatibility check. When that
     /// number changes, the `compatible` cache is cleared.
     registrations: Cell<u64>,
-    /// The local handlers whose message type is incompatible with the type that the peer sends. An entry is
-    /// removed once the peer has been notified of the mismatch.
+    /// The local handlers that have a type mismatch with the peer's messages. An entry is removed once the
+    /// peer has been notified of the mismatch.
     differing: RefCell<Vec<(Box<str>, MessageType)>>,
 }
 

@@ -1,4 +1,4 @@
-//! The stream handshake, which checks the protocol version and cluster label, agrees on encryption keys, and
+//! The stream handshake. It checks the protocol version and cluster label, agrees on encryption keys, and
 //! states the stream's purpose. This module also rejects peers whose version, label or key does not match.
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,8 +24,8 @@ const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
 /// Maximum number of bytes that are read and discarded from a peer after its stream has been rejected.
 const MAX_DRAINED: u64 = 1 << 20;
 
-/// Maximum length of the message that tells a peer that its stream was rejected, in bytes. That message is
-/// sent only after the peer has sent at least this many bytes.
+/// Maximum length of a stream rejection message, in bytes. This node sends the rejection only after the peer
+/// has sent at least this many bytes.
 const MAX_REFUSAL: usize = OTHER_WIRE.len();
 
 impl FramedStream<'_> {

@@ -1,5 +1,5 @@
-//! Admission control for joins. The application may reject a join, and a node that rejoins after a restart
-//! rejects peers that belong to a different cluster.
+//! Admission control for joins. The application may reject a join. In addition, a node that rejoins after a
+//! restart rejects peers from a different cluster.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,9 +18,11 @@ use crate::public_types::Admit;
 use crate::runtime::now;
 use crate::transport::TransportNode;
 
-/// Returns whether the peer belongs to the cluster that this node was in before it restarted. That is the
-/// case if, before the restart, this node knew either the peer or one of the live members that the peer
-/// lists. The check is needed because another cluster may have reused the same addresses.
+/// Returns whether the peer belongs to the cluster that this node was in before it restarted. The check is
+/// needed because another cluster may have reused the same addresses.
+///
+/// The peer passes the check if this node knew the peer before the restart. It also passes if this node knew
+/// any live member that the peer lists.
 pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State) -> bool {
     let Some(known) = node.joining.last_run.get() else { return false };
     if known.contains(peer.header.from.name()) {

@@ -24,15 +24,15 @@ use crate::transport::TransportNode;
 /// a reason.
 const MAX_REFUSAL: usize = 1024;
 
-/// Maximum size of a push/pull reply that may be sent without reserving memory from the budget for replies,
-/// in bytes. This exemption applies only to replies that list the differences between two membership tables.
+/// Size threshold for push/pull replies that list only the differences between two membership tables, in
+/// bytes. Up to this size, such a reply needs no reservation from the memory budget for replies.
 const SHORT_ANSWER: usize = 64 << 10;
 
 /// Approximate size of a member record with a short name and no tags, in bytes.
 const SHORT_RECORD: usize = 40;
 
 /// A node that has just joined, together with the encryption key and cluster label that it used. Streams to
-/// that node must use the same key and label, even if they are outdated.
+/// that node must use the same key and label, even if those values are outdated.
 pub(crate) struct Joiner {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,

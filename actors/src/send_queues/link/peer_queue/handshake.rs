@@ -105,9 +105,11 @@ impl LinkState {
     }
 }
 
-/// Selects the priority class for a message of `len` bytes. Returns `lane` if the message is within that
-/// class's size limit, and the bulk class otherwise. If the message is too large for both, returns the
-/// maximum size as the error.
+/// Selects the priority class for a message of `len` bytes:
+///
+/// - If the message is within the size limit of `lane`, returns `lane`.
+/// - Otherwise, if it is within the size limit of the bulk class, returns the bulk class.
+/// - If it exceeds both limits, returns the maximum size as the error.
 pub(super) fn select_lane(lane: Lane, len: usize, limits: Limits) -> Result<Lane, usize> {
     let max = limits.over(Carrier::Bulk).max(limits.over(lane.carrier()));
     match lane {

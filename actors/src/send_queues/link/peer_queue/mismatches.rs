@@ -1,4 +1,5 @@
-//! Logs messages that the peer rejects because its handler for their KIND expects an incompatible type.
+//! Logs messages that the peer rejects because of a type mismatch. A mismatch means that the peer's handler
+//! for the message KIND expects an incompatible type.
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
@@ -11,8 +12,8 @@ use crate::send_queues::link::message::{LostMessage, MessageKind};
 use crate::send_queues::link::types::SentTypes;
 
 impl Link {
-    /// Logs that the peer's handler expects a type that is incompatible with the type that this node sends.
-    /// The warning is logged once per KIND.
+    /// Logs a type mismatch between this node's messages and the peer's handler. The warning is logged once
+    /// per KIND.
     pub(crate) fn differs(&self, core: &Core, types: &SentTypes, name: &str, served: &[u8]) {
         let Some(kind) = types.kind(name) else { return };
         if self.lock().differing.insert(kind)
@@ -43,7 +44,7 @@ impl Link {
     }
 }
 
-/// Logs that a peer's handler expects a type that is incompatible with the type that this node sends.
+/// Logs a type mismatch between this node's messages and a peer's handler.
 fn refused_by(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema, found: Mismatch) {
     let kind = sent.kind();
     let (about, peer) = (Subject::Messages(kind, peer.shared_name().clone()), logs::node(peer));
