@@ -22,8 +22,8 @@ pub enum Message {
     IndirectPing(IndirectPing),
     /// The response to a ping.
     Ack(Ack),
-    /// A report that the target of an indirect ping has not answered yet, sent by the member that was asked
-    /// to ping it.
+    /// A report that the target of an indirect ping has not answered yet. The member that was asked to ping
+    /// the target sends this report.
     Nack(Nack),
     /// A report that a member is suspected to have failed.
     Suspect(Suspect),
@@ -109,8 +109,8 @@ pub struct Ack {
 }
 
 impl Ack {
-    /// Maximum payload size, in bytes. A payload of this size fits in the smallest packet even with the
-    /// longest label.
+    /// Maximum payload size, in bytes. A payload of this size fits in the smallest allowed packet, even if
+    /// the cluster label has the maximum length.
     pub const MAX_PAYLOAD: usize = 512;
 
     /// Creates an ack without a payload or digest.
@@ -119,8 +119,8 @@ impl Ack {
     }
 }
 
-/// A report that the target of an indirect ping has not answered yet, sent by the member that was asked to
-/// ping it. An [`Ack`] may still follow.
+/// A report that the target of an indirect ping has not answered yet. The member that was asked to ping the
+/// target sends this report. An [`Ack`] may still follow.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Nack {
     /// The sequence number of the indirect ping.
@@ -192,7 +192,7 @@ impl Alive {
 
 /// A report that a member is dead or has left.
 ///
-/// If the member itself is the sender, this is a leave message. If the evidence is [`Evidence::ForceLeave`],
+/// If `from` names the member itself, this is a leave message. If the evidence is [`Evidence::ForceLeave`],
 /// an operator has marked a dead member as having left.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dead {
@@ -235,7 +235,7 @@ impl Dead {
         Self { id: id.clone(), incarnation, from, by, confirmed_by: Vec::new(), evidence }
     }
 
-    /// Returns whether this is a leave message sent by the member itself.
+    /// Returns whether this is a leave message that originates from the departing member itself.
     pub fn is_farewell(&self) -> bool {
         *self.from == *self.id.name()
     }
@@ -270,8 +270,8 @@ pub struct Direct {
     pub parts: Bundle,
 }
 
-/// A request that a peer stop sending application datagrams for a short time. A node sends it when datagrams
-/// arrive faster than its handlers can process them.
+/// Asks a peer to stop sending application datagrams for a short time. A node sends this message when
+/// datagrams arrive faster than its handlers can process them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wait {
     /// The sender.

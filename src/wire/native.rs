@@ -1,7 +1,9 @@
 //! The codec for the native wire format.
 //!
-//! Only this module uses bincode, so that the unmaintained crate can be replaced in one place. Decoded values
-//! borrow from the input until they are validated, so a length declared by a peer never causes an allocation.
+//! The bincode crate is unmaintained. Only this module uses it, so that it can be replaced in one place.
+//!
+//! Decoded values borrow from the input until they are validated. A length declared by a peer therefore never
+//! causes an allocation.
 //!
 //! # Adding a message kind
 //!
@@ -145,8 +147,8 @@ impl From<Evidence> for WireEvidence {
 }
 
 impl From<WireEvidence> for Evidence {
-    /// Decodes the evidence for a suspicion. If a later version sends a kind of evidence that this version
-    /// does not know, the result is `Hearsay`.
+    /// Decodes the evidence for a suspicion. A later version may send an unknown kind of evidence, which is
+    /// decoded as `Hearsay`.
     fn from(WireEvidence { kind, details: [flags, helpers, nacks] }: WireEvidence) -> Self {
         match kind {
             0 if flags & SILENT != 0 => Self::Silent { helpers: nacks },
@@ -396,8 +398,8 @@ pub fn encode(message: &Message, room: &mut [u8]) -> Result<usize, DoesNotFit> {
     bincode::encode_into_slice(WireMessage::from(message), room, CONFIG).map_err(|_| DoesNotFit)
 }
 
-/// Encodes a [`Direct`] message with already encoded `parts` at the start of `room`, and returns the encoded
-/// length.
+/// Encodes a [`Direct`] message at the start of `room`, and returns the encoded length. `parts` holds the
+/// application messages, which must already be encoded.
 ///
 /// # Errors
 /// Returns [`DoesNotFit`] if `room` is too small.

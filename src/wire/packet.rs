@@ -1,5 +1,6 @@
-//! The packet codec, which applies the label, encryption, checksum and compression to outgoing packets, and
-//! verifies and removes them on incoming packets. It applies the same label and encryption rules to streams.
+//! The packet codec. It applies the label, encryption, checksum and compression to outgoing packets. It
+//! verifies and removes these layers on incoming packets. Streams follow the same rules for labels and
+//! encryption.
 
 use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, checked};
 use super::encryption::{Encryption, Opening, PacketOrigin, SEAL_HEAD, TAG};
@@ -81,8 +82,8 @@ pub enum StreamPreamble {
     /// A stream in the HashiCorp format. Each message on such a stream has its own kind byte and is encrypted
     /// separately.
     HashiCorp,
-    /// The preamble of an encrypted stream. The peer responds with its contribution to the stream key, and
-    /// the stream kind is then sent in the first encrypted record.
+    /// The preamble of an encrypted stream. The peer responds with its contribution to the stream key. This
+    /// node then sends the stream kind in the first encrypted record.
     Sealed(Vec<u8>, Opening),
 }
 
@@ -270,8 +271,10 @@ impl PacketCodec {
         Ok(Unwrapped { body: &self.packing, sealed })
     }
 
-    /// Returns whether a packet that [failed to decrypt](WireError::Seal) was encrypted for the instance ID
-    /// `run`. This is typically used to recognize packets that were meant for this node before it restarted.
+    /// Returns whether `packet` was encrypted for the instance ID `run`. Call this for a packet that [failed
+    /// to decrypt](WireError::Seal), typically to recognize packets that were meant for this node before it
+    /// restarted.
+    ///
     /// The packet's content must not be used after this call.
     pub fn is_for(&self, run: u64, packet: &mut [u8]) -> bool {
         let head = PacketHeader::of(packet).ok().filter(|head| head.flags & SEALED != 0).map(|head| head.len);
@@ -294,8 +297,8 @@ impl PacketCodec {
         StreamPreamble::Plain(head)
     }
 
-    /// Returns the preamble of an outbound stream that is encrypted with `key` regardless of the encryption
-    /// mode. `label` overrides this node's label.
+    /// Returns the preamble of an encrypted outbound stream. The stream uses `key`, regardless of this node's
+    /// encryption mode. `label` overrides this node's label.
     pub fn open_sealed(&mut self, own: u64, key: KeyId, label: Option<&Envelope>) -> StreamPreamble {
         let mut head = Vec::new();
         label.unwrap_or(&self.envelope).begin(SEALED, &mut head);

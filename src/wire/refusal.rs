@@ -28,8 +28,8 @@ pub enum Refusal {
     /// The connection reached a different node or instance than intended.
     #[error("the address belongs to another node, or the peer has restarted")]
     NotMe,
-    /// The link already has a newer connection, or the peer reported sequence numbers that are invalid or
-    /// contradict the messages already exchanged over the link.
+    /// The link already has a newer connection. This refusal is also used if the peer reports bad sequence
+    /// numbers. Such numbers are either invalid or contradict the messages already exchanged over the link.
     #[error("a newer connection has replaced this connection")]
     Overtaken,
     /// The node that opened the connection is not a known member.

@@ -1,5 +1,6 @@
-//! Messages for relayed broadcasts, as in Plumtree: eager push of payloads, lazy push of IDs, and requests
-//! for missing broadcasts. They are sent only to peers that support [version 2](super::Wire::has_version_2).
+//! Messages for relayed broadcasts. As in Plumtree, nodes push payloads eagerly, push IDs lazily, and request
+//! the broadcasts that they are missing. These messages are sent only to peers that support [version
+//! 2](super::Wire::has_version_2).
 
 use crate::gossip::ring::Segment;
 use crate::membership::NodeId;

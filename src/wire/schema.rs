@@ -1,9 +1,9 @@
 //! Schemas of message types: their fields, field order and encodings.
 //!
-//! Values are encoded with [bincode](super::native), which omits field names, so a receiver with a different
-//! type could misread one field as another. To prevent this, the sender sends a [`Schema`] before the values.
-//! The schema is [traced](trace) from the calls that the type's `Deserialize` makes, and [compared](compare)
-//! with the receiver's schema.
+//! Values are encoded with [bincode](super::native), which omits field names. A receiver with a different
+//! type could therefore misread one field as another. To prevent this, the sender sends a [`Schema`] before
+//! the values. The schema is [traced](trace) from the calls that the type's `Deserialize` makes. It is then
+//! [compared](compare) with the receiver's schema.
 //!
 //! ```text
 //! schema:  name, shape of the message, shape of its result
@@ -39,7 +39,7 @@ const MAX_NAME: usize = u8::MAX as usize;
 /// The name of a field or variant. Empty if it is unnamed.
 pub type Label = Box<str>;
 
-/// The schema of a message type and of the result type that its handler returns.
+/// The schema of a message type. It also describes the result type that the message's handler returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
     /// The full path of the type. Ignored in comparisons.

@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::WireError;
 
-/// Maximum number of application states, each with its own key, that one node may send.
+/// Maximum number of application states that one node may send. Each state has its own key.
 pub const MAX_KEYS: usize = 64;
 
 /// Maximum length of a key, in bytes.

@@ -25,7 +25,7 @@ pub struct OwnBytes {
     pub members: Bytes,
 }
 
-/// A push/pull state that was received from a peer and whose member records have all been validated.
+/// A validated push/pull state from a peer. All of its member records have been checked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     /// The header.
@@ -40,11 +40,11 @@ pub struct State {
     unread: VecDeque<Bytes>,
     /// The sender's own member record, for wire formats that do not list the sender first.
     sender: Option<Box<Remembered>>,
-    /// The first few member records in this state that have the same name as the receiving node.
+    /// The member records that have the same name as the receiving node. Only the first few are kept.
     namesakes: Vec<Remembered>,
 }
 
-/// A request, sent with a push/pull, for the peer to respond with only part of its membership state.
+/// A request for only part of the peer's membership state. The request is sent with a push/pull.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Question {
     /// Lists the members that the sender already [knows](crate::sync::push_pull::known), and requests the
@@ -57,8 +57,8 @@ pub enum Question {
     Wanted(Bytes),
 }
 
-/// Maximum number of records with the receiving node's own name that are collected from a received push/pull
-/// state. A valid state has at most one such record.
+/// Limits how many records with this node's name are collected from a received push/pull state. A valid state
+/// has at most one such record.
 const MAX_NAMESAKES: usize = 4;
 
 /// A push/pull state that was received from a peer and is still being validated. Validation is incremental,
@@ -66,8 +66,8 @@ const MAX_NAMESAKES: usize = 4;
 #[derive(Debug)]
 pub struct Unchecked {
     state: State,
-    /// The sender's address, which is used to find the sender's member record in wire formats that do not
-    /// identify the sender. Port 0 matches any port.
+    /// The sender's address. Some wire formats do not identify the sender, so its member record is found by
+    /// this address. Port 0 matches any port.
     at: Option<SocketAddr>,
     read: usize,
     /// The byte offset at which the current sequence of unknown member records starts. A record is unknown if
@@ -100,8 +100,8 @@ impl Unchecked {
         self.check_unknown(n, own, |_| false)
     }
 
-    /// Like [`check`](Self::check), but omits members for which `is_known` returns `true`, because they carry
-    /// no new information.
+    /// Like [`check`](Self::check), but omits a member if `is_known` returns `true` for it. The record of
+    /// such a member carries no new information.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the state is malformed.
@@ -138,8 +138,9 @@ impl Unchecked {
         }
     }
 
-    /// Queues the current sequence of member records that are new to the receiver, so that they can be read
-    /// later. The sequence ends at byte offset `end`. The next sequence starts at the current read position.
+    /// Queues the current sequence of unknown member records for later reading. A record is unknown if it is
+    /// new to the receiver. The sequence ends at byte offset `end`. The next sequence starts at the current
+    /// read position.
     fn keep_unknown(&mut self, end: usize) {
         if self.unknown < end {
             self.state.unread.push_back(self.state.members.slice(self.unknown..end));
@@ -260,8 +261,8 @@ impl State {
         }
     }
 
-    /// Decodes the start of a push/pull message, which holds either the peer's refusal or the header of its
-    /// state. The member records are not validated yet.
+    /// Decodes the start of a push/pull message. The message begins with either the peer's refusal or the
+    /// header of the peer's state. The member records are not validated yet.
     ///
     /// # Errors
     /// Returns a [`WireError`] if the input is malformed.
@@ -323,8 +324,9 @@ impl State {
         Ok(Ok(Unchecked { at: Some(canonical(at)), ..unchecked }))
     }
 
-    /// Returns the list of members that the sender already [knows](crate::sync::push_pull::known). The list
-    /// is present only if the sender requested just the members that are missing from its view.
+    /// Returns the list of members that the sender already [knows](crate::sync::push_pull::known). The sender
+    /// includes this list to request only the members that it is missing. Returns `None` if the sender made
+    /// no such request.
     pub fn known(&self) -> Option<&[u8]> {
         if let Some(Question::Known(known)) = &self.question { Some(known) } else { None }
     }

@@ -13,8 +13,8 @@ use super::packet::header::{Envelope, WIRE};
 old_names!(wire::stream);
 
 /// The response to a stream that uses an unsupported version of the wire format. It consists of an invalid
-/// length prefix, followed by two bytes that identify the lowest and highest format version that the
-/// responder supports. This layout is the same in all versions.
+/// length prefix and two more bytes. These bytes identify the responder's lowest and highest supported format
+/// versions. This layout is the same in all versions.
 pub const OTHER_WIRE: [u8; 6] = [0xFF, 0xFF, 0xFF, 0xFF, WIRE, WIRE];
 
 /// The prefix of the response to a rejected stream. A [`StreamRejection`] byte follows.

@@ -19,8 +19,8 @@ const MARK: u8 = 0x1e;
 /// fingerprint.
 const TAG: usize = 6;
 
-/// Returns `kind` with a fingerprint of the message's shape appended, or `None` if the result would exceed
-/// the maximum length of a `KIND`.
+/// Appends a fingerprint of the message's shape to `kind`, and returns the result. Returns `None` if the
+/// result would exceed the maximum length of a `KIND`.
 pub fn tag(kind: &str, message: &Shape) -> Option<String> {
     if kind.len() + TAG > MAX_KIND {
         return None;

@@ -36,10 +36,13 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
 
 /// Decodes a value that occupies all of `bytes`.
 ///
-/// Decoding limits both the memory that the input may require and the number of elements that it may declare.
-/// Each limit is 16 times the input size, rounded up to 64 KiB, 1 MiB, 16 MiB or 1 GiB, and never exceeds 1
-/// GiB. A list preallocates memory for at most 64 elements, regardless of its declared length. Nesting is
-/// limited to 128 levels.
+/// Decoding is subject to these limits:
+///
+/// - The memory that the input may require is limited to 16 times the input size. This limit is rounded up to
+///   64 KiB, 1 MiB, 16 MiB or 1 GiB, and never exceeds 1 GiB.
+/// - The number of elements that the input may declare has the same limit.
+/// - A list preallocates memory for at most 64 elements, regardless of its declared length.
+/// - Nesting is limited to 128 levels.
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if the input is invalid or exceeds these limits.
@@ -80,9 +83,11 @@ pub enum Unreadable {
 
 crate::debug_as_display!(Unreadable);
 
-/// Checks whether the bincode payload format supports `T`, by trying to decode `bytes`, which must be an
-/// encoded `T`. Returns the reason if `T` is unsupported. Returns `None` if decoding succeeds, or if it fails
-/// for a reason unrelated to the format.
+/// Checks whether the bincode payload format supports `T`. The check tries to decode `bytes`, which must be
+/// an encoded `T`.
+///
+/// Returns the reason if `T` is unsupported. Returns `None` if decoding succeeds. Also returns `None` if
+/// decoding fails for a reason unrelated to the format.
 pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
     diagnose::<T>(bytes).ok().flatten()
 }

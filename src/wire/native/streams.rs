@@ -316,8 +316,11 @@ pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize
     }
 }
 
-/// The result of decoding the start of a push/pull message. The fields are the header (or the peer's
-/// refusal), the step of the differential sync if there is one, and the number of bytes consumed.
+/// The result of decoding the start of a push/pull message. The fields are:
+///
+/// 1. The header, or the peer's refusal.
+/// 2. The step of the differential sync, if there is one.
+/// 3. The number of bytes consumed.
 type ReplyAndStep = (Result<StateHeader, Refusal>, Option<Step>, usize);
 
 /// Like [`decode_reply`], but also accepts and returns a differential sync step.

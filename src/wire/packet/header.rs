@@ -66,7 +66,7 @@ pub const SEALED: u8 = 1;
 pub const CHECKSUM: u8 = 2;
 /// The header flag that indicates a compressed body. Compression is applied before encryption.
 pub const COMPRESSED: u8 = 4;
-/// The header flag that indicates that only one specific receiver can decrypt the packet.
+/// The header flag for a packet that only one specific receiver can decrypt.
 pub const ADDRESSED: u8 = 8;
 
 /// The header shared by a cluster's packets and streams: the format byte, the label and the flags.

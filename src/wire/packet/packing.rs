@@ -136,9 +136,11 @@ impl<'a> Packer<'a> {
         self.close_part(message.len())
     }
 
-    /// Adds encoded application messages as a [`Direct`](crate::wire::message::Direct) message, and returns
-    /// whether all of them fit. With the HashiCorp format the messages are added one by one, so some may have
-    /// been added even if the result is `false`.
+    /// Adds encoded application messages as a [`Direct`](crate::wire::message::Direct) message. Returns
+    /// whether all of them fit.
+    ///
+    /// With the HashiCorp format, the messages are added one by one. Some of them may therefore have been
+    /// added even if the result is `false`.
     pub fn push_direct(&mut self, from: &NodeId, to: Option<&NodeId>, parts: &[u8]) -> bool {
         if self.wire == Wire::HashiCorp {
             let Ok(bundle) = Bundle::read(parts) else { return false };

@@ -37,8 +37,8 @@ pub enum Difference {
     /// The field exists only in the reader's type.
     #[error("`{0}` is read, and not written")]
     Unwritten(String),
-    /// A field or variant has different names in the writer's and the reader's type, but may have the same
-    /// meaning.
+    /// The writer's type and the reader's type use different names for a field or variant. The meaning may
+    /// still be the same.
     #[error("`{written}` is read as `{read}`")]
     Renamed {
         /// The writer's name for the field.
@@ -158,8 +158,8 @@ impl<'a> Values<'a> {
     }
 }
 
-/// Compares a writer's shape and a reader's shape that start at the same offset in the encoding. `around` is
-/// the path of the enclosing field.
+/// Compares a writer's shape with a reader's shape. Both shapes start at the same offset in the encoding.
+/// `around` is the path of the enclosing field.
 fn level(
     (written, read): (&Shape, &Shape),
     around: &[&str],
@@ -250,8 +250,8 @@ fn names(
 /// A variant of an enum, with its fields.
 type Variant = (Label, Shape);
 
-/// Compares the writer's and the reader's variants of an enum. A variant that only the writer has is
-/// tolerated, because values of that variant simply fail to decode.
+/// Compares the writer's variants of an enum with the reader's variants. The writer may have extra variants,
+/// because values of those variants simply fail to decode.
 fn variants(
     (written, read): (&[Variant], &[Variant]),
     around: &[&str],

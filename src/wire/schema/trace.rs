@@ -1,13 +1,15 @@
 //! Traces the shape of a type without a value of that type.
 //!
-//! A [`Tracer`] is a deserializer that records each call from the type's `Deserialize` and responds with a
+//! A [`Tracer`] is a deserializer. It records each call from the type's `Deserialize`, and responds with a
 //! sample value. Each pass covers one variant of each enum, and passes repeat until all variants are covered.
-//! If the type rejects a sample, such as 0 for a non-zero integer, the next pass tries another sample. Parts
-//! that no pass reaches are [unknown](Shape::Unknown): the inside of a recursive type, and everything after a
-//! value that is always rejected.
+//! If the type rejects a sample, such as 0 for a non-zero integer, the next pass tries another sample.
 //!
-//! An [`OPAQUE`] struct cannot be constructed, so a pass stops there. Later passes resume the enclosing
-//! structs at the next field by presenting them as maps. Tuples cannot be resumed.
+//! If no pass reaches a part of the type, that part is [unknown](Shape::Unknown). This applies to the inside
+//! of a recursive type. It also applies to everything after a value for which the type rejects all samples.
+//!
+//! An [`OPAQUE`] struct cannot be constructed, so a pass stops there. Later passes continue with the next
+//! field of each enclosing struct. To skip the earlier fields, they present the struct as a map. Tracing
+//! cannot resume inside a tuple.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -20,8 +22,8 @@ use super::{Label, Scalar, Shape};
 mod deserializer;
 
 /// The serde struct name that marks a struct as opaque. An opaque struct wraps a value that uses another
-/// encoding. The tracer records the struct's fields, but does not expect its `Deserialize` implementation to
-/// accept the sample values.
+/// encoding. The tracer records the struct's fields. It does not expect the struct's `Deserialize`
+/// implementation to accept the sample values.
 pub const OPAQUE: &str = "$memberlist::Opaque";
 
 /// Maximum number of deserializer calls while tracing one type.
@@ -31,8 +33,7 @@ const MAX_CALLS: u32 = 100_000;
 /// stops when this limit is reached.
 const MAX_REJECTED_PASSES: u32 = 200;
 
-/// Sample strings that the tracer passes to types that deserialize from a string, such as an address, a date
-/// or a name.
+/// Sample strings for tracing types that deserialize from a string, such as addresses, dates and names.
 const TEXTS: [&str; 10] = [
     "",
     "a",
@@ -46,20 +47,22 @@ const TEXTS: [&str; 10] = [
     "http://a/",
 ];
 
-/// Lengths of the sample byte strings that the tracer passes to types that require a fixed number of bytes.
+/// Lengths of the sample byte strings. The tracer tries several lengths, because some types require a fixed
+/// number of bytes.
 const LENGTHS: [usize; 9] = [0, 16, 32, 4, 8, 12, 20, 24, 64];
 
 const NUMBERS: [u8; 5] = [0, 1, 2, 10, 100];
 
-/// The tracer's record of one position (such as a field) in the type being traced. It records which
-/// deserializer method the type called at that position, and which sample value to supply next.
+/// The tracer's record of one position (such as a field) in the type being traced. It stores the deserializer
+/// method that the type called at that position. It also stores the next sample value to supply.
 #[derive(Default)]
 struct Position {
     /// The number of the last tracing pass that reached this position.
     visited: u32,
     /// Whether different tracing passes made different deserializer calls at this position.
     varies: bool,
-    /// Whether the last tracing pass that read this field ended early at an opaque value inside the field.
+    /// Whether tracing stopped at an opaque value inside this field. The flag reflects the last pass that
+    /// read the field.
     stopped: bool,
     /// For a struct, the index of the field at which later tracing passes resume. The fields before it have
     /// already been traced. They are skipped because one of them holds an opaque value, which would end the
@@ -103,8 +106,8 @@ struct Branch {
 enum BranchState {
     /// The branch has not been tried yet.
     Open,
-    /// The branch would reveal nothing new about the traced type, so the tracer takes it only if the type
-    /// rejects all other branches.
+    /// The branch would reveal nothing new about the traced type. The tracer takes this branch only if the
+    /// type rejects all other branches.
     Spare,
     Good,
     Refused,

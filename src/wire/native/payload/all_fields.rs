@@ -1,4 +1,4 @@
-//! A serializer wrapper that rejects skipped fields, which bincode could not decode.
+//! A serializer wrapper that rejects skipped fields, because bincode could not decode the result.
 //!
 //! Bincode writes fields in order without names, and ignores serde's `skip_field` call. With
 //! `skip_serializing_if`, the decoder would therefore misread the next field as the skipped field. This

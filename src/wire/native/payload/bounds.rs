@@ -33,7 +33,8 @@ impl<'de, T: DeserializeOwned, const ELEMENTS: usize> Deserialize<'de> for Bound
     }
 }
 
-/// The remaining number of nesting levels and elements that the decoder may read before it fails.
+/// The decoder's remaining allowance of nesting levels and elements. Decoding fails if it exceeds either
+/// allowance.
 #[derive(Clone, Copy)]
 struct Budget<'a> {
     levels: u8,

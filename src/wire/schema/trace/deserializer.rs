@@ -56,12 +56,11 @@ impl Error for Refused {
 }
 
 impl<'a> TracingDeserializer<'a> {
-    /// Records the deserializer call that the traced type made at this position. Fails if the call limit or
-    /// the nesting depth limit is exceeded.
+    /// Records the deserializer call that the traced type made at this position. Returns the record, and the
+    /// context for tracing nested positions. Fails if the call limit or the nesting depth limit is exceeded.
     ///
     /// The closure `is` checks whether the previously recorded call matches the current call. If the calls
-    /// differ, the closure `new` creates a replacement record. Returns the record and the context for tracing
-    /// nested positions.
+    /// differ, the closure `new` creates a replacement record.
     fn note(
         self,
         is: impl FnOnce(&Recorded) -> bool,
@@ -125,8 +124,8 @@ impl<'a> TracingDeserializer<'a> {
         Err(Refused)
     }
 
-    /// Records an option, list or enum at this position. Returns the index of the branch that this tracing
-    /// pass takes, the branch itself, and the context for tracing nested positions.
+    /// Records an option, list or enum at this position, and selects the branch for this tracing pass.
+    /// Returns the branch's index, the branch itself, and the context for tracing nested positions.
     fn choose(
         self,
         choice: Choice,
