@@ -1,6 +1,6 @@
-//! The **Replicator** actor synchronizes the node's shared maps, sets, cells and counters with their
-//! *holders*, which are the other members that have them open. All four types are stored as last-write-wins
-//! maps of bytes, so replication runs no application code.
+//! The **Replicator** actor synchronizes the node's shared maps, sets, cells and counters with other members.
+//! A member that has such a value open is called a *holder* of the value. All four types are stored as
+//! last-write-wins maps of bytes, so replication runs no application code.
 //!
 //! ```text
 //!   insert ─► replica ─► write log ══ push, or broadcast ══► holders
@@ -9,8 +9,8 @@
 //! ```
 //!
 //! The actor only schedules work. One scheduling pass over a map is called a *turn*. Network and disk
-//! requests run as tasks, which schedule another turn when they finish. Each turn starts all outstanding
-//! work, so no work is lost if the actor or a task panics.
+//! requests run as tasks, and each task schedules another turn when it finishes. Each turn starts all
+//! outstanding work, so no work is lost if the actor or a task panics.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -76,8 +76,8 @@ pub(crate) struct Replicator {
     node: Rc<ReplicatorNode>,
     state: Rc<RefCell<ReplicatorState>>,
     timer: Timer,
-    /// A lock that is held while a page of map entries is built for a peer, so that only one page is built at
-    /// a time.
+    /// A lock that ensures that only one page of map entries is built at a time. A page is a batch of entries
+    /// that is sent to a peer.
     pages: Rc<tokio::sync::Mutex<()>>,
 }
 
@@ -149,9 +149,8 @@ impl Replicator {
         self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
     }
 
-    /// Spawns `task` to serve a request from a map handle, such as a flush, and sends the resulting
-    /// `FlushReport` through `reply`. The task is cancelled if the receiver of `reply` is dropped or the map
-    /// is closed.
+    /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the resulting `FlushReport`
+    /// through `reply`. Closing the map or dropping the receiver of `reply` cancels the task.
     fn report(
         &self,
         task_name: &'static str,

@@ -15,8 +15,8 @@ pub enum JoinState {
     Joining,
     /// The node sees other members. If seeds are configured, the node has also reached at least one of them.
     Joined,
-    /// The node has not joined a cluster. Either it sees no other member, or it sees other members but has
-    /// not reached any of its own seeds.
+    /// Either the node sees no other member, or it sees other members but has not reached any of its own
+    /// seeds.
     Alone {
         /// The seeds tried in the most recent join attempt, each with its error. The list is empty if the
         /// node has no seeds other than itself. Such a node is the first node of the cluster.

@@ -97,8 +97,8 @@ pub struct Merge {
 /// ```
 #[doc(hidden)]
 pub trait SharedState: Actor<Context = Context<Self>> + Handler<Export> + Handler<Merge> {
-    /// The name of the state on the wire. It must be 1 to 255 bytes long, which is checked at compile time,
-    /// and the same on all nodes.
+    /// The name of the state on the wire. The name must be the same on all nodes. It must be 1 to 255 bytes
+    /// long, and the length is checked at compile time.
     ///
     /// A node exchanges at most 64 shared states, each under its own key. Further states are dropped and
     /// counted.

@@ -1,10 +1,11 @@
 //! Checks, before a message is sent, that the receiver will be able to decode it.
 //!
-//! bincode can encode some types that it cannot decode, namely types whose `Deserialize` requires a
-//! self-describing format. The receiver could report such a failure only as a type mismatch. The sender
-//! therefore decodes a sample of its own messages. Messages of each type are grouped into *sample classes* by
-//! their first byte and their length. This tends to put different enum variants into different classes. The
-//! first message in each class is decoded.
+//! bincode can encode some types that it cannot decode. The `Deserialize` of such a type requires a
+//! self-describing format. The receiver could report the failure only as a type mismatch, so the sender
+//! decodes a sample of its own messages.
+//!
+//! Messages of each type are grouped into *sample classes* by their first byte and their length. This tends
+//! to put different enum variants into different classes. The sender decodes the first message in each class.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -20,13 +21,13 @@ use crate::public_types::AskError;
 use crate::public_types::json::errors::is_decoding_error;
 use crate::supervisor::catch;
 
-/// The number of classes into which the messages of one type are grouped for sampling. The sender
-/// test-decodes the first message in each class, and tracks each class with one bit of a `u64`.
+/// The number of sample classes per message type. A sample class is a group of similar messages, and the
+/// sender test-decodes the first message in each class. One bit of a `u64` tracks each class.
 const SAMPLE_CLASSES: usize = u64::BITS as usize;
 
-/// Maximum size, in bytes, of a message that the sender decodes as a test before sending it. The limit
-/// applies only after one message of the same type has passed the test. Larger messages are slow to decode,
-/// and reveal no more problems than small messages.
+/// Maximum size, in bytes, of a message that the sender test-decodes. Larger messages are slow to decode, and
+/// reveal no more problems than small messages. The limit does not apply until one message of the same type
+/// has passed the test.
 const MAX_SAMPLE_BYTES: usize = 4096;
 
 /// A pass-through hasher for `TypeId`, which is already a hash. With this hasher, a lookup takes 3 ns. With a
@@ -55,9 +56,10 @@ thread_local! {
     static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> = RefCell::default();
 }
 
-/// Checks that an encoded message can be decoded. The check is skipped if this thread has already checked a
-/// message of the same type with a similar first byte and length. Returns true if this thread had not checked
-/// any message of this type before.
+/// Checks that an encoded message can be decoded. Messages of one type are grouped by first byte and length,
+/// and each thread checks only the first message of each group.
+///
+/// Returns true if this is the first message of its type that this thread has checked.
 ///
 /// # Errors
 /// Returns the reason why no node could decode the message.

@@ -1,5 +1,5 @@
-//! Types that describe whether this service replica is ready for requests, and the checks that it must pass
-//! after startup.
+//! Types that describe whether this service replica is ready for requests. This includes the checks that the
+//! replica must pass after startup.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,11 +42,16 @@ impl fmt::Display for Readiness {
     }
 }
 
-/// A condition that must have been true at least once before the node reports itself as ready; see
-/// [`Cluster::add_readiness_check`](crate::Cluster::add_readiness_check).
+/// A startup condition for readiness; see
+/// [`Cluster::add_readiness_check`](crate::Cluster::add_readiness_check). The node does not report itself as
+/// ready until the condition has been true at least once.
 ///
-/// You can also create a check from a reference to a shared map, set, cell or counter, a group of keyed
-/// actors, the session store or a Raft voter.
+/// You can also create a check from a reference to one of the following:
+///
+/// - a shared map, set, cell or counter;
+/// - a group of keyed actors;
+/// - the session store;
+/// - a Raft voter.
 #[derive(Clone)]
 pub struct ReadinessCheck {
     description: Arc<str>,

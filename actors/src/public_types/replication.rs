@@ -19,8 +19,8 @@ pub enum SyncState {
 }
 
 impl SyncState {
-    /// Returns true unless the state is [`Unsynced`](Self::Unsynced). Check this before you write a default
-    /// for a missing entry, because an unsynced copy may not have received that entry yet.
+    /// Returns true unless the state is [`Unsynced`](Self::Unsynced). An unsynced copy may lack entries that
+    /// other nodes have. So check this before you write a default value for a missing entry.
     pub fn is_synced(self) -> bool {
         self != Self::Unsynced
     }
@@ -33,8 +33,8 @@ impl SyncState {
 pub struct FlushReport {
     /// The other nodes that have confirmed receiving the writes.
     pub confirmed: Vec<NodeId>,
-    /// The reachable nodes that have the value open but have not confirmed the writes, each with the reason.
-    /// This node keeps trying to replicate the writes to them.
+    /// The nodes that are reachable and have the value open, but have not confirmed the writes. Each node is
+    /// listed with the reason. This node keeps trying to replicate the writes to them.
     pub missing: Vec<(NodeId, MissingReason)>,
     /// The nodes that have the value open but are [unreachable](crate::View::is_unreachable). The flush did
     /// not wait for them.
@@ -83,8 +83,8 @@ pub enum MissingReason {
     /// the peer's clock.
     #[error("writes are more than an hour in the future: check the clocks of both hosts")]
     Deferred,
-    /// The write had already expired when it reached the peer, or the clocks of the two nodes differ by more
-    /// than the TTL.
+    /// The peer considers the write expired. Either the write expired before it reached the peer, or the
+    /// clocks of the two nodes differ by more than the TTL.
     #[error("writes expire before they arrive: check the TTL and the clocks of both hosts")]
     Expired,
     /// The peer has opened a shared value of the same name with incompatible key or value types.

@@ -52,8 +52,9 @@ pub struct IncomingTrace<'a> {
 pub enum SpanRelation {
     /// The span continues the sender's trace.
     Child,
-    /// The handler's span starts a new trace, and has a link to the sender's span. This is used for topic
-    /// messages if the sender's trace is sampled. If that trace is not sampled, `Child` is used instead,
-    /// because starting a new trace would discard the sampling decision.
+    /// The handler's span starts a new trace, and has a link to the sender's span.
+    ///
+    /// Topic messages use this relation if the sender's trace is sampled. Otherwise they use `Child`, because
+    /// starting a new trace would discard the sampling decision.
     Link,
 }

@@ -16,7 +16,7 @@ use crate::public_types::peer_message::PeerMessage;
 pub(crate) const MAX_BUFFERED_CHUNKS: usize = 4;
 
 /// Maximum size of a chunk of an upload body, in bytes. Processing a chunk can delay other messages on both
-/// the sending and the receiving node, so larger chunks are split to keep that delay short.
+/// the sending and the receiving node. Larger chunks are split to keep that delay short.
 pub(crate) const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
 /// An incoming upload, as received by a [`Cluster::serve_upload`](crate::Cluster::serve_upload) handler.

@@ -66,7 +66,7 @@ impl Broadcasts {
             0 => return,
             // Large broadcasts travel over links, whose queues are limited.
             bytes if bytes > node.config.gossiped_broadcast_size => node.config.gossip_interval,
-            // Waiting one millisecond per member limits the cluster to about 1,000 broadcasts per second,
+            // Wait one millisecond per member. This limits the cluster to about 1,000 broadcasts per second,
             // even if all members write.
             _ => Duration::from_millis(node.view.borrow().alive_count() as u64),
         };
@@ -132,9 +132,10 @@ impl Broadcasts {
     }
 }
 
-/// Schedules the writes of a failed broadcast to be sent directly to each replica. This can succeed where the
-/// broadcast failed, because each link has its own queue limit. Large broadcasts share a single limit, which
-/// one slow member can exhaust.
+/// Handles a failed broadcast by scheduling its writes to be sent directly to each replica.
+///
+/// Large broadcasts share a single queue limit, and one slow member can exhaust that limit. Each link has its
+/// own limit, so direct sends can still succeed.
 fn send_directly(maps: &[Weak<Replication>]) {
     for map in maps.iter().filter_map(Weak::upgrade) {
         map.send_directly_before.set(map.broadcast.get());

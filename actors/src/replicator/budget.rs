@@ -28,9 +28,10 @@ impl Replica {
         self.account(contents, |contents| contents.apply(write, room))
     }
 
-    /// Returns the maximum size, in bytes, to which a write from `writer` may grow the map. The limit is
-    /// higher for writes from peers than for local writes. Several nodes that write concurrently can together
-    /// exceed the budget, and their copies must still converge.
+    /// Returns the maximum size, in bytes, to which a write from `writer` may grow the map.
+    ///
+    /// Concurrent writes on several nodes can together exceed the budget, and the copies must still converge.
+    /// The limit is therefore higher for writes from peers than for local writes.
     pub(super) fn limit(&self, writer: Writer) -> usize {
         match (writer, self.options.budget) {
             (Writer::ThisNode, _) => self.budget(),

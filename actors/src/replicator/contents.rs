@@ -88,9 +88,11 @@ impl Contents {
         self.history = history;
     }
 
-    /// Returns a batch of writes from the write log, starting at position `from`, and the position at which
-    /// the next batch starts. The batch contains only the latest write for each key. Its size is at most
-    /// `max_bytes`, unless it consists of a single larger write.
+    /// Reads a batch of writes from the write log, starting at position `from`. Returns the batch and the
+    /// start position of the next batch.
+    ///
+    /// The batch contains only the latest write for each key. Its size is at most `max_bytes`, unless it
+    /// consists of a single larger write.
     pub(super) fn batch(&self, from: u64, max_bytes: usize) -> (Vec<Write>, u64) {
         let (mut writes, mut bytes, mut end) = (Vec::new(), 0, from);
         for (after, key) in self.log.since(from) {

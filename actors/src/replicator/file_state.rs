@@ -12,15 +12,15 @@ pub(super) struct FileState {
     /// The revision of the map that was last saved to the file, and whether the map was synced at that time.
     pub(super) saved: Cell<(u64, bool)>,
     pub(super) saved_at: Cell<Instant>,
-    /// The last time at which the copy in the file was known to be in sync with peers, in microseconds since
-    /// 1970.
+    /// The last time at which the saved copy was known to be in sync with peers. Measured in microseconds
+    /// since 1970.
     pub(super) last_sync: Cell<u64>,
     pub(super) last_error: RefCell<Option<String>>,
 }
 
 impl FileState {
-    /// Returns true if the given revision of the map has been saved to its file, or if the last save failed
-    /// and no retry is running.
+    /// Returns true if the given revision of the map has been saved to its file. Also returns true if the
+    /// last save failed and no retry is running.
     pub(super) fn is_settled(&self, revision: u64) -> bool {
         self.saved.get().0 >= revision
             || self.last_error.borrow().is_some() && !self.job.borrow().is_running()

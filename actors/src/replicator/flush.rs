@@ -1,5 +1,5 @@
-//! Waits until other members have received this node's writes to a shared map. Used for explicit flushes, and
-//! for the handoff before the map is closed or the node leaves.
+//! Waits until other members have received this node's writes to a shared map. An explicit flush uses this
+//! module. So does the handoff that precedes closing the map or leaving the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -35,16 +35,16 @@ const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 /// member to take over the map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// The node is leaving the cluster. It waits for another member to open the map, because a replacement
-    /// node may be starting during a deploy.
+    /// The node is leaving the cluster. During a deploy, a replacement node may be starting, so this node
+    /// waits for another member to open the map.
     Leave,
     /// The application is closing the map.
     Close,
 }
 
 impl Replication {
-    /// Waits until every reachable replica has acknowledged this node's earlier writes, and those writes have
-    /// been saved to the map's file. Stops waiting at `deadline`.
+    /// Waits until every reachable replica has acknowledged this node's earlier writes. If the map has a
+    /// file, also waits until those writes are saved. Stops waiting at `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
         let (_flushing, start) = (self.flushes.clone(), now());
         let (position, revision) = {
@@ -78,8 +78,9 @@ impl Replication {
         report
     }
 
-    /// Hands the map off to another member. Waits until a member that is not leaving has all of this node's
-    /// entries, and then flushes the map. Local writes must be disabled before this method is called.
+    /// Hands the map off to another member, and then flushes the map. The handoff is complete once a member
+    /// has all of this node's entries. That member must not be leaving. The caller must disable local writes
+    /// first.
     ///
     /// Returns the flush report and a flag. The flag is true if dropping this node's copy would lose entries.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
@@ -127,8 +128,11 @@ impl Replication {
         self.replica.schedule();
     }
 
-    /// Asks the members that have the map open to take it over. Returns true once a member that is not
-    /// leaving has all of this node's entries, or false if no member can take them.
+    /// Looks for a successor to take over the map, among the members that have the map open. A member that is
+    /// leaving cannot be the successor.
+    ///
+    /// Returns true once a successor has all of this node's entries. Returns false if no member can take
+    /// them.
     async fn find_successor(&self, ending: Ending) -> bool {
         let (mut requests, mut asking) = (FuturesUnordered::new(), BTreeSet::new());
         // Asking a holder that is leaving or has refused would give the same answer again.

@@ -1,9 +1,9 @@
 //! Prevents removed entries from reappearing when a map is restored from an old file.
 //!
-//! A file that is older than the tombstone retention period may contain entries that peers have since
-//! removed, and whose tombstones have expired. Entries from such a file are therefore marked as
-//! *provisional*. They stay provisional in every copy that receives them, until they are compared with a more
-//! recent copy and either kept or dropped.
+//! Peers may remove entries after the file was saved. If the file is older than the tombstone retention
+//! period, the tombstones of those entries may have expired too. Entries from such a file are therefore
+//! marked as *provisional*. They stay provisional in every copy that receives them. A comparison with a more
+//! recent copy decides whether they are kept or dropped.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 /// since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// The time at which this copy's history begins, which is the creation time of the oldest copy that it
-    /// has synced from. This copy has no record of removals before that time.
+    /// The time at which this copy's history begins. This is the creation time of the oldest copy that this
+    /// copy has synced from. Removals before that time are unknown to this copy.
     pub(super) origin: u64,
     pub(super) gap: Option<Gap>,
 }
 
-/// A period during which a copy of a map was offline and missed all writes. Such a period is recorded only if
-/// it is longer than the time for which tombstones are kept.
+/// A period during which a copy of a map was offline and missed all writes. A gap is recorded only if it is
+/// longer than the tombstone retention period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Gap {
     pub(super) last_sync: u64,
-    /// Writes older than this time must be verified against a more recent copy of the map, because peers may
-    /// have removed their keys while this copy was offline.
+    /// The cutoff time for provisional writes. While this copy was offline, peers may have removed the keys
+    /// of older writes. Those writes must be verified against a more recent copy of the map.
     pub(super) provisional_before: u64,
 }
 
@@ -38,9 +38,11 @@ impl History {
         }
     }
 
-    /// Checks whether the copy with the history `other` has seen key removals that this copy has missed. If
-    /// so, returns a cutoff time. This copy may keep a write that is older than the cutoff only if the other
-    /// copy also has that key.
+    /// Checks whether another copy of the map has seen key removals that this copy has missed. `other` is the
+    /// history of that copy.
+    ///
+    /// If so, returns a cutoff time. This copy must then drop each write that is older than the cutoff,
+    /// unless the other copy also has the key.
     pub(super) fn yields_to(&self, other: &Self, retention: u64) -> Option<u64> {
         let gap = self.gap?;
         // A copy that started empty during the gap never had the entries, so their absence proves nothing.
@@ -50,9 +52,11 @@ impl History {
         (has_seen_entries && has_seen_removals).then_some(gap.provisional_before)
     }
 
-    /// Forgets that this copy was offline, once a full tombstone retention period has passed since the copy
-    /// was restored from its file. Further waiting is pointless, because a peer that has been unreachable for
-    /// that long has no more recent data either.
+    /// Clears the record of this copy's offline period. This happens one full tombstone retention period
+    /// after the copy was restored from its file.
+    ///
+    /// Waiting longer for a more recent copy is pointless. Any peer that has been unreachable for that long
+    /// has outdated data too.
     pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
         self.gap.take_if(|gap| now > gap.provisional_before.saturating_add(retention.saturating_mul(2)));
     }

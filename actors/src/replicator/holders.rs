@@ -15,15 +15,16 @@ use crate::runtime::now;
 use crate::supervisor::lock;
 
 /// Maximum number of peers to which a map's writes are sent directly. If more peers have the map open, writes
-/// are broadcast instead, because a connection from every writing node to every replica would be too costly.
+/// are broadcast instead. With that many peers, a connection from every writing node to every replica would
+/// be too costly.
 pub(super) const MAX_DIRECT: usize = 32;
 
-/// How long this node waits for a peer to appear in the member list after learning that the peer has the map
-/// open. After this time, the peer is forgotten.
+/// How long this node tracks a peer that has the map open but is not in the member list. If the peer does not
+/// become a member within this time, it is forgotten.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limits the memory used for peers that have a map open but are not in the member list. Each map tracks at
-/// most this many peers more than there are live members.
+/// Limits the memory used to track peers that have a map open but are not in the member list. The number of
+/// tracked peers per map is capped at the number of live members plus this value.
 const MAX_UNKNOWN: usize = 1024;
 
 /// Maximum number of cached results of comparing a peer's key and value types with this node's types.
@@ -32,8 +33,8 @@ const MAX_COMPARED: usize = 8;
 #[derive(Default)]
 pub(super) struct Holders {
     pub(super) all: BTreeMap<NodeId, Holder>,
-    /// A cache of type comparisons. Each entry has the fingerprint of a peer's key and value types, and
-    /// whether those types are compatible with this node's types.
+    /// A cache of type comparisons. Each entry pairs the fingerprint of a peer's key and value types with a
+    /// flag. The flag is true if those types are compatible with this node's types.
     compared: VecDeque<(u32, bool)>,
     /// The revision of the membership view from which each peer's `presence` was last computed.
     view_rev: Option<u64>,
@@ -63,18 +64,17 @@ pub(super) struct Holder {
     pub(super) pushed: u64,
     /// The peer has acknowledged every write before this log position.
     pub(super) confirmed: u64,
-    /// The log position before which the peer may be missing writes. Some earlier writes were never sent to
-    /// the peer, or were rejected by it. The peer can obtain those writes only by pulling from this node.
+    /// The peer may be missing writes before this log position. Those writes were either never sent or
+    /// rejected by the peer. The peer can obtain them only by pulling from this node.
     pub(super) gap_end: u64,
     /// Why the last attempt to replicate writes to the peer failed.
     pub(super) failure: Option<MissingReason>,
-    /// The time at which the peer began to fail to accept this node's writes. The next field,
-    /// `pulls_fail_since`, is the time at which fetching the peer's writes began to fail.
+    /// The time since which the peer has been failing to accept this node's writes. The next field,
+    /// `pulls_fail_since`, records the same for the opposite direction: failed fetches of the peer's writes.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
-    /// The last time that the peer discarded writes from this node because their TTL had already expired on
-    /// the peer. This is recorded separately because a pull ignores expired writes, and therefore cannot
-    /// detect that they were discarded.
+    /// The last time that the peer discarded this node's writes as already expired. A pull ignores expired
+    /// writes, so it cannot detect this loss. The time is therefore recorded separately.
     pub(super) dropped_expired_at: Option<Instant>,
     pub(super) is_pull_due: bool,
     pub(super) push: Job,
@@ -151,8 +151,11 @@ impl Holder {
 }
 
 impl Holders {
-    /// Returns the replication state of peer `id`, creating it if necessary. Returns `None` if `id` is this
-    /// node, has left or is dead, or cannot be tracked.
+    /// Returns the replication state of peer `id`, creating it if necessary. Returns `None` in these cases:
+    ///
+    /// - `id` is this node.
+    /// - The peer has left or is dead.
+    /// - The peer cannot be tracked.
     pub(super) fn learn(&mut self, node: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
         if !self.all.contains_key(id) {
             let view = node.view();
@@ -189,8 +192,8 @@ impl Holders {
         self.all.len() > MAX_DIRECT
     }
 
-    /// Decides at random whether this node should react to an event, so that only a sample of the nodes that
-    /// have the map open react. On average, the result is `true` on `count` of those nodes.
+    /// Decides at random whether this node should react to an event. This limits the reaction to a sample of
+    /// the nodes that have the map open. On average, `count` of those nodes get `true`.
     pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
         self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
     }

@@ -7,8 +7,8 @@ use crate::runtime::now;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The context of one scheduling pass, in which Replicator starts the work that is due for a map. It holds
-/// the current time, and the earliest time at which another pass is needed.
+/// The context of one scheduling pass. In each pass, Replicator starts the work that is due for a map. The
+/// context holds the current time and the time at which the next pass is needed.
 pub(super) struct Turn {
     pub(super) now: Instant,
     pub(super) next: Option<Instant>,

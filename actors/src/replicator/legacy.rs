@@ -25,8 +25,8 @@ pub(super) struct MapChanges {
     pub(super) writes: Vec<Write>,
 }
 
-/// Requests the writes that differ between the responder's and the requester's copy of a map. Each request
-/// returns one page of those writes.
+/// Requests one page of the writes that differ between two copies of a map: the requester's copy and the
+/// responder's copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Pulled")]
 pub(crate) struct Pull {
@@ -55,8 +55,8 @@ pub(crate) enum Pulled {
 
 /// Asks a member to take over the sender's maps. Each map is identified by its name and its checksum.
 ///
-/// The member pulls a map if the checksum differs from the checksum of its own copy. It then responds with
-/// the names of the maps of which it has a complete copy.
+/// The member compares each checksum with the checksum of its own copy, and pulls the maps that differ. The
+/// response names the maps that the member now holds in full.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Vec<String>")]
 pub(crate) struct HandOver(pub(super) Vec<(String, u64)>);

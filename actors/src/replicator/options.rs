@@ -10,9 +10,11 @@ use crate::runtime::store::StorePlace;
 
 const MIN_TTL: Duration = Duration::from_millis(1);
 
-/// The default memory budget of a map, in bytes. Any map that fits into the default `max_shared_state` also
-/// fits into this budget, even if its entries are as small as possible. Opening a map with options therefore
-/// never reduces the map's capacity.
+/// The default memory budget of a map, in bytes.
+///
+/// A map without options is limited by `max_shared_state` instead. This budget is large enough for any map
+/// that fits into the default `max_shared_state`, even a map of minimal entries. Opening a map with options
+/// therefore never reduces the map's capacity.
 const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and
@@ -78,8 +80,8 @@ impl MapOptions {
     /// Sets the memory budget of this map, in bytes. The budget covers keys, values, tombstones and indexes.
     ///
     /// Local writes that would exceed the budget fail with [`ShareError::Full`](crate::ShareError::Full).
-    /// Writes from peers may exceed it by 25 %, so that copies still converge when several nodes fill a map
-    /// concurrently.
+    /// Writes from peers may exceed the budget by 25 %. This margin lets the copies converge when several
+    /// nodes fill a map concurrently.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { budget: Budget::Own(max_bytes), ..self }
     }
@@ -100,14 +102,16 @@ impl MapOptions {
     }
 
     /// Opens the map even if other members have it open with incompatible key or value types. This node does
-    /// not receive the entries of those members, so those entries are lost when the last such member stops.
+    /// not receive the entries of those members. Their entries are therefore lost when the last of those
+    /// members stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
     }
 
-    /// Accepts writes whose timestamps are far in the future, instead of deferring them. The services crate
-    /// uses this option for values whose conflicts it resolves by content rather than by timestamp. Those
-    /// values must be visible even on a node whose clock is behind.
+    /// Accepts writes whose timestamps are far in the future, instead of deferring them.
+    ///
+    /// The services crate uses this option for values where the content, not the timestamp, resolves
+    /// conflicts. Those values must be visible even on a node whose clock is behind.
     #[doc(hidden)]
     pub fn accept_future_writes(self) -> Self {
         Self { accepts_future_writes: true, ..self }

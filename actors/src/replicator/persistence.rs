@@ -17,7 +17,8 @@ use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, now};
 use crate::supervisor::lock;
 
-/// The timeout for reading a map's file when the map is opened, and for saving the file for the first time.
+/// The timeout for the disk operations that run when a map is opened. It applies separately to reading the
+/// map's file and to the first save.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum time between two saves of a map to its file. The minimum does not apply while a flush is
@@ -67,8 +68,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Restores this node's copy of the map from `file`. Returns the time at which the saved copy was last in
-    /// sync with peers, or the reason why the file is unusable.
+    /// Restores this node's copy of the map from `file`. On success, returns the time at which the saved copy
+    /// was last in sync with peers. On failure, returns the reason why the file is unusable.
     fn restore(&self, file: MapFile) -> Result<u64, String> {
         let replica = &self.replica;
         if *file.name != *replica.name {
@@ -80,8 +81,8 @@ impl Replication {
                     .into(),
             );
         }
-        // Ignore the types of a file without entries. It may have been left by an application release that
-        // failed to open the map and was rolled back.
+        // Ignore the types of a file without entries. An application release may have created the file,
+        // failed to open the map, and then been rolled back.
         if let Some(why) = replica.mismatch(&file.types).filter(|_| !file.writes.is_empty()) {
             return Err(format!("it has incompatible types: {why}"));
         }

@@ -1,5 +1,5 @@
-//! Fetches the writes that a peer has and that this node's copy of a map lacks. This operation, called a
-//! pull, is used for the initial sync, for repair and for handoff.
+//! Fetches missing writes from a peer into this node's copy of a map. This operation is called a pull. It is
+//! used for the initial sync, for repair and for handoff.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -59,8 +59,8 @@ impl Replication {
         }
     }
 
-    /// Fetches and merges every write that is in the copy of member `from` but not in this node's copy.
-    /// Returns true if that member's copy is synced.
+    /// Fetches from member `from` every write that this node's copy lacks, and merges those writes. Returns
+    /// true if that member's copy is synced.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<bool, PullError> {
         let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
         let opening = || self.holder(from).map(|holder| holder.opening());
@@ -97,8 +97,8 @@ impl Replication {
 
         let _permits = self.acquire_permits().await;
         let (own, retention) = (self.replica.contents().history, self.replica.retention());
-        // A copy that started empty while an older copy existed is filled from the older copy, as if it were
-        // new.
+        // If this copy started empty while an older copy existed, treat it as new and fill it from the older
+        // copy.
         let is_filling = !(self.replica.is_open() && self.replica.sync_state().is_synced())
             || peer.history.origin < own.origin;
         let provisional_before = own.yields_to(&peer.history, retention);
@@ -194,9 +194,11 @@ impl Replication {
         Some(permits)
     }
 
-    /// Returns whether the difference between the peer's clock and this node's clock is within tolerance. If
-    /// the difference is too large and the map has a TTL on either node, returns an error instead of `false`.
-    /// `sent` is the local time at which this node sent its request to the peer.
+    /// Compares the peer's clock with this node's clock. `sent` is the local time at which this node sent its
+    /// request to the peer.
+    ///
+    /// Returns `true` if the difference is within tolerance. Otherwise, returns an error if the map has a TTL
+    /// on either node, and `false` if it has none.
     fn check_clock(&self, from: &NodeId, peer: &Profile, sent: u64) -> Result<bool, PullError> {
         let (ahead, behind) =
             (peer.clock.saturating_sub(self.replica.now()), sent.saturating_sub(peer.clock));

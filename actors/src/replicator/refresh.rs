@@ -1,5 +1,5 @@
-//! Refreshes a map on demand, by fetching missing writes from every reachable member that has the map open. A
-//! node does this before it takes over a scheduled job.
+//! Refreshes a map on demand. A refresh fetches missing writes from every reachable member that has the map
+//! open. A node refreshes a map before it takes over a scheduled job.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

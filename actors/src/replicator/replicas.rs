@@ -57,8 +57,8 @@ impl Replicas {
         Self { common: Arc::new(common), by_name: Mutex::default() }
     }
 
-    /// Opens the named map, or returns the existing copy if the map is already open. If `options` is `Some`,
-    /// an existing copy must have the same options.
+    /// Opens the named map. If the map is already open, returns the existing copy. In that case, any given
+    /// `options` must equal the options of that copy.
     pub(crate) async fn open(
         &self,
         name: &str,
@@ -139,8 +139,8 @@ impl Replicas {
         self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())).collect()
     }
 
-    /// Disables local writes, and hands off all maps to other members. Returns a guard that keeps writes
-    /// disabled, and the names of the maps whose entries will be lost.
+    /// Disables local writes, and hands off all maps to other members. Returns a guard and a list of map
+    /// names. The guard keeps writes disabled. The list names the maps whose entries will be lost.
     pub(crate) async fn hand_over(&self, within: Duration) -> (WritesRefused<'_>, Vec<String>) {
         self.common.leaves.fetch_add(1, SeqCst);
         let (refused, all) = (WritesRefused(&self.common), self.all());

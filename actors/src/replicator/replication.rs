@@ -37,9 +37,9 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// noticed.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 
-/// Throttles the processing of a map that many peers have open, because Replicator visits every peer each
-/// time that it processes the map. Replicator waits for at least this duration per peer before it processes
-/// the map again.
+/// The minimum delay between two scheduling passes over a map, per peer that has the map open. The delay
+/// applies only if many peers have the map open. It is needed because Replicator visits every such peer in
+/// each pass.
 const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 
 /// The parts of the node that Replicator uses.
@@ -84,8 +84,8 @@ pub(super) struct Search {
     pub(super) searches: u32,
     /// The time at which this node, while opening the map, began to wait for entries from peers.
     pub(super) began: Option<Instant>,
-    /// The members that may have the map open and have not yet responded to this node's query. A member that
-    /// runs version 0.1.2 is queried repeatedly until the `Instant` in its entry.
+    /// The members that have not yet answered whether they have the map open. A member that runs version
+    /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
     pub(super) unasked: BTreeMap<NodeId, Instant>,
     pub(super) greetings: Job,
 }

@@ -36,8 +36,8 @@ const SHUTDOWN_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum time to wait for the node to join its cluster when a map is opened.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a node whose only seed is its own address waits for peers to reconnect after it has restarted.
-/// After this time, the node assumes that it is alone.
+/// How long a restarted node waits for peers to reconnect before it assumes that it is alone. This applies
+/// only if the node has no seed other than its own address.
 const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -46,20 +46,22 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_CONCURRENT: usize = MAX_DIRECT;
 
 /// Maximum number of members to query in a search for a synced copy of the map. The limit applies only if
-/// many members have the map open. It matters when a cluster starts and all members open the map at the same
-/// time, so that none of them is synced.
+/// many members have the map open.
+///
+/// When a cluster starts, all members may open the map at the same time. No copy is synced then, so without
+/// this limit the search would query every member.
 const MAX_ASKED: usize = 128;
 
-/// How long to wait for members that have not yet responded while a map is being opened. The wait begins once
-/// the map's entries have been fetched from a synced peer.
+/// The extra time that opening a map allows for slow members to respond. This time starts once the map's
+/// entries have been fetched from a synced peer.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of searches for a synced peer while a map is being opened. After that, the map is opened
 /// unsynced.
 const MAX_OPENING_SEARCHES: u32 = 2;
 
-/// How long this node keeps asking a newly joined member that runs version 0.1.2 whether it has the map open.
-/// Polling is needed because that version does not notify peers when it opens a map.
+/// How long this node polls a newly joined member that runs version 0.1.2. Each poll asks whether the member
+/// has the map open. Polling is needed because that version does not notify peers when it opens a map.
 const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
@@ -200,8 +202,8 @@ impl Replication {
         view.alive().filter(|member| member.id != view.local().id).map(|member| member.id.clone()).collect()
     }
 
-    /// Fetches entries from the peers that are known to have the map open, and queries random members until
-    /// one with a synced copy is found.
+    /// Searches for a synced copy of the map. Fetches entries from the peers that are known to have the map
+    /// open. Also queries random members until a synced copy is found.
     async fn search_members(&self) -> Findings {
         let mut members = self.other_members();
         members.shuffle(&mut *lock(&self.node.shared_rng));
@@ -250,8 +252,10 @@ impl Replication {
     }
 
     /// Sends `Greet` to the peers that have the map open but are not yet in this node's member list. A
-    /// push/pull runs first to update the member list. Without the `Greet`, a flush on such a peer would not
-    /// wait for this node.
+    /// push/pull runs first to update the member list.
+    ///
+    /// `Greet` tells a peer that this node has the map open. Without it, a flush on that peer would not wait
+    /// for this node.
     async fn greet_expected_holders(&self) {
         let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
         let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
@@ -318,8 +322,8 @@ impl Replication {
         let mut members: Vec<_> = self.search.borrow().unasked.keys().cloned().collect();
         members.shuffle(&mut *lock(&self.node.shared_rng));
         let greetings = futures_util::stream::iter(members).map(async |id| {
-            // With many holders, only a few need to greet the member, which learns of the remaining holders
-            // from them.
+            // With many holders, only a few need to greet the member. Those few tell the member about the
+            // remaining holders.
             let is_greeter = self.holders.borrow().is_one_of(MAX_DIRECT, &self.node.shared);
             if is_greeter { drop(self.greet(&id).await) } else { self.member_gone(&id) }
         });

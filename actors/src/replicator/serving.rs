@@ -16,8 +16,7 @@ use crate::public_types::peer_message::{FromPeer, MaybeFromPeer};
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
 
-/// The approximate number of peers that contact a node in response to its announcement that it has opened a
-/// map.
+/// The approximate number of peers that respond when a node announces that it has opened a map.
 const GREETER_COUNT: usize = 3;
 
 /// The number of bytes reserved for message overhead when checking whether a single entry fits into a
@@ -146,8 +145,8 @@ impl Handler<MaybeFromPeer<Pull>> for Replicator {
         MaybeFromPeer { from, msg: pull }: MaybeFromPeer<Pull>,
         _: &mut Context<Self>,
     ) -> Self::Result {
-        // Version 0.1.2 stops at the first holder that responds, so a copy that is still being filled must
-        // not serve pages.
+        // Version 0.1.2 pulls only from the first holder that responds. So a copy must not serve pages while
+        // it is still being filled.
         let map = self.find(&pull.name).filter(|map| map.replica.is_open());
         self.answer_with_page(map, move |map| {
             let Some(map) = map else { return Pulled::Unknown };
@@ -268,7 +267,7 @@ impl Replication {
         }
     }
 
-    /// Fetches all missing writes from a peer that has requested this with `Confirm` or `HandOver`.
+    /// Fetches all missing writes from a peer. Called when that peer sends `Confirm` or `HandOver`.
     async fn take_over(&self, from: &NodeId) -> Receipt {
         match self.unless_closed(self.pull(from)).await {
             None => Receipt::NotOpen,

@@ -14,8 +14,8 @@ use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
 use crate::runtime::{LogLine, log, logs, now};
 
-/// How long a transfer of map entries from a peer may go without delivering a new write before it is
-/// abandoned.
+/// The timeout for a stalled transfer of map entries from a peer. The transfer is abandoned if it delivers no
+/// new write for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the amount of data in one transfer. A transfer is abandoned once it exceeds the map's size limit
@@ -65,8 +65,9 @@ pub(super) struct Transfer {
 }
 
 impl Replication {
-    /// Fetches, page by page, the writes that differ between the peer's copy of the map and this node's copy,
-    /// and merges them. If `lists_keys` is set, returns all of the peer's keys with their timestamps.
+    /// Fetches the writes that differ between the peer's copy of the map and this node's copy. The writes are
+    /// fetched and merged one page at a time. If `lists_keys` is set, returns all of the peer's keys with
+    /// their timestamps.
     pub(super) async fn transfer(
         &self,
         from: &NodeId,
@@ -122,8 +123,8 @@ impl Replication {
         refusal.map_or(Ok(keys), |reason| Err(PullError::Refused(reason)))
     }
 
-    /// Removes entries that this node restored from an outdated file and that a more up-to-date peer no
-    /// longer has. An entry is removed if it is older than `before` and its key is not in `confirmed`.
+    /// Removes restored entries that a more up-to-date peer no longer has. These entries came from an
+    /// outdated file. An entry is removed if it is older than `before` and its key is not in `confirmed`.
     pub(super) fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeMap<Key, u64>) {
         let dropped = self.replica.update(|contents, _| {
             let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());

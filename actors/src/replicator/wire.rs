@@ -88,9 +88,11 @@ impl PeerMessage for Announce {
     const KIND: &'static str = "memberlist.map.announce/1";
 }
 
-/// Requests the writes that differ between the responder's and the requester's copy of a map. Each request
-/// returns one page of those writes. The response is `None` if the responder's copy no longer matches the
-/// `Profile` that the responder sent in its `Greeting`.
+/// Requests one page of the writes that differ between two copies of a map: the requester's copy and the
+/// responder's copy.
+///
+/// The responder has previously described its copy in the `Profile` of its `Greeting`. If the copy no longer
+/// matches that description, the response is `None`.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
 pub(crate) struct Fetch {
@@ -151,8 +153,8 @@ pub(crate) enum Receipt {
     /// The responder has merged the writes: the batch in the `Push`, or all of the sender's writes in the
     /// case of `Confirm`.
     Merged,
-    /// The responder has all of the sender's writes, but may not preserve them, because it is leaving the
-    /// cluster or closing the map.
+    /// The responder has all of the sender's writes. However, the responder is leaving the cluster or closing
+    /// the map, so the writes may still be lost.
     MergedButLeaving,
     Refused(MissingReason),
     NotOpen,

@@ -35,8 +35,9 @@ impl WriteLog {
         self.end
     }
 
-    /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped. A peer that
-    /// still needs those keys catches up faster by comparing its whole copy of the map with this node's copy.
+    /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped. A peer may
+    /// still need the dropped keys. That peer then compares its whole copy of the map with this node's copy,
+    /// which is faster than replaying such a long log.
     pub(super) fn push(&mut self, key: Key, map: &LwwMap) {
         self.end += 1;
         match self.keys.back_mut().filter(|(_, last)| *last == key) {

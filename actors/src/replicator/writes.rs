@@ -100,9 +100,11 @@ impl Replica {
         }
     }
 
-    /// Merges a peer's writes into this copy. A write whose timestamp is too far in the future is deferred,
-    /// unless `trusts_timestamps` is set or this copy already has the key. The exception for existing keys
-    /// lets removals take effect on a node whose clock is behind.
+    /// Merges a peer's writes into this copy.
+    ///
+    /// A write is deferred if its timestamp is too far in the future. There are two exceptions:
+    /// `trusts_timestamps` is set, or this copy already has the key. The second exception lets removals take
+    /// effect on a node whose clock is behind.
     pub(super) fn merge(&self, writes: Vec<Write>, trusts_timestamps: bool) -> Merged {
         let trusts_timestamps = trusts_timestamps || self.options.accepts_future_writes;
         let mut merged = Merged::default();

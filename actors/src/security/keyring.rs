@@ -116,8 +116,8 @@ impl Keyring {
         self.0.changes.fetch_add(1, Release);
     }
 
-    /// Records the key from the node's configuration, and the ids of the keys that had been replaced before
-    /// the node started.
+    /// Records the key from the node's configuration. Also records the ids of the keys that were replaced
+    /// before the node started.
     fn remember(&self, configured: Key, replaced: Vec<KeyId>) {
         *lock(&self.0.configured) = Some(configured);
         *lock(&self.0.replaced) = replaced;
@@ -170,8 +170,9 @@ impl Keyring {
         }
     }
 
-    /// Makes `file` the backing file of this keyring. `found` holds the keys that the file already contains,
-    /// if any, and those keys replace the current keys. Otherwise the current keys are saved to the file.
+    /// Makes `file` the backing file of this keyring. If the file already contains keys, the caller passes
+    /// them in `found`, and they replace the current keys. If `found` is `None`, the current keys are saved
+    /// to the file.
     fn store_in(&self, mut file: KeyringFile, found: Option<Keys>) -> Result<(), String> {
         let mut current = lock(&self.0.file);
         if let Some(current) = current.as_ref().filter(|current| current.place() != file.place()) {
@@ -230,8 +231,8 @@ impl Keyring {
 }
 
 /// Returns the updated list of replaced key ids after the keyring has changed from `before` to `keys`. The
-/// result contains the ids in `last`, which is the previous list. It also contains the id of each key that
-/// the change removed or that is no longer the primary key.
+/// result starts with `last`, the previous list. It adds the id of each removed key. If the primary key has
+/// changed, it also adds the id of the old primary key.
 fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
     let in_use = keys.primary().id();
     let is_replaced = |id: &KeyId| keys.find(*id).is_none() || *id == before.primary().id();
@@ -308,10 +309,11 @@ impl Credentials {
         RotationStatus { id, keys, sealing, label: labels.own, hears: labels.accepted, refused: None }
     }
 
-    /// Returns true if applying `command` would undo a manual key or label rotation on this node. This
-    /// happens if `command` switches to a key or label that the operator has configured as accepted for
-    /// incoming traffic only. Such a configuration means that this node has completed more steps of the
-    /// manual rotation than its peers.
+    /// Returns true if applying `command` would undo a manual key or label rotation on this node.
+    ///
+    /// During a manual rotation, the operator may configure a key or label for incoming traffic only. This
+    /// node has then completed more steps of the rotation than its peers. A command that switches back to
+    /// that key or label would undo those steps.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => self.keyring.as_ref().is_some_and(|ring| {

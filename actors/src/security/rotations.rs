@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::keyring::KeyId;
 use memberlist_protocol::wire::key_rotation::RotationCommand;
 
-/// How long an unfinished key or label rotation continues to block other rotations, measured from its most
-/// recent command.
+/// The time after which an unfinished key or label rotation stops blocking other rotations. It is measured
+/// from the rotation's most recent command.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The new key and the new label to which the rotations in progress are switching.
@@ -46,8 +46,8 @@ impl ActiveRotations {
         }
     }
 
-    /// Clears the record of rotations in progress. This is called when the commands received so far turn out
-    /// not to be a cluster-wide rotation, because they only updated a joining node's key or label.
+    /// Clears the record of rotations in progress. Called when the commands received so far only updated a
+    /// joining node's key or label. Such commands are not part of a cluster-wide rotation.
     pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }

@@ -28,9 +28,9 @@
 //! # }
 //! ```
 //!
-//! A node uses its certificate as both client and server, so if the certificate has an extended key usage
-//! extension, that extension must allow server *and* client authentication. Prefer elliptic-curve keys (ECDSA
-//! P-256 or Ed25519), because every handshake runs on the node's thread and RSA is many times slower.
+//! A node uses its certificate as both client and server. If the certificate has an extended key usage
+//! extension, that extension must therefore allow server *and* client authentication. Prefer elliptic-curve
+//! keys (ECDSA P-256 or Ed25519). Every handshake runs on the node's thread, and RSA is many times slower.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -107,7 +107,7 @@ pub enum TlsUse {
     Required,
 }
 
-/// What a peer's certificate must contain when this node connects to the peer: either a fixed name or the
+/// The identity that this node expects in the certificate of a peer that it dials: either a fixed name or the
 /// peer's IP address.
 #[derive(Clone, Debug)]
 enum Expect {
@@ -204,7 +204,7 @@ impl Tls {
         let client = client.with_client_auth_cert(certificates.clone(), key.clone_key());
         let mut client = client.map_err(TlsError::Key)?;
         // Disable session resumption. All nodes share one server name, but a session ticket is valid for only
-        // one node, and could outlive that node's certificate.
+        // one node. A ticket could also outlive that node's certificate.
         client.resumption = Resumption::disabled();
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions);
         let server = server.map_err(TlsError::Key)?.with_client_cert_verifier(verifier);
@@ -370,8 +370,8 @@ impl Tls {
         (settings.server.into(), settings.how)
     }
 
-    /// Returns the TLS client configuration for an outgoing stream, and the name that the peer's certificate
-    /// must contain. Returns `None` if the stream should not use TLS.
+    /// Returns two values for an outgoing stream: the TLS client configuration, and the name that the peer's
+    /// certificate must contain. Returns `None` if the stream should not use TLS.
     pub(crate) fn client(&self, to: SocketAddr) -> Option<(Arc<ClientConfig>, ServerName<'static>)> {
         let settings = self.settings();
         if settings.how == TlsUse::Heard {

@@ -1,9 +1,10 @@
 //! The keyring file, which persists a node's keys across restarts.
 //!
-//! The file takes precedence over the configuration, because its keys may have replaced a compromised key. A
-//! node that cannot read the file therefore refuses to start. A second file lists the ids of replaced keys.
-//! If the configured key is listed there, the node never tries it as a [fallback
-//! key](crate::transport::other_keys).
+//! The keys in the file may have replaced a compromised key, so the file takes precedence over the
+//! configuration. For the same reason, a node refuses to start if it cannot read the file.
+//!
+//! A second file lists the ids of replaced keys. If the configured key is listed there, the node never tries
+//! it as a [fallback key](crate::transport::other_keys).
 
 use std::io;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
-//! Parses certificates and keys from DER, or from PEM whose line breaks were mangled by environment
-//! variables, JSON, Helm charts or editors.
+//! Parses certificates and keys from DER or PEM. The parser tolerates PEM line breaks that were mangled by
+//! environment variables, JSON, Helm charts or editors.
 //!
 //! A typical PEM parser quotes the line that it cannot parse. Without line breaks, that line would be the
-//! whole private key, so no error in this module quotes its input.
+//! whole private key. So no error in this module quotes its input.
 
 use std::path::Path;
 
@@ -94,8 +94,8 @@ const BEGIN: &[u8] = b"-----BEGIN ";
 /// The prefix by which base64-encoded PEM is recognized. It is the base64 encoding of the start of `BEGIN`.
 const BEGIN_BASE64: &[u8] = b"LS0tLS1CRUdJTi";
 
-/// Returns true if `bytes` look like PEM data. This detects PEM data that was passed in place of a path or a
-/// name, because such data must not be quoted in errors.
+/// Returns true if `bytes` look like PEM data. A caller may pass PEM data by mistake in place of a path or a
+/// name. Such data must not be quoted in errors.
 pub(super) fn is_pem(bytes: &[u8]) -> bool {
     find(bytes, BEGIN).is_some() || bytes.trim_ascii_start().starts_with(BEGIN_BASE64)
 }
