@@ -11,8 +11,9 @@ use crate::wire::message::Remembered;
 old_names!(membership::admission);
 
 /// How long the application's rejection of a joining node is cached. The cached rejection lapses early if the
-/// node announces a higher incarnation. Caching is needed because gossip repeats each alive message many
-/// times, and the application should be asked only once.
+/// node announces a higher incarnation.
+///
+/// Gossip repeats each alive message many times. The cache ensures that the application is asked only once.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The result of requesting admission for a joining node.
@@ -93,8 +94,8 @@ impl AdmissionControl {
         self.request(news, quiet, until, now)
     }
 
-    /// Handles the application's decision on the admission request with the ID `number`. Returns the node
-    /// that was waiting, or `None` if the request is not pending any more.
+    /// Handles the application's decision on the admission request with the ID `number`. Returns the joining
+    /// node that was waiting for this decision. Returns `None` if the request is not pending any more.
     pub fn answer(
         &mut self,
         name: &str,

@@ -41,9 +41,9 @@ impl NodeId {
         Self { name: name.into(), run }
     }
 
-    /// The wildcard instance number, which matches any instance of a node. A node answers a ping that has its
-    /// name and this number, regardless of its actual instance number. Randomly chosen instance numbers never
-    /// have this value.
+    /// The wildcard instance number, which matches any instance of a node. If a ping is addressed to a node's
+    /// name and this number, the node answers regardless of its actual instance number. Randomly chosen
+    /// instance numbers never have this value.
     pub const ANY_RUN: u64 = 0;
 
     /// Creates an ID with the given name and a random instance number.
@@ -67,8 +67,11 @@ impl NodeId {
 
     /// Returns `true` if the node with this ID should respond to a ping addressed to `target`.
     ///
-    /// That is the case if `target` equals this ID, has the same name and the instance number
-    /// [`NodeId::ANY_RUN`], or is [`NodeId::anybody`].
+    /// The node responds in each of these cases:
+    ///
+    /// - `target` equals this ID.
+    /// - `target` has the same name as this ID, and its instance number is [`NodeId::ANY_RUN`].
+    /// - `target` is [`NodeId::anybody`].
     #[doc(alias = "matches")]
     pub fn answers_to(&self, target: &Self) -> bool {
         let is_match = self.name == target.name && (target.run == Self::ANY_RUN || self.run == target.run);
@@ -201,9 +204,11 @@ impl Member {
 
     /// Returns the time at which the member started, according to its own clock.
     ///
-    /// Returns `None` if the member runs version 0.1.0 of this library or uses HashiCorp's wire format. Also
-    /// returns `None` if the member's tags and metadata are so large that the start time does not fit into
-    /// its alive message.
+    /// Returns `None` in each of these cases:
+    ///
+    /// - The member runs version 0.1.0 of this library.
+    /// - The member uses HashiCorp's wire format.
+    /// - The member's tags and metadata leave no space for the start time in its alive message.
     pub fn started(&self) -> Option<SystemTime> {
         let seconds = self.start();
         (seconds != 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into()))

@@ -78,7 +78,7 @@ impl MemberMap {
         self.len() == 0
     }
 
-    /// Returns `true` if the map is so large that data computed from it, such as the hash ring, should be
+    /// Returns `true` if the map is large. Data derived from a large map, such as the hash ring, should be
     /// updated incrementally instead of being rebuilt.
     pub fn is_large(&self) -> bool {
         self.len() >= LARGE_THRESHOLD
@@ -181,10 +181,10 @@ impl MemberMap {
         entries.filter_map(|entry| Some((entry.fingerprint, entry.member.as_ref()?)))
     }
 
-    /// Compares this map with `old`, an earlier clone of it, and returns the removed records and the added
-    /// records. The comparison is fast because it skips the pages that the two maps still share.
+    /// Compares this map with `old`, an earlier clone of it. Returns two lists: the removed records and the
+    /// added records. The comparison is fast because it skips the pages that the two maps still share.
     ///
-    /// Returns `None` if there are more than `max` changes or the map has been rehashed.
+    /// Returns `None` if there are more than `max` changes. Also returns `None` if the map has been rehashed.
     pub(crate) fn changes_since<'a>(
         &'a self,
         old: &'a Self,
@@ -309,8 +309,8 @@ fn grow_page(page: &mut Page) -> Page {
     }
 }
 
-/// Returns the value that a member contributes to the map's digest. The value is the same whether the member
-/// is alive or suspect, and is zero if it is dead or has left.
+/// Returns the value that a member contributes to the map's digest. Changing between alive and suspect does
+/// not change the value. A member that is dead or has left contributes zero.
 fn digest_part(state: MemberState, fingerprint: u32) -> u32 {
     if state.is_gone() { 0 } else { fingerprint ^ state as u32 }
 }

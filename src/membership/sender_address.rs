@@ -2,8 +2,9 @@
 //! hosts, where the route determines the source address.
 //!
 //! Without encryption, the address is the only way to identify a sender. An ack with the correct random
-//! sequence number proves that its sender received the ping. That sender is either the member or could
-//! impersonate the member anyway, so later messages from the same address are attributed to the member.
+//! sequence number proves that its sender received the ping to the member. Anyone who receives the member's
+//! pings is either the member or could impersonate it anyway. Later messages from the ack's source address
+//! are therefore attributed to the member.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -2,9 +2,9 @@
 //! (Lifeguard, section IV.B).
 //!
 //! The timeout starts long and shrinks with each independent confirmation. If enough members find the
-//! suspect's host [unreachable](Evidence::Silent), the timeout drops to [`Config::frozen_host_limit`], the
-//! longest time for which a host may be paused without being declared dead. The timeout is never shorter than
-//! that limit unless the host has refused a connection.
+//! suspect's host [unreachable](Evidence::Silent), the timeout drops to [`Config::frozen_host_limit`]. That
+//! limit is the longest time for which a host may be paused without being declared dead. The timeout can fall
+//! below the limit only if the host has refused a connection.
 
 use std::time::{Duration, Instant};
 
@@ -25,8 +25,8 @@ pub struct Bounds {
     /// Whether the suspicion timeout can drop below `min`. This happens when more than the needed number of
     /// members confirm the suspicion with [conclusive evidence](Evidence::is_full).
     pub early: bool,
-    /// Whether the suspect is declared dead immediately once enough members report that its host refused
-    /// their connections.
+    /// Whether refused connections can end a suspicion early. If set, the suspect is declared dead as soon as
+    /// enough members report that its host refused a connection.
     pub refusals: bool,
 }
 
@@ -74,8 +74,9 @@ impl Bounds {
         if self.early && self.needed > 0 { 2 * (self.needed + 1) } else { self.needed + 1 }
     }
 
-    /// Returns a timeout below `min` if more than `needed + 1` members have reported conclusive evidence, or
-    /// `None` otherwise. `witnesses` is the number of such members, including the first accuser.
+    /// Returns a timeout below `min` if more than `needed + 1` members have reported conclusive evidence.
+    /// Otherwise, returns `None`. `witnesses` is the number of members with conclusive evidence, including
+    /// the first accuser.
     ///
     /// The timeout is `min * (needed + 1) / witnesses`, but at least half of `min`. This lower bound gives a
     /// wrongly suspected member time to learn of the suspicion and spread its refutation.
@@ -91,8 +92,9 @@ impl Bounds {
     }
 }
 
-/// Number of recorded accusers at which a suspicion stops accepting new accusers merely because they report a
-/// refused connection or an unreachable host.
+/// Limit on the number of accusers that a suspicion records for their connection evidence. A report of a
+/// refused connection or an unreachable host normally adds its sender as an accuser. At this limit, such a
+/// report alone is not enough.
 const MAX_ACCUSERS: u32 = 32;
 
 /// The state of one active suspicion.
@@ -112,8 +114,7 @@ pub struct Suspicion {
     refused: u128,
     /// Bit set of the accusers that found the suspect's host unreachable.
     silent: u128,
-    /// The largest number of peers that confirmed any single accuser's report that the suspect's host is
-    /// unreachable.
+    /// The largest number of peers that confirmed a single unreachable-host report about the suspect.
     silent_helpers: u8,
     /// Time at which the suspect's host was first reported as unreachable. The host may have accepted
     /// connections until then.
@@ -136,8 +137,10 @@ fn bit(place: usize) -> u128 {
 pub enum Confirmation {
     /// The message is a new confirmation of the suspicion and should be broadcast.
     New,
-    /// The message has no effect. Either its sender has already confirmed the suspicion and has no new
-    /// evidence, or the suspicion already has enough confirmations.
+    /// The message has no effect, for one of two reasons:
+    ///
+    /// - The accuser has already confirmed the suspicion and has no new evidence.
+    /// - The suspicion already has enough confirmations.
     Known,
 }
 
@@ -224,8 +227,8 @@ impl Suspicion {
 
     /// Records that another node at a different address is trying to join under the suspect's name.
     ///
-    /// The suspicion is then treated as fully confirmed, because peers that already know the new node will
-    /// never confirm a suspicion of the old one.
+    /// Peers that already know the new node will never confirm a suspicion of the old one. The suspicion is
+    /// therefore treated as fully confirmed.
     pub fn claim(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.claimed, true) {
             self.last_confirmed = now;
@@ -261,14 +264,14 @@ impl Suspicion {
     }
 
     /// Returns [`Evidence::Silent`] if enough members found the suspect's host unreachable, or `None`
-    /// otherwise. If several accusers reported this, the evidence describes the report that the most peers
-    /// agreed with.
+    /// otherwise. If several accusers reported the host as unreachable, the evidence describes the report
+    /// with the most confirmations.
     pub(crate) fn silence(&self) -> Option<Evidence> {
         self.is_silent().then_some(Evidence::Silent { helpers: self.silent_helpers })
     }
 
-    /// Returns `true` if the suspect's host has refused connections from so many accusers that the suspect
-    /// can be declared dead immediately.
+    /// Returns `true` if the suspect can be declared dead immediately because enough accusers had their
+    /// connections to its host refused.
     pub fn is_refused(&self) -> bool {
         self.bounds.refusals && self.bounds.needed > 0 && self.refused.count_ones() > self.bounds.needed
     }
@@ -278,8 +281,8 @@ impl Suspicion {
         self.witnesses > 0
     }
 
-    /// Returns `true` if the suspicion would reach its minimum timeout even if only the accusers with
-    /// conclusive evidence were counted.
+    /// Returns `true` if the accusers with conclusive evidence are enough on their own to reduce the
+    /// suspicion timeout to its minimum.
     pub fn is_proven(&self) -> bool {
         self.bounds.needed > 0 && self.witnesses > self.bounds.needed
     }
@@ -299,11 +302,11 @@ impl Suspicion {
         (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
     }
 
-    /// Extends the suspicion's deadline by `stall` plus `grace`, because the local node was stalled for the
-    /// duration `stall`, ending at `now`.
+    /// Extends the suspicion's deadline after the local node was stalled. The stall lasted for `stall` and
+    /// ended at `now`. The deadline moves by `stall` plus `grace`.
     ///
-    /// A timestamp that was recorded during the stall is moved forward only by the remainder of the stall,
-    /// plus `grace`.
+    /// If a timestamp was recorded during the stall, it moves only by the remainder of the stall plus
+    /// `grace`.
     pub fn postpone(&mut self, stall: Duration, grace: Duration, now: Instant) {
         for at in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
             *at += stall.min(now.saturating_duration_since(*at)) + grace;

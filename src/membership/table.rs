@@ -57,9 +57,10 @@ use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
 
-/// Minimum interval between two reports of the same name conflict. This interval also limits how often a node
-/// with outdated membership state is sent a correction, except that half a probe interval is used if that is
-/// shorter.
+/// Minimum interval between two reports of the same name conflict.
+///
+/// This is also the minimum interval between two corrections to a node with outdated membership state. For
+/// corrections, half a probe interval is used instead if that is shorter.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between scans for expired tombstones.
@@ -83,8 +84,8 @@ pub struct Members {
     conflict_reports: KeyedRateLimit<Name>,
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
-    /// Time at which a member most recently left the cluster. Reset to `None` once this node has rebroadcast
-    /// the leave messages for the benefit of a member that missed them.
+    /// Time at which a member most recently left the cluster. This node rebroadcasts leave messages when a
+    /// returning member may have missed them, and then resets this field to `None`.
     last_leave: Option<Instant>,
     leaving: bool,
     rev: u64,
@@ -181,8 +182,8 @@ impl Members {
     /// flap damping for a member, or remove a member from the table. Call this repeatedly until it returns
     /// `None`.
     ///
-    /// If this node was stalled, all suspicion timeouts are extended by the length of the stall, because the
-    /// node could not receive refutations.
+    /// A stalled node cannot receive refutations. After a stall, all suspicion timeouts are therefore
+    /// extended by the length of the stall.
     pub fn on_time(&mut self, now: Instant, rng: &mut impl Rng) -> Option<Decision> {
         let base = self.config.suspicion_base();
         let stall_threshold = self.config.frozen_limit().map_or(base, |limit| base.min(limit / 4));
@@ -276,8 +277,8 @@ impl Members {
 
     /// Records that the node `id` has acknowledged a ping.
     ///
-    /// Returns `true` if that node is trying to join under the name of a member that is still alive or
-    /// suspect. Any suspicion of the existing member is then treated as fully confirmed.
+    /// Returns `true` if the node `id` is trying to join under the name of an alive or suspect member. Any
+    /// suspicion of that existing member is then treated as fully confirmed.
     pub fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
         let is_claimant = self.name_conflicts.answered(id, now);
         if is_claimant {

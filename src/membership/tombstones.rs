@@ -25,8 +25,8 @@ impl Tombstones {
 
     /// Creates or refreshes the tombstone for `id` at `incarnation`.
     ///
-    /// Refreshing restarts the retention time. This matters because a tombstone is first created when a
-    /// member dies, but is needed mainly later, after the member's record has been removed from the table.
+    /// Refreshing restarts the retention time. A tombstone is first created when a member dies. However, it
+    /// is needed mainly later, after the member's record has been removed from the table.
     #[doc(alias = "insert")]
     pub fn bury(&mut self, id: NodeId, incarnation: u32, now: Instant) {
         let known = self.last(&id);

@@ -51,8 +51,8 @@ impl Versions {
         self.protocol.min > 0 && self.protocol.is_sound() && self.delegate.is_sound()
     }
 
-    /// Returns `true` if two nodes are compatible, meaning that each supports the versions that the other
-    /// uses.
+    /// Returns `true` if two nodes have compatible versions. Each node must support the versions that the
+    /// other node uses.
     #[doc(alias = "is_compatible")]
     pub fn can_talk_to(self, other: Self) -> bool {
         let fits = |a: VersionRange, b: VersionRange| a.min <= b.current && b.current <= a.max;

@@ -118,8 +118,8 @@ impl View {
         self.members.count(state)
     }
 
-    /// Returns the zero-based position of `id` among the alive and suspect members, sorted by name. Returns
-    /// `None` if `id` is not one of them.
+    /// Sorts the alive and suspect members by name, and returns the zero-based position of `id` in that
+    /// order. Returns `None` if `id` is not an alive or suspect member.
     ///
     /// All nodes with the same view compute the same rank, so the rank can be used to stagger work across
     /// nodes.
@@ -150,12 +150,12 @@ impl View {
         self.probations.keys()
     }
 
-    /// Returns `true` if the named member's host is unreachable, in which case requests should go to other
-    /// members.
+    /// Returns `true` if the named member's host is unreachable. Requests should then go to other members.
     ///
-    /// A host is unreachable if it responded to neither pings nor connection attempts from several members.
-    /// Detection takes about one second. The member is suspect, and is declared dead unless it responds
-    /// within [`Config::frozen_host_limit`](crate::config::Config::frozen_host_limit).
+    /// A host is unreachable if several members got no response to either their pings or their connection
+    /// attempts. Detection takes about one second. A member with an unreachable host is suspect. It is
+    /// declared dead unless it responds within
+    /// [`Config::frozen_host_limit`](crate::config::Config::frozen_host_limit).
     pub fn is_unreachable(&self, name: &str) -> bool {
         self.unreachable.contains(name)
     }

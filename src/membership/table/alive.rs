@@ -149,9 +149,9 @@ impl Members {
         Bounds::new(&self.config, present).needed > 0 && self.flaps.is_relapse(id, present, now)
     }
 
-    /// Handles an alive message from a member that is on probation, which means that flap damping is delaying
-    /// its return to the cluster. The message is broadcast immediately, but is applied to the table only when
-    /// the probation ends.
+    /// Handles an alive message from a member on probation. Probation means that flap damping is delaying the
+    /// member's return to the cluster. The message is broadcast immediately, but is applied to the table only
+    /// when the probation ends.
     pub(super) fn hold_on_probation(&self, m: Alive) -> RuleResult {
         if self.flaps.last_alive(&m.id).is_some_and(|last| last.incarnation >= m.incarnation) {
             return Err(UpdateDropReason::Stale);
@@ -217,9 +217,13 @@ impl Members {
         decision
     }
 
-    /// Handles an alive message that is no newer than the member's record. If the record is not alive or
-    /// describes a different instance, and the message has the member's known address, this node replies with
-    /// the record's state. The member can then refute that state.
+    /// Handles an alive message that is no newer than the member's record.
+    ///
+    /// This node replies with the record's state, so that the member can refute it. The reply is sent only if
+    /// both conditions hold:
+    ///
+    /// - The record is not in the alive state, or it describes a different instance.
+    /// - The address in the message matches the address in the record.
     fn answer_outdated(&self, record: &Arc<Member>, m: &Alive, now: Instant) -> RuleResult {
         let outdated = record.id != m.id || record.state != MemberState::Alive;
         let name = record.id.shared_name().clone();
@@ -245,12 +249,12 @@ impl Members {
         Ok(Decision { send: Some((record.addr, m.id.run(), message)), rate_limited, ..Decision::default() })
     }
 
-    /// Handles an alive message from a node instance that was replaced or removed from the table, and
-    /// therefore has a tombstone.
+    /// Handles an alive message from a node instance that has a tombstone. Such an instance was replaced or
+    /// removed from the table.
     ///
-    /// The sender may still be running, for example if a partition lasted longer than its record was kept.
-    /// Unless another alive or suspect member uses the name, this node replies with a dead message, which
-    /// prompts the sender to rejoin with a higher incarnation.
+    /// The instance may still be running. For example, a partition may have outlasted its record. This node
+    /// therefore replies with a dead message, which prompts the instance to rejoin with a higher incarnation.
+    /// No reply is sent if an alive or suspect member uses the name.
     fn answer_tombstoned(&self, m: &Alive, now: Instant) -> RuleResult {
         let name = m.id.shared_name();
         let taken = self.members.get(name).is_some_and(|record| record.state.is_present());
@@ -266,9 +270,9 @@ impl Members {
 
     /// Handles an alive message that uses the name of an alive or suspect member but has a different address.
     ///
-    /// The conflict is reported. If the message comes from another instance, it is also remembered, because
-    /// the existing member may have died without this node's knowledge. A message from an instance that has a
-    /// tombstone is not remembered.
+    /// The conflict is reported. The existing member may have died without this node's knowledge, so a
+    /// message from another instance is also remembered. The message is not remembered if that instance has a
+    /// tombstone.
     pub(super) fn claim_name(&self, holder: &Arc<Member>, m: Alive, now: Instant) -> RuleResult {
         let mut decision = self.report_conflict(holder, canonical(m.addr), now)?;
         if m.id != holder.id && !self.tombstones.covers(&m.id, m.incarnation) {

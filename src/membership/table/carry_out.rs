@@ -52,8 +52,8 @@ pub enum MembershipAction {
     ProbeHolder(NodeId),
     /// Increment the counter of suspicions that timed out with fewer confirmations than needed.
     CountDegradedSuspicion,
-    /// Ping a node that is trying to join under the name of a suspect or recently dead member. If the pinged
-    /// node responds, [`Members::answered`] must be called. That node may then join if no other member uses
+    /// Ping a node that is trying to join under the name of a suspect or recently dead member. If the node
+    /// responds, the caller must call [`Members::answered`]. The node may then join if no other member uses
     /// the name.
     ProbeClaimant(Alive),
 }

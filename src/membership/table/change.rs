@@ -24,8 +24,8 @@ reasons! {
         /// The update is about a different instance of the member, such as the instance from before a
         /// restart.
         OtherRun "other_run",
-        /// The update is about a member that was replaced or removed, and is no newer than that member's
-        /// tombstone.
+        /// The update is about a member that was replaced or removed. The update is no newer than that
+        /// member's tombstone.
         Tombstone "tombstone",
         /// The incarnation in the update is implausibly far above the member's known incarnation.
         IncarnationStep "incarnation_step",
@@ -98,7 +98,7 @@ pub enum Change {
     Left {
         /// The member's record after it left.
         member: Arc<Member>,
-        /// The node that reported that the member left, and the evidence for that report.
+        /// The node that reported the member's departure, and the evidence for that report.
         why: Accusation,
     },
     /// A member was declared dead.
@@ -144,8 +144,8 @@ pub struct Decision {
     pub(super) unconfirmed: Option<(Name, UnconfirmedDeath)>,
     /// A change to a member's flap damping state.
     pub(super) flap: Option<flap_damping::ProbationChange>,
-    /// Whether the member is being declared dead because it was suspected too often, even though it refuted
-    /// each suspicion.
+    /// Whether the member is being declared dead for flapping. A flapping member refuted each suspicion, but
+    /// was suspected too often.
     pub(super) flapping: bool,
 }
 

@@ -71,8 +71,8 @@ impl Members {
         })
     }
 
-    /// Handles a peer's dead message about a member that is alive or suspect in this table. The message is
-    /// treated as one suspect message from each accuser that it lists.
+    /// Handles a peer's dead message about a member that is alive or suspect in this table. The dead message
+    /// lists the member's accusers. It is treated like a separate suspect message from each of them.
     ///
     /// The member is not declared dead immediately, because it may have had no time to refute. For example, a
     /// node that recovers from an outage sends its suspect and dead messages together.
@@ -124,8 +124,10 @@ impl Members {
         Dead { id, incarnation, from, by, confirmed_by, evidence }
     }
 
-    /// Raises a member's incarnation without changing its state. If the record kept its old incarnation, a
-    /// stale alive message with an incarnation between the old and new values could revive the member.
+    /// Raises a member's incarnation without changing its state.
+    ///
+    /// A stale alive message may carry an incarnation between the old and the new value. If the record kept
+    /// the old value, that message could revive the member.
     pub(super) fn raise_incarnation(&self, record: &Arc<Member>, incarnation: u32) -> RuleResult {
         if incarnation <= record.incarnation {
             return Err(UpdateDropReason::Stale);

@@ -30,7 +30,7 @@ use crate::wire::message::Alive;
 const MAX_RECORDS: usize = 256;
 
 /// When the flap history is full, `1 / EVICTION_DIVISOR` of its records are evicted. The members that have
-/// been stable the longest are evicted first, and members on probation are never evicted.
+/// been stable the longest are evicted first. Members on probation are never evicted.
 const EVICTION_DIVISOR: usize = 8;
 
 /// A member is considered to be flapping if it is declared dead twice within this many probation periods.
@@ -43,13 +43,13 @@ const REFUTATION_WINDOW: u32 = 60;
 /// `1 / GOSSIP_DIVISOR` of the probation period has passed since the previous suspicion.
 const GOSSIP_DIVISOR: u32 = 6;
 
-/// A member is considered to be flapping only if it has refuted more than this many times as many suspicions
-/// as the average member.
+/// Threshold for flapping, as a multiple of the average number of refutations per member. A member is
+/// considered to be flapping only if its own number of refutations exceeds this multiple.
 const OUTLIER_FACTOR: usize = 4;
 
-/// Flap damping is suspended if more than `1 / RELAPSE_DIVISOR` of all members are repeatedly declared dead,
-/// because the network is then assumed to be at fault. A single flapping member never suspends flap damping,
-/// however small the cluster is.
+/// Flap damping is suspended if more than `1 / RELAPSE_DIVISOR` of all members are repeatedly declared dead.
+/// The network is then assumed to be at fault. A single flapping member never suspends flap damping, however
+/// small the cluster is.
 const RELAPSE_DIVISOR: usize = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -61,7 +61,8 @@ struct FlapRecord {
     probation: Option<Probation>,
 }
 
-/// The quarantine state of a flapping member that was declared dead and has announced that it is alive again.
+/// The quarantine (probation) state of a flapping member. The member was declared dead, and has since
+/// announced that it is alive.
 #[derive(Clone, Debug)]
 struct Probation {
     alive: Box<Alive>,
@@ -159,10 +160,13 @@ impl FlapDamping {
         flap.refuted.push(now);
     }
 
-    /// Returns `true` if the member is flapping, in which case it should be declared dead as soon as it is
-    /// suspected again. A member is flapping if its number of recent refutations has reached the configured
-    /// limit and is far above the average of the other members. `present` is the number of alive and suspect
-    /// members.
+    /// Returns `true` if the member is flapping. A flapping member should be declared dead as soon as it is
+    /// suspected again. `present` is the number of alive and suspect members.
+    ///
+    /// A member is flapping if its number of recent refutations meets two conditions:
+    ///
+    /// - The number has reached the configured limit.
+    /// - The number is far above the average of the other members.
     pub(super) fn is_flapping(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let recent = |flap: &FlapRecord| {
             flap.refuted.iter().filter(|at| now.saturating_duration_since(**at) < self.window).count()
@@ -224,8 +228,11 @@ impl FlapDamping {
     }
 
     /// Cancels a member's flap damping probation if a change to its record has made the probation obsolete.
-    /// The probation continues only if the member is still dead and its deferred alive message has a higher
-    /// incarnation than the record.
+    ///
+    /// The probation continues only if both conditions hold:
+    ///
+    /// - The member is still dead.
+    /// - The member's deferred alive message has a higher incarnation than its record.
     pub(super) fn settle(&mut self, member: &Member) {
         if self.probations.contains_key(member.name()) {
             let waits = self.last_alive(&member.id).is_some_and(|alive| {

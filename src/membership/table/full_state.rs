@@ -1,8 +1,8 @@
 //! Merges the full state that a peer sends in a push/pull.
 //!
-//! An unconfirmed death is a member that is dead or suspect in the peer's state but alive locally. When a
-//! partition heals, each side has declared the whole other side dead, so suspecting those members immediately
-//! would raise a false alarm for each. They first get time to refute:
+//! A peer's state may list a member as dead or suspect although the member is alive in the local table. This
+//! is called an unconfirmed death. When a partition heals, each side has declared the whole other side dead.
+//! Suspecting those members immediately would raise a false alarm for each, so they first get time to refute:
 //!
 //! ```text
 //! unconfirmed ─── one interval ───► notified ────── one interval ───► suspected
@@ -60,8 +60,8 @@ impl Members {
     /// Rebroadcasts the leave messages that a returning member may have missed while it was considered dead.
     /// Does nothing unless the record `new` marks a dead member as alive again.
     ///
-    /// Push/pull alone may not deliver these messages. A partition can heal through a recently joined node,
-    /// which knows nothing about the members that left before it joined.
+    /// Push/pull alone may not deliver these messages, because a partition can heal through a recently joined
+    /// node. That node knows nothing about the members that left before it joined.
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
         if new.state == MemberState::Left {
             self.last_leave = self.last_leave.max(Some(new.since));
@@ -82,8 +82,8 @@ impl Members {
         }
     }
 
-    /// Returns `true` if this table still lists the member `id` as alive, contrary to a peer's report that
-    /// the member is dead or suspect at `incarnation`.
+    /// Returns `true` if this table contradicts a peer's report by listing the member `id` as alive. The
+    /// report states that the member is dead or suspect at `incarnation`.
     fn is_unconfirmed(&self, id: &NodeId, incarnation: u32) -> bool {
         self.members.get(id.name()).is_some_and(|record| {
             record.id == *id

@@ -46,8 +46,10 @@ impl Members {
     }
 
     /// Refutes a suspect or dead message about the local node, and also sends the refutation directly to the
-    /// accuser. After a partition, gossip would not reach the accuser, because this node still considers the
-    /// members on the other side dead.
+    /// accuser.
+    ///
+    /// After a partition, this node still considers the members on the other side dead. Gossip alone would
+    /// therefore not reach an accuser on that side.
     pub(super) fn refute_to(
         &self,
         accuser: &Name,
@@ -64,8 +66,8 @@ impl Members {
         Ok(decision)
     }
 
-    /// Returns `true` if `id` is the local node and its current incarnation is higher than `incarnation`, so
-    /// that an accusation at that incarnation has already been refuted.
+    /// Returns `true` if the local node has already refuted an accusation against `id` at `incarnation`. That
+    /// is the case if `id` is the local node and its current incarnation is higher.
     pub(super) fn has_refuted(&self, id: &NodeId, incarnation: u32) -> bool {
         *id == self.local.id && incarnation < self.local.incarnation && !self.leaving
     }
@@ -83,8 +85,8 @@ impl Members {
         Ok(Decision { send, rate_limited: Some(RateLimited::Answer(name)), ..Decision::default() })
     }
 
-    /// Rebroadcasts this node's alive message after a peer has reported a previous instance of this node as
-    /// dead. That peer may not know the current instance yet.
+    /// Rebroadcasts this node's alive message. Called when a peer reports a previous instance of this node as
+    /// dead, because that peer may not know the current instance yet.
     pub(super) fn repeat_alive(&self, now: Instant) -> RuleResult {
         let name = self.local.id.shared_name();
         if !self.answers.allows(name, now) {

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use crate::membership::{Name, NodeId};
 use crate::wire::message::Alive;
 
-/// Maximum number of name conflicts to remember. Each conflict stores an alive message, so the conflicts use
-/// about 300 KiB in total if all metadata has the maximum size.
+/// Maximum number of name conflicts to remember. Each conflict stores an alive message. If all those messages
+/// have the maximum metadata size, they use about 300 KiB in total.
 const MAX_CLAIMS: usize = 256;
 
 /// For each contested name, the most recent alive message from a node that wants to use that name. Entries
@@ -31,11 +31,12 @@ struct NameConflict {
     alive: Alive,
     until: Instant,
     /// Time until which the node that claims the contested name is assumed to be running. Set when that node
-    /// acknowledges a ping. The assumption must expire, because an alive message can keep circulating after
-    /// its sender has stopped.
+    /// acknowledges a ping.
+    ///
+    /// An alive message can keep circulating after the node that it describes has stopped, so the assumption
+    /// must expire.
     verified_until: Option<Instant>,
-    /// Earliest time at which a further conflict can trigger another probe of the member that currently has
-    /// the name.
+    /// Earliest time at which a further name conflict can trigger another probe of the existing member.
     next_probe: Instant,
 }
 
@@ -89,8 +90,8 @@ impl NameConflicts {
         self.0.get(name).is_some_and(|claim| claim.until > now)
     }
 
-    /// Returns `true` if another node is trying to join under `name` and has proved that it is running by
-    /// responding to a ping.
+    /// Returns `true` if another node is trying to join under `name` and is known to be running. The node
+    /// proves this by responding to a ping.
     pub(super) fn has_live_claimant(&self, name: &str, now: Instant) -> bool {
         self.0.get(name).is_some_and(|claim| claim.is_verified(now))
     }

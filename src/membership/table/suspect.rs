@@ -129,14 +129,15 @@ impl Members {
     /// Returns the active suspicion of the member in `record`, provided that the suspicion is at exactly the
     /// given `incarnation`.
     ///
-    /// A suspicion at a lower incarnation is not returned, because the member must have refuted it in a
-    /// message that this node missed. The member therefore gets a new suspicion with a full timeout.
+    /// If the suspicion is at a lower incarnation, the member must have refuted it in a message that this
+    /// node missed. That suspicion is not returned, so the member gets a new suspicion with a full timeout.
     pub(super) fn suspicion_of(&self, record: &Member, incarnation: u32) -> Option<&RunningSuspicion> {
         self.suspicions.get(record.name()).filter(|_| incarnation == record.incarnation)
     }
 
-    /// Restarts the probation period of a flapping member that is suspected again with conclusive evidence.
-    /// Returns `None` if the member is not on probation or has already refuted this suspicion.
+    /// Restarts a flapping member's probation period when the member is suspected again with conclusive
+    /// evidence. Returns `None` if the member is not on probation. Also returns `None` if the member has
+    /// already refuted this suspicion.
     fn restart_probation(&self, m: &Suspect, now: Instant) -> Option<RuleResult> {
         let last = self.flaps.last_alive(&m.id).filter(|last| m.incarnation >= last.incarnation)?;
         if !m.evidence.is_full() {

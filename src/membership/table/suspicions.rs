@@ -33,8 +33,8 @@ pub(super) struct RunningSuspicion {
     accusation: Accusation,
     /// Whether the suspicion was restarted because this node itself was unreachable.
     renewed: bool,
-    /// Time until which this node waits for the suspect to respond to the final reminders, which are sent
-    /// just before the suspicion times out. `None` until those reminders have started.
+    /// Time until which this node waits for the suspect to respond to the final reminders. Those reminders
+    /// are sent just before the suspicion times out. `None` until they have started.
     answer_due: Option<Instant>,
     /// The last reminder that this node sent to the suspected member.
     pub(super) reminded: Option<Reminder>,
@@ -66,8 +66,8 @@ impl RunningSuspicion {
     /// `since`.
     ///
     /// The interval between reminders is short at first and then grows. It becomes short again just before
-    /// the deadline, while the suspect still has time to respond. The interval is capped, because a partition
-    /// may heal at any time and because a reminder or its response may be lost.
+    /// the deadline, while the suspect still has time to respond. The interval is capped for two reasons: a
+    /// partition may heal at any time, and a reminder or its response may be lost.
     fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
         let (interval, elapsed) = (config.suspicion_base(), now.saturating_duration_since(since));
         let left = self.deadline().saturating_duration_since(now);
@@ -110,9 +110,9 @@ impl Suspicions {
         &self.unreachable
     }
 
-    /// Marks the suspect `name` as unreachable once enough members have failed to reach its host, and returns
-    /// the accusation against the suspect. Returns `None` if too few members have reported this, or if the
-    /// suspect was already marked.
+    /// Marks the suspect `name` as unreachable if enough members have failed to reach its host. Returns the
+    /// accusation against the suspect if this call marked it. Returns `None` if too few members have reported
+    /// the failure, or if the suspect was already marked.
     pub(super) fn became_unreachable(&mut self, name: &Name) -> Option<Accusation> {
         let running = self.running.get(name).filter(|running| running.suspicion.is_silent())?;
         (!self.unreachable.contains(name)).then(|| {
@@ -187,9 +187,10 @@ impl Suspicions {
         });
     }
 
-    /// Applies `changes` to every suspicion and reschedules the deadlines. If `changes` returns `true` for a
-    /// suspicion, the reminders to its suspect start over too, because the suspect may not have received the
-    /// earlier ones.
+    /// Applies `changes` to every suspicion and reschedules the deadlines.
+    ///
+    /// If `changes` returns `true` for a suspicion, its reminders start over too. The suspect may not have
+    /// received the earlier reminders.
     fn restart_each(&mut self, now: Instant, mut changes: impl FnMut(&mut RunningSuspicion) -> bool) {
         let mut restarted = Vec::new();
         for (name, running) in &mut self.running {
@@ -219,9 +220,9 @@ impl Suspicions {
         }
     }
 
-    /// Extends a suspicion's deadline if the final reminders to the suspect are about to start. The extension
-    /// gives the suspect time to respond even if the reminders are sent late. Returns `true` if the final
-    /// reminders are about to start.
+    /// Returns `true` if the final reminders to the suspect are about to start. In that case, this also
+    /// extends the suspicion's deadline. The extension gives the suspect time to respond even if the
+    /// reminders are sent late.
     fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
         let begin = running.answer_due.is_none()
@@ -250,9 +251,11 @@ impl Suspicions {
     /// node, the message may have been lost, or the failed probe may have been this node's fault.
     ///
     /// If enough members have confirmed the suspicion with conclusive evidence, the suspect gets only
-    /// [`Reminder::Question`]. Few nodes can reach such a member, and repeating the accusation would let it
-    /// stay in the cluster by refuting through those few. For the same reason, only the accusers repeat the
-    /// suspect message to a member whose host is unreachable (the host may merely have been paused).
+    /// [`Reminder::Question`]. Few nodes can reach such a suspect. If they repeated the accusation, the
+    /// suspect could refute through them and stay in the cluster.
+    ///
+    /// For the same reason, only the accusers repeat the suspect message if the suspect's host is
+    /// unreachable. They still repeat it because the host may merely have been paused.
     pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
         self.await_answer(name, now);
         let (is_sole_accuser, too_many) = (self.is_sole_accuser(name), self.running.len() > MAX_REMINDED);

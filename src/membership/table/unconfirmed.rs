@@ -15,8 +15,8 @@ pub(super) struct UnconfirmedDeath {
     pub(super) informed: bool,
 }
 
-/// Peers' reports that a member is dead or suspect, which are waiting for the member to refute them. At most
-/// one report is kept per member.
+/// The pending reports from peers that a member is dead or suspect. Each report is held so that the member
+/// has time to refute it. At most one report is kept per member.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths {
     open: BTreeMap<Name, UnconfirmedDeath>,
