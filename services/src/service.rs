@@ -50,7 +50,7 @@ impl<M> fmt::Debug for Service<M> {
     }
 }
 
-/// A guard that keeps a request included in the target actor's in-flight count until the guard is dropped.
+/// A guard that counts a request as in flight to an actor. Dropping the guard decrements the actor's count.
 struct InFlightGuard(Arc<Entry>);
 
 impl InFlightGuard {
@@ -155,8 +155,8 @@ impl<M: PeerMessage> Service<M> {
 
     /// Waits until the actor's registration ends, and returns the reason.
     ///
-    /// The reason is never revised. For example, if this node is partitioned, it reports the actor's node as
-    /// dead even if it later learns that the registration ended for another reason.
+    /// The reason is never revised. For example, a partitioned node reports the actor's node as dead. That
+    /// result stands even if the node later learns that the registration ended for another reason.
     ///
     /// The future may complete before the actor's last messages have been handled, because registry updates
     /// and messages are delivered independently.

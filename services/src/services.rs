@@ -121,8 +121,12 @@ impl Services {
     /// Several actors may share a name, on one node or on many.
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] if the name is invalid, the registry is full, another type has the same
-    /// KIND, or the actor or the node has stopped.
+    /// Returns a [`RegisterError`] in these cases:
+    ///
+    /// - The name is invalid.
+    /// - The registry is full.
+    /// - Another message type has the same KIND.
+    /// - The actor or the node has stopped.
     pub fn register<M: PeerMessage>(
         &self,
         name: &str,
@@ -137,14 +141,14 @@ impl Services {
     ///
     /// To run work on one node, prefer [`schedule`](Services::schedule) or
     /// [`while_claimed`](Services::while_claimed), which handle failover for you. Use `claim` if peers need
-    /// to send messages to the singleton, and the call should fail when the name is taken. To wait for the
-    /// name instead, use [`stand_by`](Services::stand_by).
+    /// to send messages to the singleton. The call fails if the name is taken. To wait for the name instead,
+    /// use [`stand_by`](Services::stand_by).
     ///
     /// Claims are best-effort. Two actors both get the name if they claim it concurrently, or on opposite
-    /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes and
-    /// the losing registration [ends](Registration::ended). After a partition, the side that could reach at
-    /// least half of the members wins. If the claiming node was paused and another node took over the name,
-    /// that other node wins.
+    /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes.
+    /// The losing registration then [ends](Registration::ended). After a partition, the side that could reach
+    /// at least half of the members wins. If the claiming node was paused and another node took over the
+    /// name, that other node wins.
     ///
     /// # Errors
     /// - [`RegisterError::Taken`] if this node knows of another claim to the name.

@@ -34,12 +34,12 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Services {
-    /// Waits as a standby until `name` is free and no other standby is ahead of this actor, and then
-    /// [claims](Services::claim) the name.
+    /// Waits as a standby for `name`, and then [claims](Services::claim) the name. The wait ends when the
+    /// name is free and no other standby is ahead of this actor.
     ///
     /// To run work on one node, prefer [`schedule`](Services::schedule) or
-    /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a cluster singleton that peers send
-    /// messages to, with a standby actor on each node.
+    /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a cluster singleton that receives
+    /// messages from peers. Run one standby actor on each node.
     ///
     /// All nodes can list the standbys with [`standing_by`](Services::standing_by). Dropping the future
     /// cancels the wait.

@@ -67,8 +67,8 @@ pub(crate) type ServeClaim = dyn Fn(&Cluster, u64) -> Result<Option<Subscription
 /// A claim held by this node.
 pub(crate) struct OwnClaim {
     pub(crate) made: Instant,
-    /// The fallback priority number of the claim. It replaces the claim's current number if this node later
-    /// discovers that it was on the minority side of a partition when it made the claim.
+    /// The fallback priority number of the claim. This node may later discover that it made the claim on the
+    /// minority side of a partition. The fallback then replaces the claim's current number.
     pub(crate) minority_number: u64,
     /// Whether the claim ends when this node cannot reach a quorum.
     pub(crate) needs_majority: bool,
@@ -294,8 +294,12 @@ impl State {
         self.claim_notifier.values().for_each(|notifier| notifier.notify_waiters());
     }
 
-    /// Drops expired registry entries and ended claims, unused notifiers and publishers, and the measurements
-    /// of nodes that the registry no longer knows.
+    /// Drops state that is no longer needed:
+    ///
+    /// - Expired registry entries.
+    /// - Expired records of ended claims.
+    /// - Unused notifiers and publishers.
+    /// - Measurements of nodes that the registry no longer knows.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.registry.forget(at);
         self.ended_claims.forget(at);
@@ -306,8 +310,9 @@ impl State {
         self.reachability.forget(|node| self.registry.knows(node));
     }
 
-    /// Returns the existing claim that prevents a new claim of `key`. This is either the winning claim, or an
-    /// earlier claim whose node has rejoined but has not yet confirmed that it still claims the name.
+    /// Returns the existing claim that prevents a new claim of `key`. This is the winning claim, if there is
+    /// one. Otherwise it is an unconfirmed claim, whose node has rejoined but has not yet confirmed that it
+    /// still claims the name.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unconfirmed_claim(key))
     }

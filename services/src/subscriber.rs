@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use actix::{Message, Recipient};
 use actix_memberlist::NodeId;
 
-/// The maximum number of messages that a subscriber may have pending, that is, queued in its mailbox or
-/// received but not yet dropped. Further messages are discarded and reported as missed.
+/// The maximum number of pending messages per subscriber. A message is pending from the time it enters the
+/// subscriber's mailbox until the subscriber drops it. Further messages are discarded and reported as missed.
 const MAX_PENDING: usize = 4096;
 
 /// The message that a topic subscriber handles.

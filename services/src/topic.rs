@@ -4,9 +4,9 @@
 //!  publish ──► one message per node ══ links ══► Hub ──► local subscribers
 //! ```
 //!
-//! A publisher learns of a hub shortly after the hub opens. The publisher therefore buffers its recent
-//! messages, asks how long the hub has been open, and replays the messages from that period before it sends
-//! newer messages.
+//! A publisher learns of a hub only shortly after the hub opens. The publisher therefore buffers its recent
+//! messages. It asks how long a new hub has been open, and replays the messages from that period. Newer
+//! messages are sent after the replay.
 //!
 //! A publisher numbers the messages of each topic, so that a hub can detect gaps. It also sends the first and
 //! last sequence numbers when a hub is new, and after a link has dropped messages. This reveals losses at
@@ -76,13 +76,17 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// The messages of each publishing node arrive in order and at most once. [`TopicEvent::Missed`] reports
     /// the number of messages that did not arrive.
     ///
-    /// A publisher that learns of the subscription late replays the messages that it published in the
-    /// meantime, which may include a message from just before the subscription. Use [`Registration::known`]
-    /// to wait until all nodes know of the subscription.
+    /// If a publisher learns of the subscription late, it replays the messages that it published in the
+    /// meantime. The replay may include a message from just before the subscription. Use
+    /// [`Registration::known`] to wait until all nodes know of the subscription.
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] if the topic's name is invalid, the registry is full, another type has the
-    /// same KIND, or the actor or the node has stopped.
+    /// Returns a [`RegisterError`] in these cases:
+    ///
+    /// - The topic's name is invalid.
+    /// - The registry is full.
+    /// - Another message type has the same KIND.
+    /// - The actor or the node has stopped.
     pub fn subscribe(&self, to: impl Into<Recipient<TopicEvent<M>>>) -> Result<Registration, RegisterError> {
         self.subscribe_as("", to)
     }

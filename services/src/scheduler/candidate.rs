@@ -33,8 +33,8 @@ impl Mode {
     }
 }
 
-/// This replica's candidacy in the election that decides which replica runs a job. The candidacy lasts while
-/// the replica is a standby and while it is the job's owner.
+/// This replica's candidacy to run a job. The candidacy continues after the replica has become the job's
+/// owner.
 pub(super) enum Candidate<'m> {
     Claim { services: &'m Services, name: &'m str },
     Lease(keyed::FencedCandidate),

@@ -23,15 +23,14 @@ const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Job {
     pub(super) node: WeakCluster,
     pub(super) settings: JobSettings,
-    /// The schedule that is configured on this replica, in the string form in which the job's record stores
-    /// schedules.
+    /// This replica's configured schedule, as a string. The job's record stores schedules in the same form.
     pub(super) schedule_text: String,
     pub(super) store: Store,
     pub(super) monitor: Monitor,
     pub(super) runs: RunCounter,
     pub(super) scheduled_at: Instant,
     /// The result of the job's last run on this replica, if it has not been saved yet. The result is kept
-    /// even after the lease is lost, so that a short register outage does not cause a completed run to be
+    /// even after the lease is lost. Otherwise a short register outage would cause a completed run to be
     /// repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
@@ -77,8 +76,8 @@ impl Job {
         self.monitor.show(record, &self.schedule_in_force(record));
     }
 
-    /// Saves the result of the job's last run if it is still unsaved, and returns the job's current progress
-    /// record. If the store fails, logs the error and returns `None`.
+    /// Returns the job's current progress record. Any unsaved result of the last run is saved first. If the
+    /// store fails, logs the error and returns `None`.
     pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
         let (version, record) =
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;

@@ -4,16 +4,16 @@ use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::time::{MINUTE, Millis, SECOND};
 use crate::schedule::Schedule;
 
-/// The longest delay of a due occurrence that is attributed to a handoff between replicas. A longer delay is
-/// treated as downtime, unless the job is running.
+/// The longest delay that a handoff between replicas is assumed to cause. If a due occurrence is delayed for
+/// longer, the delay is treated as downtime, unless the job is running.
 const MAX_HAND_OVER: Millis = MINUTE;
 
-/// How long after the start of a job's handoff a new replica may schedule the job. If the replica does so
-/// within this time, as in a quick redeploy, the gap is not treated as downtime.
+/// The time that a new replica has to schedule a job, measured from the start of the job's handoff. A quick
+/// redeploy stays within this time, so its gap is not treated as downtime.
 const START_SLACK: Millis = 5 * SECOND;
 
-/// The number of pending occurrences at which a job is considered unable to keep up with its schedule. The
-/// job must also be more than a minute behind.
+/// The backlog limit of a job. A job is considered unable to keep up if it has this many pending occurrences
+/// and is also more than a minute behind.
 const MAX_BACKLOG: u64 = 10;
 
 const FIRST_BACKOFF: Millis = SECOND;

@@ -21,8 +21,8 @@ pub(super) struct Record {
     pub(super) schedule: String,
     /// The time from which the schedule applies. Only later occurrences are run.
     pub(super) since: Millis,
-    /// A counter of the record updates that leave the `latest` field unchanged. When records are merged, the
-    /// counter shows which of these updates is newer.
+    /// A counter of record updates. Only updates that leave the `latest` field unchanged are counted. When
+    /// records are merged, the counter shows which of these updates is newer.
     pub(super) revision: u32,
     /// The latest occurrence that was started or skipped.
     pub(super) latest: Option<Occurrence>,
@@ -70,8 +70,10 @@ pub(super) struct Success {
 }
 
 /// The most recent time jump in a job's record. A jump is a move forwards or backwards by more than
-/// [`MAX_CLOCK_SKEW`]. The record's state before the jump is included, so that a replica with a correct clock
-/// can undo a jump caused by a wrong clock.
+/// [`MAX_CLOCK_SKEW`].
+///
+/// A wrong clock can cause a jump. This struct therefore includes the record's previous state, so that a
+/// replica with a correct clock can undo the jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Jump {
     pub(super) from: Millis,
@@ -129,8 +131,8 @@ impl Record {
 
     /// Merges the job records written by several replicas.
     ///
-    /// A replica that cannot reach any existing copy of the record creates a new record. If the new record
-    /// wins the merge against an older record, the period that neither record covers is stored as a gap.
+    /// A replica that cannot reach any existing copy of the record creates a new record. That new record may
+    /// win the merge against an older record. Any period that neither record covers is then stored as a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
         let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;
         let after = records.iter().filter(|record| record.created < until).map(Self::handled_until).max();
@@ -219,8 +221,10 @@ impl Record {
     }
 
     /// Returns a copy of this record with its timestamps rewound to `now`. Used when the timestamps are in
-    /// the future. Returns `None` if the local clock is more likely to be wrong than the record, because
-    /// rewinding would then repeat occurrences.
+    /// the future.
+    ///
+    /// The local clock may be the real cause, and rewinding would then repeat occurrences. Returns `None` if
+    /// that cause is more likely than a wrong record.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
         if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
             return Some(self.undo(jump));

@@ -45,8 +45,11 @@ impl Run {
         self.previous_success
     }
 
-    /// Returns `true` once the node is leaving, the job is being stopped, or this replica has lost ownership
-    /// of the job.
+    /// Returns whether the job should stop. This becomes `true` in these cases:
+    ///
+    /// - The node is leaving.
+    /// - The job is being stopped.
+    /// - This replica has lost ownership of the job.
     ///
     /// A job that cannot finish soon should then return an error. That error is not recorded as a failure,
     /// and the next owner runs the occurrence again. Returning `Ok` or `()` always marks the occurrence as

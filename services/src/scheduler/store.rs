@@ -57,9 +57,10 @@ impl Store {
         }
     }
 
-    /// Saves a job record that supersedes the stored record. Returns `false` if the record is stored in a
-    /// register and another replica has written it since `version` was read. The call can safely be retried
-    /// after an error.
+    /// Saves a job record that supersedes the stored record. The call can safely be retried after an error.
+    ///
+    /// If the store is a register, returns `false` if another replica has written the record since `version`
+    /// was read.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.save(record).await.map(|()| true).map_err(|error| error.to_string()),

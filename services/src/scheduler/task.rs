@@ -1,5 +1,5 @@
-//! The supervised task of a scheduled job. The task waits as a standby, runs the job while this replica owns
-//! it, and gives up ownership when the node leaves or the job is stopped.
+//! The supervised task of a scheduled job. The task waits as a standby, and runs the job while this replica
+//! owns it. It gives up ownership when the node leaves or the job is stopped.
 
 use std::fmt;
 use std::future::pending;
@@ -26,8 +26,8 @@ use crate::job::Leave;
 use crate::keyed::panic_text;
 use crate::state::now;
 
-/// The maximum number of scheduled jobs per node. Each job uses one of the node's 256 metric names and one of
-/// its 256 shared maps, and some must remain for the application.
+/// The maximum number of scheduled jobs per node. A node has 256 metric names and 256 shared maps, and each
+/// job uses one of each. The limit leaves some for the application.
 pub(super) const MAX_JOBS: usize = 200;
 
 /// The initial and maximum backoff before the task restarts after a failure.
@@ -43,8 +43,8 @@ const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from
 /// time, it assumes that it is the only candidate.
 const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 
-/// The maximum time reserved at the end of a graceful leave for saving the job's record and giving up
-/// ownership of the job.
+/// The maximum time reserved for cleanup at the end of a graceful leave. The cleanup saves the job's record
+/// and gives up ownership of the job.
 const MAX_CLEANUP_TIME: Duration = Duration::from_secs(2);
 
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -214,8 +214,10 @@ impl Task {
     }
 
     /// Waits as a standby, and runs the job whenever this replica owns it. After losing ownership, the
-    /// replica becomes a standby again. When a stop is requested or this replica gives up the job, the method
-    /// withdraws the replica as a candidate and returns.
+    /// replica becomes a standby again.
+    ///
+    /// Returns when a stop is requested or this replica gives up the job. The replica withdraws as a
+    /// candidate first.
     async fn stand_by(
         &self,
         stop: StopSignal,
@@ -267,8 +269,8 @@ impl Task {
         }
     }
 
-    /// Sends a stop request to the `stop` channel when the node begins a graceful leave or the job's handle
-    /// asks the job to stop. Returns when the deadline for stopping has passed.
+    /// Forwards stop requests to the `stop` channel. A request comes either from the node's graceful leave or
+    /// from the job's handle. Returns when the deadline for stopping has passed.
     async fn forward_stops(
         &self,
         mut leave: watch::Receiver<Option<Leave>>,

@@ -116,8 +116,8 @@ impl<'j> Turn<'j> {
     }
 
     /// Returns the timestamps that the scheduler needs to plan the next step. Past timestamps are computed
-    /// backwards from the current wall-clock time, so that they remain comparable with it after the clock is
-    /// adjusted.
+    /// backwards from the current wall-clock time. They therefore remain comparable with the current time,
+    /// even after the clock is adjusted.
     fn times(&self) -> Result<Times, Stopped> {
         let wall_clock = self.job.now()?;
         let at = |instant| wall_clock.saturating_sub(millis(now().saturating_duration_since(instant)));
@@ -130,9 +130,9 @@ impl<'j> Turn<'j> {
         self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
     }
 
-    /// Logs a warning and pauses. Called when the job's record was written with a newer fencing token, which
-    /// means that this replica's lease has expired unnoticed. That can happen in a paused virtual machine,
-    /// because its clocks stop.
+    /// Logs a warning and pauses. Called when the job's record has a newer fencing token than this replica. A
+    /// newer token means that this replica's lease has expired unnoticed. That can happen in a paused virtual
+    /// machine, because its clocks stop.
     async fn wait_as_former_holder(&self, record: &Record) {
         let term = record.term.map(u64::from).unwrap_or_default();
         self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));

@@ -20,15 +20,18 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(super) struct Confirmations {
     /// The replicas that failed to confirm a write in time and have confirmed nothing since. Writes do not
-    /// wait for these replicas. This matters when only the link between two replicas is broken: the failure
-    /// detector does not notice that, so every write on both replicas would otherwise fail.
+    /// wait for these replicas.
+    ///
+    /// The failure detector does not notice a single broken link between two replicas. Without this set,
+    /// every write on both replicas would fail.
     unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Confirmations {
-    /// Flushes the session writes repeatedly until each replica has confirmed them, has left or is
-    /// unreachable. A single flush is not enough, because a flush reports a replica that has just crashed or
-    /// is leaving as missing until the membership view is updated.
+    /// Flushes the session writes until every reachable replica has confirmed them.
+    ///
+    /// A single flush is not enough. A replica may have just crashed, or may be leaving. Each flush reports
+    /// that replica as missing until the membership view is updated.
     pub(super) async fn wait(
         &self,
         node: &Cluster,

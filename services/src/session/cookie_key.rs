@@ -17,8 +17,8 @@ type Secret = [u8; 32];
 
 pub(super) struct CookieKey {
     /// The cookie secrets that replicas have proposed, each with the time of its proposal. A replica proposes
-    /// its own secret if it finds this set empty. All replicas use the oldest secret, so that a replica that
-    /// starts in isolation cannot replace the secret of its peers.
+    /// its own secret if it finds this set empty. All replicas use the oldest secret. A replica that starts
+    /// in isolation therefore cannot replace the secret of its peers.
     proposals: SharedSet<(u64, Secret)>,
     derived: Secret,
     /// The cookie secret that was passed to the session middleware. It cannot be changed afterwards.
@@ -40,8 +40,8 @@ impl CookieKey {
         Key::derive_from(self.in_use.get_or_init(|| self.agreed()))
     }
 
-    /// Returns `Unsynced` if the cookie key that the local middleware uses may differ from the cookie key of
-    /// the other replicas.
+    /// Returns whether the replicas agree on the cookie key. The result is `Unsynced` if the local middleware
+    /// may be using a different key than the other replicas.
     pub(super) fn sync_state(&self) -> SyncState {
         if self.in_use.get().is_none_or(|secret| *secret == self.agreed()) {
             return self.proposals.sync_state();

@@ -92,9 +92,13 @@ impl SessionOptions {
         Self { max_session_bytes, ..self }
     }
 
-    /// Sets how long the store waits for its local copy of the sessions to sync, and how long it waits for
-    /// the other replicas to confirm a write. The default is 10 s. If the timeout is shorter than the time
-    /// needed to detect a crashed replica, writes fail just after a crash.
+    /// Sets the timeout for two kinds of wait:
+    ///
+    /// - Waiting for the local copy of the sessions to sync.
+    /// - Waiting for the other replicas to confirm a write.
+    ///
+    /// The default is 10 s. If detecting a crashed replica takes longer than this timeout, writes fail just
+    /// after a crash.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }

@@ -17,12 +17,12 @@ pub(super) enum Revocation {
     Lineage(Hash),
 }
 
-/// The session that a middleware deleted most recently, kept until it is clear whether the deletion was a
-/// logout or part of a renewal.
+/// The session that a middleware deleted most recently. A deletion is either a logout or part of a renewal,
+/// and it stays pending until that is known.
 ///
 /// To renew a session, the middleware calls `save` in the same poll in which `delete` returns. If anything
-/// else happens first, the deletion was a logout, and the session's original and renewed keys are all
-/// revoked. Only one deletion can be pending, because a middleware runs on one thread.
+/// else happens first, the deletion was a logout. The session's original key and all its renewed keys are
+/// then revoked. Only one deletion can be pending, because a middleware runs on one thread.
 pub(super) struct PendingDeletion {
     revoked: SharedSet<Revocation>,
     /// The deleted session and the ID of the task that deleted it. The task ID is `None` inside `block_on`.

@@ -101,8 +101,8 @@ impl ClusterSessionStore {
     }
 
     /// Waits until the local copy of the sessions is synced with the peers. With an incomplete copy, the
-    /// store could accept a session that was logged out, or could cause the middleware to replace a valid
-    /// cookie.
+    /// store could accept a session that was logged out. It could also cause the middleware to replace a
+    /// valid cookie.
     async fn wait_until_synced(&self) -> Result<(), SessionError> {
         if !self.node.is_running() || self.node.view().local().state.is_gone() {
             return Err(SessionError::Stopped);
@@ -134,8 +134,10 @@ impl ClusterSessionStore {
     }
 
     /// Returns whether `key` may belong to a session that was created on the other side of a partition. This
-    /// is assumed if this replica has no record of the session, and the key is so recent that the record
-    /// cannot have expired.
+    /// is assumed if both of these conditions hold:
+    ///
+    /// - This replica has no record of the session.
+    /// - The key is so recent that the record cannot have expired.
     fn may_arrive_later(&self, key: &SessionKey) -> bool {
         SessionId::of(key).is_some_and(|id| {
             now(&self.node) < id.created.saturating_add(microseconds(self.options.ttl))
@@ -177,10 +179,12 @@ impl ClusterSessionStore {
             .await
     }
 
-    /// Writes the state of a session, and returns the session key that the client should use. The given `key`
-    /// is returned if it is still valid. A new key is issued if `key` is missing or has expired. If the
-    /// session was deleted or has reached its maximum lifetime, nothing is written and any given key is
-    /// returned unchanged.
+    /// Writes the state of a session, and returns the session key that the client should use.
+    ///
+    /// - If `key` is still valid, it is returned.
+    /// - If `key` is missing or has expired, a new key is issued.
+    /// - If the session was deleted or has reached its maximum lifetime, nothing is written. Any given key is
+    ///   returned unchanged.
     async fn store(
         &self,
         id: SessionId,

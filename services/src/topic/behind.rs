@@ -126,7 +126,11 @@ impl CatchUpTask {
     }
 
     /// Replays the next batch of messages to the hub, and returns a future for the batch's delivery. Returns
-    /// `None` if the hub has caught up, if its node is no longer a member, or if a message cannot be queued.
+    /// `None` in these cases:
+    ///
+    /// - The hub has caught up.
+    /// - The hub's node is no longer a member.
+    /// - A message cannot be queued.
     fn send_some(&self, node: &Cluster) -> Option<Sent> {
         let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
         let state = &mut *guard;

@@ -122,8 +122,8 @@ struct Hub<M: Send + Sync + 'static> {
 struct SequenceState {
     epoch: u64,
     next: u64,
-    /// The first sequence number that this hub received from the publisher. The value is cleared once the
-    /// publisher has reported the first sequence number that the hub should have received.
+    /// The first sequence number that this hub received from the publisher. The publisher later reports where
+    /// the hub's sequence should have started, and the value is then cleared.
     began: Option<u64>,
     pieces: Option<Pieces>,
 }

@@ -16,7 +16,8 @@ use super::recent::Recent;
 /// The label that a hub puts in its registry entry to announce that it supports the [`KeepsLast`] message.
 pub(super) const RETAINS_LABEL: &str = "keeps";
 
-/// Notifies a hub that the sender retains its last `count` messages, and that the hub must retain them too.
+/// Asks a hub to retain the publisher's last `count` messages. The publisher retains the same number of
+/// messages itself.
 #[derive(Clone, Copy, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.keeps_last/1")]
@@ -58,8 +59,7 @@ impl Kept {
         Self { by_node: BTreeMap::new(), total }
     }
 
-    /// Handles a publisher's notice that it retains its most recent messages, so that this hub retains them
-    /// too.
+    /// Handles a publisher's notice that it retains its most recent messages. This hub then retains them too.
     pub(super) fn apply(&mut self, from: NodeId, notice: KeepsLast) {
         let new = || KeptOfNode { notice, next: notice.first, messages: Recent::new(self.total.clone()) };
         let known = self.by_node.entry(from).or_insert_with(new);

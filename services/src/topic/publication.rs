@@ -27,7 +27,7 @@ pub(super) struct Position {
 }
 
 /// A placeholder that stands for a message of any type. It is used when the encoded message is appended
-/// separately. The placeholder has no schema, because deserializing it reads no fields, so it is compatible
+/// separately. Deserializing the placeholder reads no fields, so it has no schema. It is therefore compatible
 /// with every message type.
 pub(super) struct AnyMessage;
 
@@ -55,8 +55,8 @@ pub(super) enum Publication<M> {
         left: u32,
         bytes: Bytes,
     },
-    /// A notice that lets a hub detect lost messages. It holds the sequence numbers of the first message that
-    /// was meant for the hub and of the last message that was published.
+    /// A notice that lets a hub detect lost messages. `first` is the sequence number of the first message
+    /// that was meant for the hub. `at` is the position of the last published message.
     Last {
         first: u64,
         at: Position,

@@ -56,8 +56,9 @@ pub(super) struct CatchUpState {
     pub(super) next: Option<u64>,
     /// Whether a catch-up task is running.
     pub(super) has_task: bool,
-    /// The channels that report delivery results to pending `publish` calls whose messages are held back for
-    /// this hub. Each channel is paired with the sequence number of its message.
+    /// The channels that report delivery results to pending `publish` calls. There is one channel for each
+    /// message that is held back for this hub. Each channel is paired with the sequence number of its
+    /// message.
     pub(super) waiting: VecDeque<(u64, oneshot::Sender<SentLater>)>,
 }
 
@@ -67,8 +68,8 @@ impl CatchUpState {
         Self { next: Some(next), ..Self::default() }
     }
 
-    /// Fails the pending `publish` calls whose messages have a sequence number below `first`, because those
-    /// messages are no longer buffered.
+    /// Fails the pending `publish` calls whose messages are no longer buffered. These are the messages with a
+    /// sequence number below `first`.
     pub(super) fn give_up(&mut self, first: u64) {
         while self.waiting.front().is_some_and(|(number, _)| *number < first)
             && let Some((_, caller)) = self.waiting.pop_front()
@@ -77,8 +78,8 @@ impl CatchUpState {
         }
     }
 
-    /// Passes the delivery futures for the message with sequence number `number` to the `publish` call that
-    /// is waiting for them. There is one future per piece of the message.
+    /// Passes the delivery futures of a message to the `publish` call that is waiting for them. `number` is
+    /// the message's sequence number. There is one future per piece of the message.
     pub(super) fn report(&mut self, number: u64, sent: Vec<Sent>) {
         self.give_up(number);
         if self.waiting.front().is_some_and(|(waiting, _)| *waiting == number)

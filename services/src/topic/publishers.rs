@@ -121,8 +121,9 @@ impl Publishers {
         self.all.values().for_each(|publisher| sync_hubs(publisher, node));
     }
 
-    /// Discards the state of nodes that are no longer in the registry. Also discards the topics that have no
-    /// local handle, no subscribers and no buffered messages, unless they are configured to retain messages.
+    /// Discards the state of nodes that are no longer in the registry, and discards unused topics. A topic is
+    /// unused if it has no local handle, no subscribers and no buffered messages. A topic that is configured
+    /// to retain messages is not treated as unused.
     pub(crate) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
             let mut state = publisher.lock();

@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 #[non_exhaustive]
 #[doc(alias = "delivery report")]
 pub struct Reach {
-    /// The nodes that received the message. A node whose subscription is not yet known to this node receives
-    /// the message later, and is not listed.
+    /// The nodes that received the message. The publisher may not know of a new subscription yet. The
+    /// subscribing node then receives the message later, and is not listed.
     pub reached: Vec<NodeId>,
     /// The nodes that did not receive the message, or for which the outcome is unknown. Their subscribers are
     /// notified of the missed message, unless it does arrive later. A node that is unreachable at the time of
