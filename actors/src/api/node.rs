@@ -64,7 +64,6 @@ pub struct Members;
 /// Sets this node's metadata; see [`Cluster::set_meta`](crate::Cluster::set_meta). Prefer [`SetTags`].
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), UpdateError>")]
-#[doc(hidden)]
 pub struct SetMeta {
     /// The new metadata. Metadata and tags share a limit of 512 bytes.
     pub meta: Bytes,
@@ -82,7 +81,6 @@ pub struct SetTags {
 /// [`Cluster::set_ping_payload`](crate::Cluster::set_ping_payload). Prefer [`SetTags`].
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), UpdateError>")]
-#[doc(hidden)]
 pub struct SetPingPayload {
     /// The new payload, at most 512 bytes.
     pub payload: Bytes,

@@ -355,7 +355,6 @@ pub struct BeforeLeave {
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct UserBytes {
     /// The originating node.
     pub from: Sender,
@@ -367,7 +366,6 @@ pub struct UserBytes {
 
 /// The sender of [`UserBytes`]. Typed handlers get the sender from [`Request`](crate::Request) instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Sender {
     /// A cluster member, identified by the name given in the message. For a direct message, this node also
     /// checks that the message came from that member's host. Without encryption, anyone who can send packets

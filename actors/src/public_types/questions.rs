@@ -42,7 +42,6 @@ pub enum Admit {
 /// is empty, the state is not sent to the peer. Prefer [`Shared`](crate::Shared).
 #[derive(Message, Clone, Copy, Debug, PartialEq, Eq)]
 #[rtype(result = "Bytes")]
-#[doc(hidden)]
 pub struct Export {
     /// Whether the push/pull is part of a join.
     pub joining: bool,
@@ -53,7 +52,6 @@ pub struct Export {
 /// States arrive repeatedly and in any order, so merging must be commutative, associative and idempotent.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
-#[doc(hidden)]
 pub struct Merge {
     /// The peer that sent the state.
     pub from: NodeId,
@@ -95,7 +93,6 @@ pub struct Merge {
 ///     const KEY: &'static str = "highest/1";
 /// }
 /// ```
-#[doc(hidden)]
 pub trait SharedState: Actor<Context = Context<Self>> + Handler<Export> + Handler<Merge> {
     /// The name of the state on the wire. The name must be the same on all nodes. It must be 1 to 255 bytes
     /// long, and the length is checked at compile time.
