@@ -24,7 +24,7 @@ use crate::registration::Registration;
 use crate::services::Services;
 use crate::state::now;
 
-/// The KIND under which a job claims its name. A job handles no messages.
+/// A placeholder message KIND for jobs. Every entry in the registry needs a KIND, but a job handles no messages.
 pub(crate) const JOB: &str = "services.job/1";
 
 /// The initial and maximum backoff after a job has panicked. The node waits this long before it tries to

@@ -524,7 +524,8 @@ settings! {
     /// Range: 1 KiB to 1 GiB. Default: 32 MiB.
     peer_queue_bytes: usize as Size = 32 << 20 => 1 << 10..=1 << 30;
     /// Total capacity of the send queues for all peers, in bytes. A message to several peers counts once per
-    /// peer, and a single message may exceed this limit. Broadcasts have a separate limit.
+    /// peer. A message that is larger than this limit is accepted only while the queues are empty. Broadcasts
+    /// have a separate limit.
     ///
     /// Range: 1 KiB to 1 GiB. Default: 64 MiB.
     total_queue_bytes: usize as Size = 64 << 20 => 1 << 10..=1 << 30;

@@ -101,8 +101,8 @@ pub(crate) struct Fetch {
     pub(super) opening: u64,
     /// Writes with a timestamp earlier than this time are omitted from the response.
     pub(super) since: u64,
-    /// The period during which the responder's copy was offline (`History::gap`), as the responder reported
-    /// it to the requester.
+    /// The period during which the responder's copy of the map was offline (`History::gap`). The requester
+    /// learned this period from the responder.
     pub(super) gap: Option<Gap>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,

@@ -33,7 +33,8 @@ const MAX_CALLS: u32 = 100_000;
 /// stops when this limit is reached.
 const MAX_REJECTED_PASSES: u32 = 200;
 
-/// Sample strings for tracing types that deserialize from a string, such as addresses, dates and names.
+/// Sample strings that the schema tracer offers to types that deserialize from a string, such as addresses,
+/// dates and names.
 const TEXTS: [&str; 10] = [
     "",
     "a",

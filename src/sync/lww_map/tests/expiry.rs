@@ -1,4 +1,4 @@
-//! Expiry, `apply` and comparisons since a time, checked against a simple model.
+//! Checks expiry, `apply`, and the digests of recent writes against a simple model.
 
 use std::collections::BTreeMap;
 
