@@ -26,6 +26,6 @@ fn message_handler_is_restarted_after_a_panic() {
         log.panic_at("describing the state machine's types", 1);
         assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
         assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
-        assert_eq!(log.with("message handler panicked").len(), 1);
+        assert_eq!(log.with("the voter's message handler panicked").len(), 1);
     });
 }
