@@ -31,3 +31,6 @@ s/"not done: 0 of 5 nodes follow; not n2, n4\\n"/"failed: 0 of 5 nodes acknowled
 
 # Messages of other crates.
 s/"its host is silent"/"its host is unresponsive"/
+
+# A test fixture, which is not part of the released API.
+s/loopback::PATIENCE;/loopback::WAIT_LIMIT as PATIENCE;/
