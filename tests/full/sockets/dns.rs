@@ -81,7 +81,7 @@ fn srv_records_provide_hosts_and_ports() {
         let [a, b] = [a, b].map(|node| node.view().local().id.clone());
         assert_eq!(joined.reached, [a, b]);
         let none = c.join(&["_nothing._tcp.example"]).await.expect_err("there is no such service");
-        assert!(none.to_string().contains("_nothing._tcp.example: no such name"), "{none}");
+        assert!(none.to_string().contains("_nothing._tcp.example: name not found"), "{none}");
     });
 }
 
