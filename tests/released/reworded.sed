@@ -34,3 +34,20 @@ s/"its host is silent"/"its host is unresponsive"/
 
 # A test fixture, which is not part of the released API.
 s/loopback::PATIENCE;/loopback::WAIT_LIMIT as PATIENCE;/
+
+# Annotations of the alerts.
+s/; nodes that say so: /; reporting nodes: /
+s/is cut off: it reaches no other member, or none reaches it/is isolated: it cannot reach its peers, or they cannot reach it/
+s/is cut: its nodes run, and do not all see each other/is partitioned: its nodes are running but do not all see each other/
+s/then look at the network between them/then check the network between them/
+s/n1 sees 2, and misses n3 n4/n1 sees 2 members and is missing n3 n4/
+s/have died at once: their site is cut off, or down\. They are /died together, so their site may be partitioned or down: /
+s/look at what they have in common: a network, a switch, a supply of power/check what the members share, such as a network, a switch or a power supply/
+s/version or network is another one/version or network does not match/
+s/doctor names its address, and the difference/doctor shows the node's address and the mismatch/
+s/of m comes and goes/of m is flapping/
+s/of the members over TCP alone/of the members only over TCP/
+s/between the hosts, both ways/between the hosts in both directions/
+s/is overloaded, or hardly reaches others/is overloaded or has poor connectivity/
+s/cannot keep what it needs after a restart/cannot write its rejoin file/
+s/then look at the disk/then check the disk/
