@@ -69,6 +69,7 @@ impl Admin {
             save_tags: OnceLock::new(),
             logs: OnceLock::new(),
             recent: Mutex::default(),
+            onsets: Mutex::default(),
             hosts: Mutex::default(),
         });
         reports::serve(&state)?;

@@ -1,25 +1,21 @@
 //! Cluster diagnosis for `memberlist doctor`, `memberlist status` and the live page.
 //!
-//! The node that receives the request builds a list of [`Finding`]s in four steps.
+//! The node that receives the request builds a list of [`Cause`]s in three steps.
 //!
-//! 1. **Collect.** The node requests a [`Report`] from every live member. Findings have three sources:
-//!    - Each member checks itself ([`local`], [`jobs`], [`maps`], [`network`]) and includes the findings in
-//!      its report.
+//! 1. **Collect.** The node requests a [`Report`] from every live member. A [`Finding`] has a [`Kind`], its
+//!    culprits and an age. Findings have three sources:
+//!    - Each member checks itself ([`local`]) and includes the findings in its report.
 //!    - The queried node reports the dead and unreachable members in its own view ([`failed`]), and the members
 //!      that sent no report.
-//!    - The queried node compares the reports: keys, labels, clocks and views in this module, and packet loss
-//!      and blocked paths in [`reach`].
-//! 2. **Merge.** Findings from several members become one finding if they have the same [`Kind`] and their
-//!    texts differ only in numbers ([`causes::merge`]). Findings that identify a culprit are never merged. An
-//!    overdue job is reported only by the replicas on which it failed, if there are any
-//!    ([`jobs::prefer_failures`]).
-//! 3. **Suppress side effects.** A culprit is a member that is dead, unreachable, isolated, paused, flapping
-//!    or losing packets. Such a member also causes log warnings, poor health scores, missing reports and
-//!    differing views. Those findings are dropped if they come from the culprit or mention its name
-//!    ([`causes::prioritize`]). If the queried node is isolated itself, its findings about lost peers are
-//!    dropped.
-//! 4. **Sort.** Membership and network failures come first. Health scores, clocks and log warnings come last
-//!    ([`Kind::rank`]).
+//!    - The queried node compares the reports: keys, labels and clocks in [`compare`], membership in [`views`],
+//!      and packet loss and blocked paths in [`reach`].
+//! 2. **Drop side effects.** A member that is dead, isolated, paused, flapping, refused or losing packets also
+//!    causes log warnings, poor health scores, missing reports and differing views. Those findings are dropped
+//!    if they blame or involve that member ([`causes::drop_side_effects`]). If the queried node is isolated
+//!    itself, its findings about lost peers are dropped. An overdue job is reported only by the replicas on
+//!    which it failed, if there are any ([`jobs::prefer_failures`]).
+//! 3. **Merge and sort.** Findings with the same [cause](Finding::cause) become one. Membership and network
+//!    failures come first ([`Kind::rank`]).
 //!
 //! A report can also contain hints. A hint has the same form as a finding, but is not a problem. Hints are
 //! listed separately, so that no version of the CLI fails because of a hint.
@@ -28,105 +24,100 @@
 //!
 //! Reports travel as JSON between nodes of different versions, and any of those nodes can run the steps
 //! above. The serialized names of [`Kind`] must therefore not change. The text of a finding can be reworded,
-//! provided that member names and numbers remain separate words. The live page also expects the text of a
-//! `probation` finding to start with `NAME is`.
+//! provided that member names and numbers remain separate words, because version 0.1.2 searches for them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::reports;
 use crate::reports::{NoReport, Report, Reports};
 use crate::state::AdminState;
 
 mod causes;
+mod compare;
 mod failed;
 pub(crate) mod finding;
 mod jobs;
+mod kind;
 pub(crate) mod local;
 mod maps;
 pub(crate) mod network;
+pub(crate) mod onsets;
 mod paths;
+mod raft;
 pub(crate) mod reach;
 pub(crate) mod recent;
+mod refusals;
+mod released;
+mod views;
+mod warnings;
 
+use self::causes::{Cause, Located};
 pub(crate) use self::failed::probation;
 use self::finding::{Finding, Kind, finding, list_names};
-
-/// `doctor` reports a member whose clock differs from this node's clock by more than this amount.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
-
-/// Maximum number of peers whose full membership view `doctor` fetches for a detailed comparison. It fetches
-/// only views that differ from this node's view.
-const MAX_COMPARED_VIEWS: usize = 5;
 
 /// The result of a diagnosis.
 #[derive(Serialize)]
 pub(crate) struct Diagnosis {
-    /// The problems, most severe first. Each cause produces one finding.
-    findings: Vec<Value>,
-    hints: Vec<Value>,
+    /// The problems, most severe first.
+    findings: Vec<Cause>,
+    hints: Vec<Cause>,
 }
 
 /// Diagnoses the whole cluster.
 pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
     let reports = reports::all(admin).await;
-    let (view, mut found) = (admin.node.view(), Vec::new());
-    let own = view.local().name();
+    let view = admin.node.view();
+    let here = |finding| (view.local().name().to_owned(), finding);
     let known: BTreeMap<_, _> =
-        reports.iter().filter_map(|(name, report)| Some((name, report.as_ref().ok()?))).collect();
-    found.extend(failed::of(&admin.node).into_iter().map(|found| (own.to_owned(), found)));
-    found.extend(failed::unreachable(&admin.node, &view).map(|found| (own.to_owned(), found)));
+        reports.iter().filter_map(|(name, report)| Some((name.as_str(), report.as_ref().ok()?))).collect();
+
+    let mut found: Vec<_> = failed::of(&admin.node).into_iter().map(here).collect();
+    found.extend(failed::unreachable(&admin.node, &view).map(here));
     found.extend(unreached(&known));
-    found.extend(silent(&reports).map(|found| (own.to_owned(), found)));
-    if let Some(mine) = reports.get(own).and_then(|report| report.as_ref().ok()) {
-        compare(&known, mine, &mut found);
-        let differ = known.iter().filter(|(_, report)| {
-            mine.view.is_some() && report.view.is_some_and(|view| Some(view) != mine.view)
-        });
-        for (name, _) in differ.take(MAX_COMPARED_VIEWS) {
-            if let Some(text) = reports::difference(admin, name).await {
-                found.push(((*name).clone(), finding(Kind::Views, text)));
-            }
-        }
+    found.extend(compare::findings(&known));
+    found.extend(views::findings(admin, &known).await);
+    found.extend(reported(&known, |report| &report.findings));
+    found.extend(silent(&reports, &causes::disturbed_members(&found)).map(here));
+
+    drop_unreliable(&mut found, known.len() > 1);
+    causes::drop_side_effects(&mut found);
+    jobs::prefer_failures(&mut found);
+    let mut hints = reported(&known, |report| &report.hints);
+    if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {
+        hints.retain(|(_, hint)| hint.about != Kind::Proxy);
     }
-    let reported =
-        known.iter().flat_map(|(name, report)| report.findings.iter().map(|found| (name.as_str(), found)));
-    found.extend(jobs::prefer_failures(causes::merge(reported)));
-    // A node that receives reports from peers is not isolated. An isolated node sees all peers as lost, so
-    // those findings carry no information.
-    let has_peer_reports = known.len() > 1;
+    let now = admin.node.now();
+    Diagnosis { findings: causes::merge(&found, now), hints: causes::merge(&hints, now) }
+}
+
+/// Returns one list of findings from each report.
+fn reported(known: &BTreeMap<&str, &Report>, list: fn(&Report) -> &Vec<Finding>) -> Vec<Located> {
+    let located = known.iter().flat_map(|(name, report)| {
+        list(report).iter().map(|finding| ((*name).to_owned(), released::upgrade(finding.clone())))
+    });
+    located.collect()
+}
+
+/// An isolated node sees all peers as lost, so those findings carry no information. A node that receives
+/// reports from peers is not isolated.
+fn drop_unreliable(found: &mut Vec<Located>, has_peer_reports: bool) {
     let is_alone = !has_peer_reports && found.iter().any(|(_, found)| found.about == Kind::Alone);
     found.retain(|(_, found)| match found.about {
         Kind::Alone => !has_peer_reports,
         Kind::Cut | Kind::Dead | Kind::Unreachable | Kind::Reach | Kind::Silent => !is_alone,
         _ => true,
     });
-    let found = causes::prioritize(found, view.all().map(|member| member.name()));
-    let hints = known.iter().flat_map(|(name, report)| report.hints.iter().map(|hint| (name.as_str(), hint)));
-    let mut hints = causes::merge(hints);
-    if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {
-        hints.retain(|(_, hint)| hint.about != Kind::Proxy);
-    }
-    Diagnosis { findings: to_json(&found), hints: to_json(&hints) }
-}
-
-fn to_json(found: &[(String, Finding)]) -> Vec<Value> {
-    found
-        .iter()
-        .map(|(node, Finding { about, text, .. })| json!({ "at": node, "about": about, "text": text }))
-        .collect()
 }
 
 /// Returns the findings about packet loss and blocked paths. Ignores UDP to and from the nodes that have
 /// fallen back to TCP, because those nodes report the cause themselves.
-fn unreached(known: &BTreeMap<&String, &Report>) -> Vec<(String, Finding)> {
+fn unreached(known: &BTreeMap<&str, &Report>) -> Vec<Located> {
     let has_fallen_back =
         |report: &Report| report.findings.iter().any(|found| found.about == Kind::UdpFallback);
     let without_udp: BTreeSet<_> =
-        known.iter().filter(|(_, report)| has_fallen_back(report)).map(|(name, _)| name.as_str()).collect();
+        known.iter().filter(|(_, report)| has_fallen_back(report)).map(|(name, _)| *name).collect();
     let reach: Vec<_> = known
         .values()
         .map(|report| {
@@ -134,44 +125,24 @@ fn unreached(known: &BTreeMap<&String, &Report>) -> Vec<(String, Finding)> {
             report.reach.without_udp_to(|to| is_explained || without_udp.contains(to))
         })
         .collect();
-    let reach = known.keys().map(|name| name.as_str()).zip(&reach).collect();
-    reach::unreached(&reach).into_iter().map(|(at, about, text)| (at, finding(about, text))).collect()
+    let reach = known.keys().copied().zip(&reach).collect();
+    reach::unreached(&reach)
 }
 
-/// Returns a finding that lists the members that did not respond to the report request.
-fn silent(reports: &Reports) -> Option<Finding> {
+/// Returns a finding about the members that did not respond to the report request, except those in
+/// `explained`.
+fn silent(reports: &Reports, explained: &BTreeSet<String>) -> Option<Finding> {
     let silent = reports.iter().filter(|(_, report)| matches!(report, Err(NoReport::Silent)));
-    let names: Vec<_> = silent.map(|(name, _)| name.as_str()).collect();
-    (!names.is_empty())
-        .then(|| finding(Kind::Silent, format!("no report received from {}", list_names(&names))))
-}
-
-/// Compares each member with this node, and adds a finding for each difference. The comparison covers
-/// encryption keys, the cluster label and the clock.
-fn compare(known: &BTreeMap<&String, &Report>, mine: &Report, found: &mut Vec<(String, Finding)>) {
-    for (name, report) in known {
-        let mut add = |about, text: String| found.push(((*name).clone(), finding(about, text)));
-        if report.keys.first() != mine.keys.first() {
-            let id = |report: &Report| report.keys.first().cloned().unwrap_or_else(|| "none".to_owned());
-            add(Kind::Keys, format!("encrypts with key {}, but this node uses key {}", id(report), id(mine)));
-        } else if report.keys.iter().collect::<BTreeSet<_>>() != mine.keys.iter().collect() {
-            let accepted = |report: &Report| report.keys.join(", ");
-            let text = format!("accepts keys {}, but this node accepts {}", accepted(report), accepted(mine));
-            add(Kind::Keys, format!("{text}: a key rotation is in progress or was interrupted"));
-        }
-        if report.label != mine.label {
-            add(Kind::Label, format!("uses label {:?}, but this node uses {:?}", report.label, mine.label));
-        }
-        let skew = mine.time.abs_diff(report.time);
-        if report.time != 0 && u128::from(skew) > MAX_CLOCK_SKEW.as_millis() {
-            let direction = if report.time < mine.time { "behind" } else { "ahead of" };
-            add(Kind::Clock, format!("clock is {} s {direction} this node's clock", skew / 1000));
-        }
-    }
+    let names: Vec<_> =
+        silent.map(|(name, _)| name.as_str()).filter(|name| !explained.contains(*name)).collect();
+    let text = format!("{} did not respond to the request for a report", list_names(&names));
+    (!names.is_empty()).then(|| finding(Kind::Silent, text).blaming(&names))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -181,36 +152,9 @@ mod tests {
             let reach = json!({ "losses": { to: { "share": 1.0, "missed": 9 } }, "blocked": blocked });
             serde_json::from_value(json!({ "reach": reach })).unwrap()
         };
-        let (n1, n2) = ("n1".to_owned(), "n2".to_owned());
-        let count = |one, other| unreached(&BTreeMap::from([(&n1, one), (&n2, other)])).len();
+        let count = |one, other| unreached(&BTreeMap::from([("n1", one), ("n2", other)])).len();
         let (udp, tcp, peer) = (report("n2", "UDP"), report("n2", "TCP"), report("n1", "UDP"));
         let fallen_back = Report { findings: vec![finding(Kind::UdpFallback, "")], ..peer.clone() };
         assert_eq!([count(&udp, &peer), count(&udp, &fallen_back), count(&tcp, &fallen_back)], [1, 0, 1]);
-    }
-
-    #[test]
-    fn doctor_names_nodes_with_another_key_label_or_clock() {
-        let mine = Report { keys: vec!["a".into()], time: 1_000_000, ..Report::default() };
-        let other = Report {
-            keys: vec!["b".into(), "a".into()],
-            label: "x".into(),
-            time: 1_070_000,
-            ..Report::default()
-        };
-        let (n1, n2, n3) = ("n1".to_owned(), "n2".to_owned(), "n3".to_owned());
-        let mut found = Vec::new();
-        compare(&BTreeMap::from([(&n1, &mine), (&n2, &other), (&n3, &mine)]), &mine, &mut found);
-        let found: Vec<_> = found
-            .iter()
-            .map(|(node, found)| (node.as_str(), found.about.clone(), found.text.as_str()))
-            .collect();
-        assert_eq!(
-            found,
-            [
-                ("n2", Kind::Keys, "encrypts with key b, but this node uses key a"),
-                ("n2", Kind::Label, "uses label \"x\", but this node uses \"\""),
-                ("n2", Kind::Clock, "clock is 70 s ahead of this node's clock"),
-            ]
-        );
     }
 }

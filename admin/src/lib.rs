@@ -2,6 +2,7 @@
 
 mod access;
 mod admin;
+mod clock;
 mod doctor;
 mod drain;
 mod exporter;
@@ -14,6 +15,7 @@ mod round_trips;
 mod routes;
 mod state;
 mod version;
+mod warnings;
 
 pub use access::{Access, Token, TokenError, trust_socket};
 pub use admin::Admin;

@@ -5,7 +5,6 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use actix_memberlist::LogCause;
 use tokio::sync::broadcast;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata, Subscriber};
@@ -14,6 +13,8 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
+
+use crate::warnings::Warnings;
 
 /// Maximum number of lines kept.
 const MAX_LINES: usize = 1000;
@@ -42,6 +43,7 @@ pub struct LogLines(Arc<Lines>);
 
 struct Lines {
     kept: Mutex<VecDeque<LogLine>>,
+    warnings: Warnings,
     live: broadcast::Sender<LogLine>,
     /// The log levels requested by the clients that are currently following the log.
     wanted: Mutex<Vec<LevelFilter>>,
@@ -50,8 +52,8 @@ struct Lines {
 
 impl Default for Lines {
     fn default() -> Self {
-        let (kept, wanted, set_level) = Default::default();
-        Self { kept, live: broadcast::Sender::new(READER_CAPACITY), wanted, set_level }
+        let (kept, warnings, wanted, set_level) = Default::default();
+        Self { kept, warnings, live: broadcast::Sender::new(READER_CAPACITY), wanted, set_level }
     }
 }
 
@@ -64,7 +66,6 @@ impl fmt::Debug for Lines {
 #[derive(Clone, Debug)]
 pub(crate) struct LogLine {
     pub(crate) level: Level,
-    pub(crate) cause: Option<LogCause>,
     pub(crate) text: Arc<str>,
 }
 
@@ -94,7 +95,8 @@ impl LogLines {
         // This fails only if the subscriber was dropped.
         let set = move |level| drop(handle.reload(targets(level)));
         let _ = self.0.set_level.set(Box::new(set));
-        tracing_subscriber::fmt::layer().with_ansi(false).with_writer(self.clone()).with_filter(filter)
+        let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(self.clone());
+        lines.with_filter(filter).and_then(self.0.warnings.clone().with_filter(LevelFilter::WARN))
     }
 
     /// Returns the buffered lines and a reader for new lines, both filtered by `level`.
@@ -106,9 +108,8 @@ impl LogLines {
         (kept.iter().filter(|line| line.level <= level).cloned().collect(), reader)
     }
 
-    /// Returns the buffered warnings and errors, oldest first.
-    pub(crate) fn warnings(&self) -> Vec<LogLine> {
-        lock(&self.0.kept).iter().filter(|line| line.level <= Level::WARN).cloned().collect()
+    pub(crate) fn warnings(&self) -> &Warnings {
+        &self.0.warnings
     }
 
     fn set_level(&self) {
@@ -118,9 +119,9 @@ impl LogLines {
         }
     }
 
-    fn add(&self, level: Level, cause: Option<LogCause>, line: &[u8]) {
+    fn add(&self, level: Level, line: &[u8]) {
         let line = String::from_utf8_lossy(&line[..line.len().min(MAX_LINE_LEN)]);
-        let line = LogLine { level, cause, text: line.trim_end().into() };
+        let line = LogLine { level, text: line.trim_end().into() };
         // Send while holding the lock, so that a new reader misses no line between the buffer and the live
         // stream.
         let mut kept = lock(&self.0.kept);
@@ -168,7 +169,7 @@ impl Drop for LogReader {
 }
 
 /// Writes one formatted line to [`LogLines`].
-pub struct LineWriter(LogLines, Level, Option<LogCause>);
+pub struct LineWriter(LogLines, Level);
 
 impl fmt::Debug for LineWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -178,7 +179,7 @@ impl fmt::Debug for LineWriter {
 
 impl io::Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.add(self.1, self.2, line);
+        self.0.add(self.1, line);
         Ok(line.len())
     }
 
@@ -191,11 +192,11 @@ impl<'a> MakeWriter<'a> for LogLines {
     type Writer = LineWriter;
 
     fn make_writer(&'a self) -> LineWriter {
-        LineWriter(self.clone(), Level::INFO, None)
+        LineWriter(self.clone(), Level::INFO)
     }
 
     fn make_writer_for(&'a self, line: &Metadata<'_>) -> LineWriter {
-        LineWriter(self.clone(), *line.level(), LogCause::of(line))
+        LineWriter(self.clone(), *line.level())
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
@@ -13,11 +13,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::doctor::finding::Finding;
+use crate::doctor::onsets::SettingAges;
 use crate::doctor::reach::Reach;
 use crate::doctor::recent::TICK_INTERVAL;
 use crate::doctor::{local, network};
-use crate::round_trips;
 use crate::state::AdminState;
+use crate::{clock, round_trips};
 
 /// Timeout for a peer's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,9 +31,6 @@ const MAX_DIRECT: usize = 50;
 /// group's reports. Relays are tried one after another. If all of them fail, each node in the group is
 /// queried directly.
 const MAX_RELAY_ATTEMPTS: usize = 2;
-
-/// Maximum number of differences listed when two views are compared.
-const MAX_DIFFERENCES: usize = 10;
 
 /// Requests a node's [`Report`]. The reply is JSON, so that other versions can ignore unknown fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -86,6 +84,8 @@ pub(crate) struct Report {
     pub(crate) version: Option<String>,
     /// The node's [TLS mode](actix_memberlist::Cluster::tls_mode). Releases up to 0.1.2 do not report it.
     pub(crate) tls: Option<String>,
+    /// When the keys, the label and the clock last changed. Releases up to 0.1.2 do not report it.
+    pub(crate) ages: Option<SettingAges>,
     pub(crate) findings: Vec<Finding>,
     pub(crate) hints: Vec<Finding>,
     pub(crate) reach: Reach,
@@ -93,29 +93,31 @@ pub(crate) struct Report {
 
 impl Report {
     async fn of(admin: &AdminState) -> Self {
-        let keys = admin.node.keyring().map(|ring| ring.list()).unwrap_or_default();
         let metrics = admin.node.metrics();
         Self {
-            view: admin.node.view().digest(Instant::now()),
-            keys: keys.iter().map(|key| key.id().to_string()).collect(),
-            label: admin.node.labels().0,
+            view: admin.node.view().digest(clock::now()),
             version: Some(crate::version::own()),
             tls: Some(admin.node.tls_mode().to_owned()),
-            time: time_of_day(),
             keeps_keys: admin.node.keyring().is_some_and(|ring| ring.is_kept()),
             // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: metrics.rejoin_saves > 0,
             findings: local::findings(admin),
             hints: network::hints(&metrics),
             reach: local::reach(admin).await,
+            ..Self::of_settings(admin)
         }
     }
-}
 
-/// Returns the wall-clock time in milliseconds since the Unix epoch.
-fn time_of_day() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or_default()
+    /// Returns a report with only the settings that `doctor` compares, and records whether they have changed.
+    fn of_settings(admin: &AdminState) -> Self {
+        let keys = admin.node.keyring().map(|ring| ring.list()).unwrap_or_default();
+        let keys: Vec<_> = keys.iter().map(|key| key.id().to_string()).collect();
+        let label = admin.node.labels().0;
+        let time = admin.node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time = u64::try_from(time.as_millis()).unwrap_or_default();
+        let ages = Some(admin.onsets().note_settings(&keys, &label, time, clock::now()));
+        Self { keys, label, time, ages, ..Self::default() }
+    }
 }
 
 /// The actor that answers the admin queries of peers. It stops when the routes are dropped.
@@ -126,7 +128,10 @@ impl Actor for Reporter {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_interval(TICK_INTERVAL, |reporter, ctx| match reporter.0.upgrade() {
-            Some(admin) if local::tick(&admin) => drop(ctx.spawn(wrap_future(local::check(admin)))),
+            Some(admin) if local::tick(&admin) => {
+                Report::of_settings(&admin);
+                ctx.spawn(wrap_future(local::check(admin)));
+            }
             Some(_) => {}
             None => ctx.stop(),
         });
@@ -200,7 +205,8 @@ pub(crate) async fn round_trip(admin: &AdminState, from: &str, to: &str) -> Opti
     serde_json::from_str(&answer).ok()
 }
 
-fn states(view: &View) -> BTreeMap<String, String> {
+/// Returns the state of each member in a view.
+pub(crate) fn states(view: &View) -> BTreeMap<String, String> {
     view.all().map(|member| (member.name().to_owned(), member.state.to_string())).collect()
 }
 
@@ -306,36 +312,10 @@ pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String
     seen
 }
 
-/// Describes how a member's view differs from this node's view.
-pub(crate) async fn difference(admin: &AdminState, member: &str) -> Option<String> {
-    let view = admin.node.view();
-    let peer = admin.node.peer(&view.get(member)?.id)?;
-    let theirs = peer.ask(&AskStates { of: None }, REPORT_TIMEOUT).await.ok()?;
-    describe_differences(&states(&view), &theirs)
-}
-
-fn describe_differences(
-    ours: &BTreeMap<String, String>,
-    theirs: &BTreeMap<String, String>,
-) -> Option<String> {
-    let names: std::collections::BTreeSet<_> = ours.keys().chain(theirs.keys()).collect();
-    let mut different: Vec<_> = names
-        .into_iter()
-        .filter_map(|name| match (ours.get(name), theirs.get(name)) {
-            (Some(ours), Some(theirs)) if ours == theirs => None,
-            (Some(ours), Some(theirs)) => {
-                Some(format!("sees {name} as {theirs}, but this node sees it as {ours}"))
-            }
-            (Some(_), None) => Some(format!("does not know {name}")),
-            _ => Some(format!("knows {name}, but this node does not")),
-        })
-        .collect();
-    let more = different.len().saturating_sub(MAX_DIFFERENCES);
-    different.truncate(MAX_DIFFERENCES);
-    if more > 0 {
-        different.push(format!("and {more} more"));
-    }
-    (!different.is_empty()).then(|| different.join("; "))
+/// Returns the state of each member in the view of `member`.
+pub(crate) async fn states_of(admin: &AdminState, member: &str) -> Option<BTreeMap<String, String>> {
+    let peer = admin.node.peer(&admin.node.view().get(member)?.id)?;
+    peer.ask(&AskStates { of: None }, REPORT_TIMEOUT).await.ok()
 }
 
 #[cfg(test)]
@@ -348,20 +328,5 @@ mod tests {
         let expected = Report { view: Some(7), keys: vec!["9024ac50".into()], ..Report::default() };
         assert_eq!(serde_json::from_str::<Report>(newer).unwrap(), expected);
         assert_eq!(serde_json::from_str::<Report>("{}").unwrap(), Report::default());
-    }
-
-    #[test]
-    fn views_are_compared_member_by_member() {
-        let view = |members: &[(&str, &str)]| {
-            members.iter().map(|(name, state)| ((*name).into(), (*state).into())).collect()
-        };
-        let ours = view(&[("a", "alive"), ("b", "alive"), ("c", "dead")]);
-        assert_eq!(describe_differences(&ours, &ours), None);
-        let theirs = view(&[("a", "alive"), ("c", "alive"), ("d", "alive")]);
-        let expected = "does not know b; sees c as alive, but this node sees it as dead; knows d, but this node \
-            does not";
-        assert_eq!(describe_differences(&ours, &theirs).as_deref(), Some(expected));
-        let many: BTreeMap<_, _> = (0..100).map(|n| (format!("n{n}"), "alive".to_owned())).collect();
-        assert!(describe_differences(&many, &ours).unwrap().ends_with("and 93 more"));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use actix_memberlist::Cluster;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::doctor::onsets::Onsets;
 use crate::doctor::recent::Recent;
 use crate::exporter::Exporter;
 use crate::history::History;
@@ -26,6 +27,7 @@ pub(crate) struct AdminState {
     pub(crate) save_tags: OnceLock<SaveTags>,
     pub(crate) logs: OnceLock<LogLines>,
     pub(crate) recent: Mutex<Recent>,
+    pub(crate) onsets: Mutex<Onsets>,
     /// The host names that browsers may use, in addition to the node's own name.
     pub(crate) hosts: Mutex<Vec<String>>,
 }
@@ -36,6 +38,11 @@ impl AdminState {
         let is_host = |name: &str| name.eq_ignore_ascii_case(host);
         is_host(self.node.view().local().name())
             || self.hosts.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|name| is_host(name))
+    }
+
+    /// Locks the record of when the node's problems began.
+    pub(crate) fn onsets(&self) -> MutexGuard<'_, Onsets> {
+        self.onsets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the record of the node's recent problems.

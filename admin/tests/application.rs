@@ -13,6 +13,8 @@ use actix_web::{App, HttpServer};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::loopback::WAIT_LIMIT;
 
+use crate::agents::wait_until;
+
 pub(crate) const TOKEN: &str = "0123456789abcdef0123";
 
 /// Serves the routes of a new node on a background thread.
@@ -109,6 +111,30 @@ fn commands_reach_a_node_inside_an_application_with_its_token() {
 }
 
 #[test]
+fn doctor_names_the_command_that_adds_a_missing_voter_until_it_has_run() {
+    let directory = Directory::new();
+    let dir = directory.path().to_owned();
+    let addr = serve_beside(async move |inside| {
+        let start = async |node, voters: &[&str], file| {
+            RaftRegister::new(node, voters.iter().copied()).voter(dir.join(file)).start().await.unwrap()
+        };
+        let alone = start(inside, &["inside"], "inside").await;
+        RaftRegister::new(inside, ["inside"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
+        alone.stop().await;
+        let new = Cluster::builder("new").bind_addr("127.0.0.1:0").start().await.unwrap();
+        new.join(&[&inside.view().local().addr.to_string()]).await.unwrap();
+        let both = ["inside", "new"];
+        let voters = (start(inside, &both, "inside").await, start(&new, &both, "new").await);
+        (voters, new)
+    });
+    let doctor = || command(addr, TOKEN, &["doctor"]).1;
+    wait_until(|| Some(doctor()).filter(|printed| !printed.starts_with("raft_voters  new is in the")));
+    assert!(doctor().contains("Run `memberlist raft add new`."), "{}", doctor());
+    assert_eq!(command(addr, TOKEN, &["raft", "add", "new"]).0, 0);
+    wait_until(|| Some(doctor()).filter(|printed| printed != "nothing is wrong\n"));
+}
+
+#[test]
 fn doctor_and_metrics_show_a_full_map_until_it_is_closed() {
     let addr = serve_beside(async |node| {
         let mut maps = Vec::new();
@@ -121,9 +147,10 @@ fn doctor_and_metrics_show_a_full_map_until_it_is_closed() {
         maps
     });
     let (_, findings) = command(addr, TOKEN, &["doctor"]);
-    let is_finding = |line: &&str| line.starts_with("map_full") && line.contains("raise max_bytes");
+    let is_finding = |line: &&str| line.starts_with("map_full");
     let full: Vec<_> = findings.lines().filter(is_finding).collect();
     assert!(full.len() == 1 && full[0].contains("\"sessions\" is"), "{findings}");
+    assert!(findings.contains("Raise max_bytes"), "{findings}");
     let (_, metrics) = command(addr, TOKEN, &["metrics"]);
     assert!(metrics.contains("memberlist_map_budget_bytes{name=\"sessions\"} 100000\n"), "{metrics}");
     assert!(!metrics.contains("name=\"closed\""), "{metrics}");
@@ -140,7 +167,7 @@ fn doctor_status_and_metrics_show_an_overdue_job() {
     let (_, findings) = command(addr, TOKEN, &["doctor"]);
     let has = |about, text| findings.lines().any(|line| line.starts_with(about) && line.contains(text));
     assert!(has("job_overdue", "\"billing\" is overdue by 2h"), "{findings}");
-    assert!(has("job_record_ahead", "check the clocks"), "{findings}");
+    assert!(has("job_record_ahead", "ahead of") && findings.contains("Check the clocks"), "{findings}");
     let (code, status) = command(addr, TOKEN, &["status"]);
     assert!(code != 0 && status.contains("is overdue"), "{code}: {status}");
     // The alert rules rely on these names.

@@ -3,6 +3,8 @@
 use crate::agents::{Agent, TestDir, count};
 
 mod changes;
+mod findings;
+mod leaks;
 mod rollouts;
 mod signals;
 mod startup;

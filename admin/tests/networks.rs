@@ -79,10 +79,10 @@ fn wait_for_doctor(addr: SocketAddr, is_wanted: impl Fn(&Value) -> bool) -> Valu
     }
 }
 
-/// Waits until the only finding has the given kind and its text contains all `parts`.
+/// Waits until the only finding has the given kind and its text and advice contain all `parts`.
 fn wait_for_only_finding(addr: SocketAddr, kind: &str, parts: &[&str]) -> Value {
     wait_for_doctor(addr, |answer| {
-        let text = answer["findings"][0]["text"].as_str().unwrap_or_default();
+        let text = format!("{} {}", answer["findings"][0]["text"], answer["findings"][0]["advice"]);
         kinds(&answer["findings"]) == [kind] && parts.iter().all(|part| text.contains(part))
     })
 }
@@ -121,7 +121,7 @@ fn sidecar_outside_the_allowed_networks_is_one_finding() {
 #[test]
 fn sidecar_without_a_key_is_one_finding_and_no_hint() {
     let addr = cluster(Config::local(), Sidecar, |builder| builder);
-    let answer = wait_for_only_finding(addr, "unverified", &["127.0.0.6", "set a key", "also at"]);
+    let answer = wait_for_only_finding(addr, "unverified", &["127.0.0.6", "Set a key", "also at"]);
     assert!(kinds(&answer["hints"]).is_empty(), "{answer}");
     assert_eq!(command(addr, TOKEN, &["status"]).0, 1);
 }

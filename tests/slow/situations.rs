@@ -182,7 +182,7 @@ impl Site {
         let answer: Value = serde_json::from_str(answer.lines().next().unwrap()).unwrap();
         let text = |finding: &Value, key: &str| finding[key].as_str().unwrap().to_owned();
         let found = answer["findings"].as_array().unwrap().iter();
-        found.map(|found| ["about", "at", "text"].map(|key| text(found, key)).join(" ")).collect()
+        found.map(|found| ["about", "summary"].map(|key| text(found, key)).join(" ")).collect()
     }
 
     /// Waits until `doctor` on each host reports exactly one finding, which starts with `expected`. `#`
@@ -194,8 +194,8 @@ impl Site {
                 |found| matches!(found, [found] if without_numbers(found).starts_with(expected)),
             );
             let (status, is_healthy) = self.ask(*host, "status");
-            // Skip the finding's kind and location.
-            let text = found[0].splitn(3, ' ').last().unwrap();
+            // Skip the finding's kind.
+            let text = found[0].split_once(' ').unwrap().1;
             assert!(
                 !is_healthy && without_numbers(&status).contains(&without_numbers(text)),
                 "{status}\n{text}"
@@ -265,7 +265,7 @@ fn doctor_names_both_ends_of_a_blocked_path() {
         site.network.run(&format!("cut 1 2 {protocol}"));
         site.wait_for_finding(
             &[5],
-            &format!("reach n1 and n2 cannot reach each other over {over} for # s; the other # report"),
+            &format!("reach n1 and n2 cannot reach each other over {over}; the other # report"),
         );
         // While TCP is blocked, n1 cannot fetch n2's report.
         site.wait_for_finding(&[1], "reach n1");
@@ -295,7 +295,7 @@ fn doctor_reports_a_paused_host_once_and_then_clears_the_finding() {
     site.signal(3, "-STOP");
     sleep(Duration::from_secs(10));
     site.signal(3, "-CONT");
-    site.wait_for_finding(&[1, 3], "paused n3 process was paused for # s, # s ago");
+    site.wait_for_finding(&[1, 3], "paused n3 was paused for # s");
     site.wait_until_healthy();
 }
 
@@ -306,14 +306,8 @@ fn doctor_reports_a_partition_once_on_each_side() {
     }
     let mut site = Site::build_with_prometheus("cut", 7);
     site.network.run("cut 1-3 4-7");
-    site.wait_for_finding(
-        &[2],
-        "cut n2 possible partition: # members remain, # were lost together # s ago: n4, n5, n6, n7",
-    );
-    site.wait_for_finding(
-        &[6],
-        "cut n6 possible partition: # members remain, # were lost together # s ago: n1, n2, n3",
-    );
+    site.wait_for_finding(&[2], "cut n4, n5, n6, n7 were lost together");
+    site.wait_for_finding(&[6], "cut n1, n2, n3 were lost together");
     site.until_alerts(&["MemberlistViewsDiffer"]);
     site.network.run("mend");
     site.wait_until_healthy();
@@ -327,8 +321,8 @@ fn doctor_reports_isolation_on_the_host_and_death_on_its_peers() {
     }
     let mut site = Site::build_with_prometheus("alone", 7);
     site.network.run("unplug 7");
-    site.wait_for_finding(&[7], "alone n7 no peer has responded to this node for # s");
-    site.wait_for_finding(&[1], "dead n1 n7 at 10.77.0.7:7946, dead for");
+    site.wait_for_finding(&[7], "alone n7 is isolated");
+    site.wait_for_finding(&[1], "dead n7 is dead (10.77.0.7:7946)");
     site.until_alerts(&["MemberlistMemberDead n7"]);
     site.network.run("plug 7");
     site.wait_until_healthy();
@@ -344,12 +338,12 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
     let mut follower = site.program(1, "events").stdout(Stdio::piped()).spawn().unwrap();
     let mut events = BufReader::new(follower.stdout.take().unwrap()).lines().map_while(Result::ok);
     site.followers.push(follower);
-    let back = "probation n1 n4 is back but flapping, and will count as alive in # s";
+    let back = "probation n4 is back but flapping, and will count as alive in # s";
     for _ in 0..5 {
         site.network.run("unplug 4");
-        site.until(1, |found| found.iter().any(|found| found.starts_with("dead n1 n4")));
+        site.until(1, |found| found.iter().any(|found| found.starts_with("dead n4")));
         site.network.run("plug 4");
-        site.until(1, |found| found.iter().all(|found| !found.starts_with("dead n1 n4")));
+        site.until(1, |found| found.iter().all(|found| !found.starts_with("dead n4")));
         if site.found(1).iter().any(|found| without_numbers(found).starts_with(back)) {
             site.wait_for_finding(&[1], back);
             let (members, _) = site.ask(1, "members");

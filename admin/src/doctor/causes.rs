@@ -1,156 +1,244 @@
-//! Reduces the findings of `doctor` so that each root cause is reported once. Duplicates are merged, and
-//! findings that are only side effects are dropped.
+//! Reduces the findings of all nodes, so that each root cause is reported once. Side effects are dropped,
+//! and findings with the same cause are merged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
-use super::finding::{Finding, Kind, MAX_NAMES};
+use serde::Serialize;
 
-/// Removes counts and durations from the text of a finding. Findings with the same cause can differ in these
-/// numbers. Names and addresses are kept.
-pub(super) fn without_amounts(text: &str) -> String {
-    let is_amount = |word: &&str| {
-        let number = word.trim_end_matches(|c: char| !c.is_ascii_digit());
-        !number.is_empty() && number.parse::<f64>().is_ok()
-    };
-    text.split_whitespace().filter(|word| !is_amount(word)).collect::<Vec<_>>().join(" ")
+use super::finding::{Finding, Kind, MAX_NAMES, list_names};
+use super::kind::Severity;
+
+/// Maximum number of reporters that are listed for one cause.
+const MAX_REPORTERS: usize = 20;
+
+/// A finding, and the member at which it was found.
+pub(super) type Located = (String, Finding);
+
+/// One cause, as `doctor` presents it.
+#[derive(Debug, Serialize)]
+pub(super) struct Cause {
+    pub(super) about: Kind,
+    severity: Severity,
+    /// A description that starts with the culprits.
+    pub(super) summary: String,
+    pub(super) culprits: Vec<String>,
+    pub(super) reporters: Vec<String>,
+    reporter_count: usize,
+    /// The start time, by the clock of the queried node.
+    since: Option<String>,
+    pub(super) seconds: Option<u64>,
+    pub(super) advice: String,
+    /// The CLI of version 0.1.2 prints `at` and `text`.
+    at: String,
+    text: String,
 }
 
-/// Merges findings from several nodes into one if their texts differ only in counts and durations, or if
-/// their category [has a shared cause](Kind::has_shared_cause).
-pub(super) fn merge<'a>(found: impl Iterator<Item = (&'a str, &'a Finding)>) -> Vec<(String, Finding)> {
-    let mut all: Vec<(&Finding, Vec<&str>)> = Vec::new();
-    let mut indexes = BTreeMap::new();
-    for (node, finding) in found {
-        // A culprit finding describes the node that reports it, so it is not merged across nodes.
-        let owner = if finding.about.identifies_culprit() { node } else { "" };
-        let text =
-            if finding.about.has_shared_cause() { String::new() } else { without_amounts(&finding.text) };
-        let at = *indexes.entry((owner, &finding.about, text)).or_insert(all.len());
-        match all.get_mut(at) {
-            Some((_, nodes)) => nodes.push(node),
-            None => all.push((finding, vec![node])),
+impl Cause {
+    /// Merges a finding with the findings of other members about the same cause.
+    fn new((at, finding): &Located, others: &[&Located], now: SystemTime) -> Self {
+        let also_at: Vec<_> = others.iter().map(|(node, _)| node.as_str()).collect();
+        let text = match also_at.len() {
+            0 => finding.text.clone(),
+            1..=MAX_NAMES => format!("{} (also at {})", finding.text, also_at.join(", ")),
+            more => format!("{} (also at {more} others)", finding.text),
+        };
+        let locations = [&[at.as_str()], &also_at[..]].concat();
+        let owned = || locations.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let (summary, culprits) = match &finding.culprits {
+            Some(culprits) => (finding.text.clone(), culprits.clone()),
+            None => (format!("{}: {}", list_names(&locations), finding.text), owned()),
+        };
+        let mut reporters = if finding.reporters.is_empty() { owned() } else { finding.reporters.clone() };
+        let reporter_count = reporters.len();
+        reporters.truncate(MAX_REPORTERS);
+        let seconds = others.iter().map(|(_, other)| other.seconds).fold(finding.seconds, Option::max);
+        // An age from a peer is not trusted to be a time that can be formatted.
+        let start = seconds.and_then(|seconds| now.checked_sub(Duration::from_secs(seconds)));
+        let since = start.filter(|start| *start >= SystemTime::UNIX_EPOCH);
+        Self {
+            about: finding.about.clone(),
+            severity: finding.about.severity(),
+            summary,
+            culprits,
+            reporters,
+            reporter_count,
+            since: since.map(|since| humantime::format_rfc3339_seconds(since).to_string()),
+            seconds,
+            advice: finding.advice.clone().unwrap_or_else(|| finding.about.advice().to_owned()),
+            at: at.clone(),
+            text,
         }
     }
-    let merged = all.into_iter().map(|(found, nodes)| {
-        let others = &nodes[1..];
-        let text = match others.len() {
-            0 => found.text.clone(),
-            1..=MAX_NAMES => format!("{} (also at {})", found.text, others.join(", ")),
-            more => format!("{} (also at {more} others)", found.text),
-        };
-        (nodes[0].to_owned(), Finding { text, ..found.clone() })
-    });
-    merged.collect()
 }
 
-/// Drops findings that are only side effects, and sorts the rest with the most severe first. A side effect is
-/// dropped only if another finding already reports the faulty member that caused it.
-pub(super) fn prioritize<'a>(
-    mut found: Vec<(String, Finding)>,
-    members: impl Iterator<Item = &'a str>,
-) -> Vec<(String, Finding)> {
-    let is_culprit = |name: &&str| {
-        found.iter().any(|(at, Finding { about, text, .. })| {
-            about.identifies_culprit() && (!about.blames_peers() && at == name || mentions(text, name))
-        })
-    };
-    let culprits: Vec<_> = if found.iter().any(|(_, found)| found.about.identifies_culprit()) {
-        members.filter(is_culprit).collect()
-    } else {
-        Vec::new()
-    };
-    let paused: Vec<_> =
-        found.iter().filter(|(_, found)| found.about == Kind::Paused).map(|(at, _)| at.clone()).collect();
+/// Merges the findings that have the same [cause](Finding::cause), and sorts the result with the most severe
+/// cause first.
+pub(super) fn merge(found: &[Located], now: SystemTime) -> Vec<Cause> {
+    let mut groups: Vec<(&Located, Vec<&Located>)> = Vec::new();
+    let (mut indexes, mut seen) = (BTreeMap::new(), BTreeSet::new());
+    for located @ (at, finding) in found {
+        let index = *indexes.entry(finding.cause()).or_insert(groups.len());
+        if seen.insert((index, at)) {
+            match groups.get_mut(index) {
+                Some((_, others)) => others.push(located),
+                None => groups.push((located, Vec::new())),
+            }
+        }
+    }
+    let mut causes: Vec<_> = groups.iter().map(|(first, others)| Cause::new(first, others, now)).collect();
+    causes.sort_by_key(|cause| cause.about.rank());
+    causes
+}
+
+/// Returns the members that a finding blames.
+fn culprits((at, finding): &Located) -> &[String] {
+    finding.culprits.as_deref().unwrap_or(std::slice::from_ref(at))
+}
+
+/// Returns the members that are blamed by a finding of one of these kinds.
+fn blamed(found: &[Located], kinds: &[Kind]) -> BTreeSet<String> {
+    let matching = found.iter().filter(|(_, finding)| kinds.contains(&finding.about));
+    matching.flat_map(culprits).cloned().collect()
+}
+
+/// Returns the members whose fault explains other findings.
+pub(super) fn disturbed_members(found: &[Located]) -> BTreeSet<String> {
+    let faults = found.iter().filter(|(_, finding)| finding.about.has_side_effects());
+    faults.flat_map(|located| culprits(located).iter().chain(&located.1.involves)).cloned().collect()
+}
+
+/// Drops each finding that is only a side effect of a cause that another finding reports.
+pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
+    let disturbed = disturbed_members(found);
+    let (paused, refused) = (blamed(found, &[Kind::Paused]), blamed(found, &[Kind::Refused]));
     let is_lossy =
         found.iter().any(|(_, found)| matches!(found.about, Kind::Reach | Kind::Loss | Kind::UdpFallback));
-    found.retain(|(at, found)| {
-        let is_explained = |name: &&str| at == name || mentions(&found.text, name);
-        match &found.about {
-            // A UDP finding names no member, so any finding about packet loss or blocked paths explains it.
+    found.retain(|located @ (_, finding)| {
+        let blames_only = |members: &BTreeSet<_>| {
+            !culprits(located).is_empty() && culprits(located).iter().all(|name| members.contains(name))
+        };
+        match &finding.about {
+            // A UDP finding names no peer, so any finding about packet loss or blocked paths explains it.
             Kind::Udp => !is_lossy,
-            Kind::Loss => !paused.contains(at),
-            about => !about.can_be_side_effect() || !culprits.iter().any(is_explained),
+            Kind::Loss => !blames_only(&paused),
+            // A member whose traffic is refused is running, but looks dead.
+            Kind::Dead | Kind::Unreachable => !blames_only(&refused),
+            about if about.can_be_side_effect() => {
+                !blames_only(&disturbed) && !finding.involves.iter().any(|name| disturbed.contains(name))
+            }
+            _ => true,
         }
     });
-    found.sort_by_key(|(_, found)| found.about.rank());
-    found
-}
-
-/// Returns whether `text` contains `name` as a whole word.
-fn mentions(text: &str, name: &str) -> bool {
-    let is_boundary = |c: Option<char>| c.is_none_or(|c| !c.is_alphanumeric() && !"-_.".contains(c));
-    text.match_indices(name).any(|(at, _)| {
-        let (before, after) = (&text[..at], &text[at + name.len()..]);
-        // A full stop can be part of a name, but it can also end a sentence.
-        is_boundary(before.chars().next_back()) && is_boundary(after.trim_start_matches('.').chars().next())
-    })
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::json;
 
     use super::super::finding::finding;
+    use super::super::released::upgrade;
     use super::*;
 
+    pub(in crate::doctor) fn merged(found: &[(&str, &Finding)]) -> Vec<Cause> {
+        let found: Vec<_> = found.iter().map(|&(at, finding)| (at.to_owned(), finding.clone())).collect();
+        merge(&found, SystemTime::UNIX_EPOCH + Duration::from_secs(100))
+    }
+
     #[test]
-    fn equal_findings_are_merged_unless_they_name_different_peers() {
-        let refused = |who: &str, times: u32| {
-            finding(Kind::Refused, format!("{who}, refused {times} times: another key"))
+    fn findings_about_one_culprit_are_merged_and_start_with_the_earliest() {
+        let refused = |who: &str, seconds| {
+            let text = format!("{who} is refused");
+            finding(Kind::Refused, text).blaming(&[who]).with_age(Duration::from_secs(seconds))
         };
-        let (n5, again, n6) = (refused("n5", 7), refused("n5", 12), refused("n6", 7));
-        let found = merge([("n1", &n5), ("n2", &again), ("n2", &n6), ("n3", &n5)].into_iter());
-        let texts: Vec<_> = found.iter().map(|(at, found)| format!("{at} {}", found.text)).collect();
+        let (n5, earlier, n6) = (refused("n5", 7), refused("n5", 40), refused("n6", 7));
+        let found = merged(&[("n1", &n5), ("n2", &earlier), ("n2", &n6), ("n2", &n5), ("n3", &n5)]);
         assert_eq!(
-            texts,
-            ["n1 n5, refused 7 times: another key (also at n2, n3)", "n2 n6, refused 7 times: another key"]
+            json!(found[0]),
+            json!({
+                "about": "refused", "severity": "warning", "summary": "n5 is refused", "culprits": ["n5"],
+                "reporters": ["n1", "n2", "n3"], "reporter_count": 3,
+                "since": "1970-01-01T00:01:00Z", "seconds": 40, "advice": Kind::Refused.advice(),
+                "at": "n1", "text": "n5 is refused (also at n2, n3)",
+            })
         );
-        let names: Vec<_> = (0..60).map(|n| format!("n{n}")).collect();
-        let found = merge(names.iter().map(|name| (name.as_str(), &n5)));
-        assert_eq!((found.len(), found[0].1.text.ends_with("(also at 59 others)")), (1, true));
+        assert!(found.len() == 2 && found[1].culprits == ["n6"], "{found:?}");
+    }
+
+    #[test]
+    fn nodes_with_the_same_problem_are_all_culprits() {
+        let [one, other] = [5, 7].map(|score| finding(Kind::Health, format!("health score is {score}")));
+        let [cause] = &merged(&[("n1", &one), ("n2", &other)])[..] else { panic!("not merged") };
+        assert_eq!(cause.summary, "n1, n2: health score is 5");
+        assert_eq!(cause.culprits, ["n1", "n2"]);
     }
 
     #[test]
     fn unverified_senders_are_merged_although_each_node_sees_another_address() {
         let [one, other] = ["from 10.0.0.1", "from 10.0.0.2"].map(|text| finding(Kind::Unverified, text));
-        let found = merge([("n1", &one), ("n2", &other)].into_iter());
-        assert_eq!(found, [("n1".to_owned(), finding(Kind::Unverified, "from 10.0.0.1 (also at n2)"))]);
-    }
-
-    /// Builds findings from `(node, about, text)` tuples and prioritizes them. Returns the kind and the node
-    /// of each finding that remains.
-    fn prioritized(findings: &[(&str, &str, &str)]) -> Vec<String> {
-        let decode = |about, text| serde_json::from_value(json!({ "about": about, "text": text })).unwrap();
-        let found = findings.iter().map(|&(node, about, text)| (node.to_owned(), decode(about, text)));
-        let members = ["n1", "n2", "n3", "n7", "n8", "n11"];
-        let found = prioritize(found.collect(), members.into_iter());
-        found.iter().map(|(at, found)| format!("{} {at}", json!(found.about).as_str().unwrap())).collect()
+        let [cause] = &merged(&[("n1", &one), ("n2", &other)])[..] else { panic!("not merged") };
+        assert_eq!(cause.text, "from 10.0.0.1 (also at n2)");
     }
 
     #[test]
-    fn side_effects_are_dropped_in_the_wording_of_0_1_2() {
-        let found = prioritized(&[
-            ("n2", "log", "another trouble member=n11"),
-            ("n1", "health", "its score is 5"),
-            ("n2", "log", "no answer member=n1."),
-            ("n2", "keys", "it encrypts with b"),
-            ("n1", "paused", "stood still for 10 s, 5 s ago"),
-            ("n1", "loss", "loses 19 % of pings, as 2 of 2 members notice"),
-            ("n3", "udp", "3 times in the last minute a member answered over TCP alone"),
-            ("n2", "dead", "n7 at 127.0.0.1:7, dead for 5s"),
-            ("n2", "silent", "have not said how they are: n1"),
-            ("n3", "views", "n7 is not known there"),
-            ("n3", "views", "n8 is not known there"),
+    fn impossible_age_has_no_start_time() {
+        for seconds in [101, u64::MAX] {
+            let old = finding(Kind::Log, "x").with_age(Duration::from_secs(seconds));
+            assert_eq!(merged(&[("n1", &old)])[0].since, None);
+        }
+    }
+
+    /// Returns the kind and the location of each finding that is not a side effect, most severe first.
+    fn remaining(found: impl IntoIterator<Item = (&'static str, Finding)>) -> Vec<String> {
+        let mut found: Vec<_> = found.into_iter().map(|(at, finding)| (at.to_owned(), finding)).collect();
+        drop_side_effects(&mut found);
+        let causes = merge(&found, SystemTime::UNIX_EPOCH);
+        causes.iter().map(|cause| format!("{} {}", json!(cause.about).as_str().unwrap(), cause.at)).collect()
+    }
+
+    /// Returns a finding as version 0.1.2 reports it.
+    fn released(about: &str, text: &str) -> Finding {
+        upgrade(serde_json::from_value(json!({ "about": about, "text": text })).unwrap())
+    }
+
+    #[test]
+    fn side_effects_are_dropped_also_from_the_reports_of_0_1_2() {
+        let found = remaining([
+            ("n2", released("log", "another trouble member=n11")),
+            ("n1", released("health", "its score is 5")),
+            ("n2", released("log", "no answer member=n1#00af")),
+            ("n2", finding(Kind::Keys, "")),
+            ("n1", released("paused", "stood still for 10 s, 5 s ago")),
+            ("n1", finding(Kind::Loss, "").blaming(&["n1"])),
+            ("n3", released("udp", "3 times in the last minute a member answered over TCP alone")),
+            ("n2", finding(Kind::Dead, "").blaming(&["n7"])),
+            ("n2", finding(Kind::Silent, "").blaming(&["n1"])),
+            ("n3", finding(Kind::Views, "does not know n7").involving(&["n7"])),
+            ("n4", finding(Kind::Views, "does not know n8").involving(&["n8"])),
         ]);
-        assert_eq!(found, ["dead n2", "keys n2", "paused n1", "views n3", "log n2"]);
+        assert_eq!(found, ["dead n2", "keys n2", "paused n1", "views n4", "log n2"]);
+    }
+
+    #[test]
+    fn member_whose_name_is_a_common_word_explains_nothing_else() {
+        let dead = finding(Kind::Dead, "disk is dead").blaming(&["disk"]);
+        let warning = finding(Kind::Log, "the disk is full");
+        assert_eq!(remaining([("n1", dead), ("n2", warning)]), ["dead n1", "log n2"]);
+    }
+
+    #[test]
+    fn refused_member_is_not_also_reported_as_dead() {
+        let about = |kind, name| ("n1", finding(kind, "").blaming(&[name]));
+        assert_eq!(remaining([about(Kind::Dead, "n4"), about(Kind::Refused, "n4")]), ["refused n1"]);
+        assert_eq!(remaining([about(Kind::Dead, "n3"), about(Kind::Refused, "n4")]).len(), 2);
     }
 
     #[test]
     fn kinds_are_sorted_as_in_0_1_2_with_unknown_kinds_in_the_middle() {
         let order = "alone cut dead unreachable join reach loss probation disk_slow health clock log";
         let node = |about| if matches!(about, "health" | "log") { "n2" } else { "n1" };
-        let reversed: Vec<_> = order.rsplit(' ').map(|about| (node(about), about, "")).collect();
+        let reversed = order.rsplit(' ').map(|about| (node(about), released(about, "")));
         let expected: Vec<_> = order.split(' ').map(|about| format!("{about} {}", node(about))).collect();
-        assert_eq!(prioritized(&reversed), expected);
+        assert_eq!(remaining(reversed), expected);
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::Name;
 use actix_memberlist::metrics::ScheduleMetrics;
 
+use super::causes::Located;
 use super::finding::{Finding, Kind, OverdueJob, finding, first_few, for_each_name};
 
 pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) -> Vec<Finding> {
@@ -17,13 +18,12 @@ pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) 
 /// Filters the findings about overdue jobs. Every replica reports an overdue job. If the job has failed on
 /// some replicas, this function keeps only the findings from those replicas. The operator then knows whose
 /// log to read.
-pub(super) fn prefer_failures(mut found: Vec<(String, Finding)>) -> Vec<(String, Finding)> {
+pub(super) fn prefer_failures(found: &mut Vec<Located>) {
     let jobs = found.iter().filter_map(|(_, finding)| finding.job.as_ref());
     let failing: BTreeSet<_> = jobs.filter(|job| job.has_failures).map(|job| job.name.clone()).collect();
     found.retain(|(_, finding)| {
         finding.job.as_ref().is_none_or(|job| job.has_failures || !failing.contains(&job.name))
     });
-    found
 }
 
 fn overdue(name: &Name, job: &ScheduleMetrics, now: SystemTime) -> Option<Finding> {
@@ -38,22 +38,18 @@ fn overdue(name: &Name, job: &ScheduleMetrics, now: SystemTime) -> Option<Findin
     let failures = job.failures.iter().filter(|(_, count)| **count > 0);
     let failures: Vec<_> = failures.map(|(reason, count)| format!("{count} {reason}")).collect();
     let details = OverdueJob { name: name.to_string(), has_failures: !failures.is_empty() };
-    let (failures, remedy) = if failures.is_empty() {
-        ("no run has failed on this node".to_owned(), "look for")
+    let (failures, advice) = if failures.is_empty() {
+        ("no run has failed on this node".to_owned(), None)
     } else {
-        (format!("failed runs on this node: {}", failures.join(", ")), "read this node's log, then look for")
+        let advice = "Read that node's log, which has the errors of the failed runs.".to_owned();
+        (format!("failed runs on this node: {}", failures.join(", ")), Some(advice))
     };
-    let text = format!(
-        "{name:?} is overdue by {} and {last_success}; {failures}; {remedy} a run that hangs, a blocked thread or an \
-         unreachable register",
-        in_seconds(job.overdue)
-    );
-    Some(Finding { job: Some(details), ..finding(Kind::JobOverdue, text) })
+    let text = format!("{name:?} is overdue by {} and {last_success}; {failures}", in_seconds(job.overdue));
+    Some(Finding { job: Some(details), advice, ..finding(Kind::JobOverdue, text).with_age(job.overdue) })
 }
 
 fn record_ahead(job: &ScheduleMetrics) -> Option<String> {
-    let text = "has a record that is more than an hour ahead of this node's clock: check the clocks of this node \
-                and of the replicas that ran the job";
+    let text = "has a record that is more than an hour ahead of this node's clock";
     job.is_record_ahead.then(|| text.to_owned())
 }
 
@@ -90,7 +86,7 @@ mod tests {
             job.failures = [("error", 3), ("lost", 0), ("panic", 1)].into();
         });
         let expected = "\"billing\" is overdue by 1m 30s and last succeeded 2h ago; failed runs on this node: \
-                        3 error, 1 panic; read this node's log";
+                        3 error, 1 panic";
         assert!(
             matches!(&found[..], [one] if one.about == Kind::JobOverdue && one.text.starts_with(expected)),
             "{found:?}"
@@ -111,7 +107,7 @@ mod tests {
         });
         let [overdue, ahead] = &found[..] else { panic!("{found:?}") };
         assert!(overdue.text.contains("by 1s and its last success is dated in the future"), "{overdue:?}");
-        assert!(ahead.about == Kind::JobRecordAhead && ahead.text.contains("check the clocks"), "{ahead:?}");
+        assert!(ahead.about == Kind::JobRecordAhead && ahead.text.contains("this node's clock"), "{ahead:?}");
     }
 
     #[test]
@@ -122,9 +118,12 @@ mod tests {
             ("n2", late("billing", 61, 2)),
             ("n2", late("sweep", 61, 0)),
         ];
-        let found = prefer_failures(merge(all.iter().map(|(node, finding)| (*node, finding))));
-        let [(_, sweep), (node, billing)] = &found[..] else { panic!("{found:?}") };
-        assert!(sweep.text.starts_with("\"sweep\"") && sweep.text.ends_with("(also at n2)"), "{sweep:?}");
-        assert_eq!((node.as_str(), billing), ("n2", &all[2].1));
+        let mut found = all.map(|(node, finding)| (node.to_owned(), finding)).into();
+        prefer_failures(&mut found);
+        let found = merge(&found, time(10_000));
+        let [sweep, billing] = &found[..] else { panic!("{found:?}") };
+        assert!(sweep.summary.starts_with("n1, n2: \"sweep\""), "{sweep:?}");
+        assert!(billing.summary.starts_with("n2: \"billing\""), "{billing:?}");
+        assert!(billing.advice.contains("log") && billing.seconds == Some(61), "{billing:?}");
     }
 }

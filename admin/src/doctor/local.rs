@@ -1,10 +1,9 @@
 //! The checks that a node runs on itself, and the resulting findings.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use actix_memberlist::{JoinState, LogCause, MemberState};
+use actix_memberlist::{JoinState, MemberState};
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -13,8 +12,9 @@ use super::finding::{Finding, Kind, finding};
 use super::paths::Over;
 use super::reach::{Loss, Reach};
 use super::recent::{Counters, RECENT_WINDOW};
-use super::{causes, jobs, maps, network};
-use crate::logs::LogLine;
+use super::warnings::NodeState;
+use super::{jobs, maps, network, raft, refusals, warnings};
+use crate::clock::now;
 use crate::state::AdminState;
 
 /// Health score above which the node's failure detection is unreliable.
@@ -24,12 +24,6 @@ const MAX_HEALTHY_SCORE: u8 = 3;
 /// over TCP but not over UDP. It ignores counts below this threshold, because every network loses a few
 /// datagrams. Such losses are especially common when a host comes back online.
 const MIN_UDP_LOST: u64 = 3;
-
-/// Maximum number of distinct log warnings reported, newest first.
-const MAX_WARNINGS: usize = 20;
-
-/// Maximum number of findings about peers whose traffic this node rejects.
-const MAX_REFUSED: usize = 10;
 
 /// Maximum number of peers for which a node reports ping loss. Peers with the highest loss come first.
 const MAX_LOSSY_PEERS: usize = 64;
@@ -44,25 +38,26 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Records a periodic tick, which shows that the process is not paused. Returns `true` if it is time to call
 /// [`check`] again.
 pub(crate) fn tick(admin: &AdminState) -> bool {
-    admin.recent().tick(Instant::now())
+    admin.recent().tick(now())
 }
 
 /// Records the node's counters and tests which peers it can reach. Each test connection is closed
 /// immediately, without sending data.
 pub(crate) async fn check(admin: Arc<AdminState>) {
-    count(&admin);
+    // This dates the problems that begin between two queries.
+    findings(&admin);
     let probes = admin.node.probe_stats().await.unwrap_or_default();
     let chosen = {
         let mut recent = admin.recent();
         // In TCP-only mode, pings do not test UDP.
         if !admin.node.is_tcp_only() {
-            recent.paths.note_pings(&probes, Instant::now());
+            recent.paths.note_pings(&probes, now());
         }
         recent.paths.next(&admin.node.view())
     };
     let dials = chosen.iter().map(|(_, addr)| timeout(DIAL_TIMEOUT, TcpStream::connect(addr)));
     let dials = join_all(dials).await;
-    let (mut recent, now) = (admin.recent(), Instant::now());
+    let (mut recent, now) = (admin.recent(), now());
     for ((to, _), dialled) in chosen.iter().zip(dials) {
         recent.paths.note(to, Over::Tcp, matches!(dialled, Ok(Ok(_))), now);
     }
@@ -70,12 +65,12 @@ pub(crate) async fn check(admin: Arc<AdminState>) {
 
 /// Records that a peer answered a ping.
 pub(crate) fn answered(admin: &AdminState) {
-    admin.recent().answered(Instant::now());
+    admin.recent().answered(now());
 }
 
 fn count(admin: &AdminState) {
     let counters = Counters::of(&admin.node.metrics());
-    admin.recent().note(Instant::now(), counters);
+    admin.recent().note(now(), counters);
 }
 
 /// Returns the packet loss and the blocked paths from this node to its peers.
@@ -87,7 +82,7 @@ pub(crate) async fn reach(admin: &AdminState) -> Reach {
     let losses = losing
         .into_iter()
         .map(|(id, probes)| (id.name().to_owned(), Loss { share: probes.loss, missed: probes.missed }));
-    let blocked = admin.recent().paths.blocked(&admin.node.view(), Instant::now());
+    let blocked = admin.recent().paths.blocked(&admin.node.view(), now());
     Reach { losses: losses.collect(), blocked, tcp_only: admin.node.is_tcp_only() }
 }
 
@@ -95,28 +90,38 @@ pub(crate) async fn reach(admin: &AdminState) -> Reach {
 pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     count(admin);
     let node = &admin.node;
-    let now = Instant::now();
+    let now = now();
     let (counters, pause, silence) = {
         let recent = admin.recent();
         (recent.increase(), recent.last_pause(now), recent.silence(now))
     };
-    let mut found = Vec::new();
-    let mut add = |about, text: String| found.push(finding(about, text));
-    let state = node.join_state();
-    let view = node.view();
+    let (state, view, sources) = (node.join_state(), node.view(), node.source_problems());
+    let own = view.local().name();
+    let about_self = |about, text: String| finding(about, format!("{own} {text}")).blaming(&[own]);
+    let mut refused = node.refused_peers();
+    // A refused proxy has a finding of its own.
+    refused.retain(|peer| Some(peer.host) != sources.refused);
+    let mut found = refusals::findings(&refused, &state, &view);
     let has_lost = view.count(MemberState::Dead) > 1 && view.alive_count() == 1;
     match silence.filter(|silence| *silence > ISOLATION_THRESHOLD && (has_lost || !node.is_in_touch())) {
+        // A mismatch explains why the node has no peers.
+        _ if view.alive_count() == 1 && found.iter().any(|found| found.about == Kind::Join) => {}
         Some(silence) => {
-            add(Kind::Alone, format!("no peer has responded to this node for {} s", silence.as_secs()))
+            found.push(
+                about_self(Kind::Alone, "is isolated: no peer responds to it".into()).with_age(silence),
+            );
         }
         None if !state.is_ready() || matches!(state, JoinState::Alone { was_joined: true, .. }) => {
-            add(Kind::Join, state.to_string());
+            found.push(about_self(Kind::Join, format!("is {state}")));
         }
         None => {}
     }
     if let Some((span, ago)) = pause {
-        add(Kind::Paused, format!("process was paused for {} s, {} s ago", span.as_secs(), ago.as_secs()));
+        found.push(
+            about_self(Kind::Paused, format!("was paused for {} s", span.as_secs())).with_age(span + ago),
+        );
     }
+    let mut add = |about, text: String| found.push(finding(about, text));
     if node.health() > MAX_HEALTHY_SCORE {
         let score = node.health();
         add(
@@ -132,82 +137,27 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     }
     if counters.file_failures > 0 {
         let times = times(counters.file_failures);
-        add(Kind::Files, format!("reading or writing the rejoin file failed {times}; see the node's log"));
+        add(Kind::Files, format!("reading or writing the rejoin file failed {times}"));
     }
     if counters.panics > 0 {
         let times = times(counters.panics);
-        add(Kind::Panics, format!("actors panicked {times} in the last minute; see the node's log"));
+        add(Kind::Panics, format!("actors panicked {times} in the last minute"));
     }
-    let sources = node.source_problems();
-    let mut refused = node.refused_peers();
-    // A refused proxy has a finding of its own.
-    refused.retain(|peer| Some(peer.host) != sources.refused && peer.last.elapsed() < RECENT_WINDOW);
-    found.extend(refused.iter().take(MAX_REFUSED).map(|peer| finding(Kind::Refused, peer.to_string())));
     let metrics = node.metrics();
     found.extend(network::findings(&metrics, &sources));
     found.extend(jobs::findings(&metrics.schedules, node.now()));
     found.extend(maps::findings(&metrics.maps));
-    let warnings = admin.logs.get().map(|lines| lines.warnings()).unwrap_or_default();
-    found.extend(log_findings(&warnings, state == JoinState::Joined, metrics.udp_fallback > 0));
+    found.extend(raft::findings(node));
+    if let Some(lines) = admin.logs.get() {
+        let state =
+            NodeState { has_joined: state == JoinState::Joined, has_fallen_back: metrics.udp_fallback > 0 };
+        found.extend(warnings::findings(
+            &lines.warnings().after(now.checked_sub(RECENT_WINDOW)),
+            state,
+            &view,
+        ));
+    }
     found.extend(node.certificate_warning().map(|warning| finding(Kind::Certificate, warning)));
+    admin.onsets().date(&mut found, now);
     found
-}
-
-/// Returns one finding for each distinct recent log warning. Skips a warning if another finding already
-/// reports the same problem. Warnings that differ only in counts and durations are treated as duplicates.
-fn log_findings(warnings: &[LogLine], has_joined: bool, has_fallen_back: bool) -> Vec<Finding> {
-    let is_reported = |line: &LogLine| match line.cause {
-        None => true,
-        // Unreachable seeds do not matter once the node has joined.
-        Some(LogCause::Joining) => !has_joined,
-        // A firewall on this host that blocks UDP also makes sends fail.
-        Some(LogCause::DatagramNotSent) => !has_fallen_back,
-        // These causes have findings of their own, which end when the problem does.
-        Some(_) => false,
-    };
-    let lines = warnings.iter().rev().filter(|line| is_recent(line) && is_reported(line));
-    // Strip the timestamp, level and module.
-    let texts = lines.map(|line| line.text.split_once(": ").map_or(&*line.text, |(_, text)| text).trim());
-    let mut seen = BTreeSet::new();
-    let new = texts.filter(|text| seen.insert(causes::without_amounts(text)));
-    new.take(MAX_WARNINGS).map(|text| finding(Kind::Log, text)).collect()
-}
-
-fn is_recent(line: &LogLine) -> bool {
-    let time = line.text.split(' ').next().and_then(|time| humantime::parse_rfc3339(time).ok());
-    time.and_then(|time| time.elapsed().ok()).is_none_or(|gone| gone < RECENT_WINDOW)
-}
-
-#[cfg(test)]
-mod tests {
-    use tracing_subscriber::prelude::*;
-
-    use super::*;
-    use crate::LogLines;
-
-    #[test]
-    fn log_findings_depend_on_the_cause_and_not_on_the_wording() {
-        let lines = LogLines::default();
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines.layer()), || {
-            tracing::warn!(name: LogCause::RefusedPeer.event_name(), "any wording");
-            tracing::warn!(target: "actix_memberlist::joining::discover", "no seed");
-            tracing::warn!("packet dropped by the application");
-        });
-        let texts = |has_joined| -> Vec<_> {
-            log_findings(&lines.warnings(), has_joined, false)
-                .into_iter()
-                .map(|finding| finding.text)
-                .collect()
-        };
-        assert_eq!(texts(true), ["packet dropped by the application"]);
-        assert_eq!(texts(false), ["packet dropped by the application", "no seed"]);
-    }
-
-    #[test]
-    fn failed_sends_are_reported_only_until_the_node_falls_back_to_tcp() {
-        let line =
-            LogLine { level: tracing::Level::WARN, cause: Some(LogCause::DatagramNotSent), text: "x".into() };
-        let count = |has_fallen_back| log_findings(std::slice::from_ref(&line), true, has_fallen_back).len();
-        assert_eq!([false, true].map(count), [1, 0]);
-    }
 }

@@ -11,7 +11,7 @@ use super::finding::{Finding, Kind, for_each_name, list_names};
 const NEARLY_FULL: u64 = 80;
 
 /// A function that checks a shared map for one kind of problem. If the map has the problem, the function
-/// describes the problem and its remedy. Otherwise, it returns `None`.
+/// describes the problem. Otherwise, it returns `None`.
 type Check = fn(&MapMetrics) -> Option<String>;
 
 const CHECKS: [(Kind, Check); 5] = [
@@ -27,8 +27,7 @@ pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
 }
 
 fn save_failure(map: &MapMetrics) -> Option<String> {
-    let text = "cannot be saved, so recent writes are lost if all holders stop: check free space and \
-        permissions; the log has the error";
+    let text = "cannot be saved, so recent writes are lost if all holders stop";
     map.is_save_failing.then(|| text.to_owned())
 }
 
@@ -39,36 +38,26 @@ fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> O
     Some(if budget_used > bytes {
         format!(
             "uses {bytes} bytes of a shared budget that is {percent} % full, with {budget_used} of \
-                {budget} bytes: raise max_shared_state, or give large maps their own max_bytes or a TTL"
+                {budget} bytes"
         )
     } else {
-        format!(
-            "is {percent} % full, with {budget_used} of {budget} bytes: raise max_bytes (max_shared_state for a map \
-             without options), or set a TTL"
-        )
+        format!("is {percent} % full, with {budget_used} of {budget} bytes")
     })
 }
 
 fn differing_copies(map: &MapMetrics) -> Option<String> {
     let members = listed(&map.differing_holders)?;
-    Some(format!(
-        "has differed from the copy on {members} for over a minute: compare budgets, clocks and value types, \
-         and check TCP between the nodes"
-    ))
+    Some(format!("has differed from the copy on {members} for over a minute"))
 }
 
 fn not_synced(map: &MapMetrics) -> Option<String> {
-    let text =
-        "is not synced and may lack entries: check that this node has joined and reaches another holder";
+    let text = "is not synced and may lack entries";
     (!map.is_synced).then(|| text.to_owned())
 }
 
 fn missing_ttl(map: &MapMetrics) -> Option<String> {
     let members = listed(&map.holders_without_ttl)?;
-    Some(format!(
-        "has no TTL on {members}, where its entries never expire: finish the deploy, or open the map with the \
-         same TTL everywhere"
-    ))
+    Some(format!("has no TTL on {members}, where its entries never expire"))
 }
 
 /// Formats member names as a sorted list, so that all nodes report the same text. Returns `None` if there are
@@ -81,7 +70,7 @@ fn listed(members: &[Name]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::causes::merge;
+    use super::super::causes::tests::merged;
     use super::*;
 
     /// Creates healthy metrics for maps with these names, applies `change` to them, and returns the resulting
@@ -101,8 +90,9 @@ mod tests {
     fn assert_one(change: impl Fn(&mut MapMetrics), about: Kind, words: [&str; 2]) {
         let found = found(&["flags"], change);
         let [finding] = &found[..] else { panic!("{found:?}") };
+        let (text, advice) = (&finding.text, finding.about.advice());
         assert!(
-            finding.about == about && words.iter().all(|word| finding.text.contains(word)),
+            finding.about == about && text.contains(words[0]) && advice.contains(words[1]),
             "{finding:?}"
         );
     }
@@ -113,21 +103,17 @@ mod tests {
         assert_one(
             filled(800),
             Kind::MapFull,
-            ["\"flags\" is 80 % full, with 800 of 1000", "raise max_bytes"],
+            ["\"flags\" is 80 % full, with 800 of 1000", "Raise max_bytes"],
         );
         let shared = |map: &mut MapMetrics| (map.bytes, map.budget_used) = (10, 950);
-        assert_one(
-            shared,
-            Kind::MapFull,
-            ["10 bytes of a shared budget that is 95 %", "raise max_shared_state"],
-        );
+        assert_one(shared, Kind::MapFull, ["10 bytes of a shared budget that is 95 %", "max_shared_state"]);
         assert_eq!(found(&["flags"], |map| map.budget = 0), []);
     }
 
     #[test]
     fn each_problem_names_its_members_and_a_remedy() {
         let members = || vec!["n2".into(), "n1".into()];
-        assert_one(|map| map.differing_holders = members(), Kind::MapDiffers, ["on n1, n2 for", "compare"]);
+        assert_one(|map| map.differing_holders = members(), Kind::MapDiffers, ["on n1, n2 for", "Compare"]);
         assert_one(|map| map.holders_without_ttl = members(), Kind::MapTtl, ["on n1, n2, where", "same TTL"]);
         assert_one(|map| map.is_synced = false, Kind::MapUnsynced, ["not synced", "has joined"]);
         assert_one(|map| map.is_save_failing = true, Kind::MapFile, ["cannot be saved", "permissions"]);
@@ -137,9 +123,8 @@ mod tests {
     #[test]
     fn findings_are_merged_across_nodes_but_not_across_maps() {
         let (one, two) = (found(&["1", "2"], filled(800)), found(&["1"], filled(900)));
-        let all = merge([("n1", &one[0]), ("n1", &one[1]), ("n2", &two[0])].into_iter());
-        let is_merged: Vec<_> = all.iter().map(|(_, found)| found.text.ends_with("(also at n2)")).collect();
-        assert_eq!(is_merged, [true, false]);
+        let all = merged(&[("n1", &one[0]), ("n1", &one[1]), ("n2", &two[0])]);
+        assert_eq!(all.iter().map(|cause| cause.reporters.join(" ")).collect::<Vec<_>>(), ["n1 n2", "n1"]);
     }
 
     #[test]

@@ -6,23 +6,21 @@ use super::finding::{Finding, Kind, finding};
 
 /// Returns the findings about blocked UDP and rewritten source addresses.
 pub(super) fn findings(metrics: &Metrics, sources: &SourceProblems) -> Vec<Finding> {
-    let fallback = (metrics.udp_fallback > 0).then(|| {
-        let text = "UDP is blocked, so the node has fallen back to TCP; open the port for UDP, or configure \
-            all nodes with --tcp-only, MEMBERLIST_TCP_ONLY=true or ClusterBuilder::tcp_only";
-        finding(Kind::UdpFallback, text)
-    });
+    let fallback = (metrics.udp_fallback > 0)
+        .then(|| finding(Kind::UdpFallback, "UDP is blocked, so the node has fallen back to TCP"));
     let refused = sources.refused.map(|from| {
         let text = format!(
             "cidrs_allowed refuses connections from {from}, which is probably a proxy that hides the peers' \
-                addresses; exclude the cluster port from the service mesh, or add {from} to cidrs_allowed"
+                addresses"
         );
-        finding(Kind::ProxyRefused, text)
+        let advice =
+            format!("Exclude the cluster port from the service mesh, or add {from} to cidrs_allowed.");
+        finding(Kind::ProxyRefused, text).with_advice(advice)
     });
     let unverified = sources.unverified.as_ref().map(|(member, from)| {
         let text = format!(
             "cannot verify that traffic from {from} belongs to {member:?}, so the registry, keyed actors and \
-                Raft do not receive it; a proxy or NAT probably rewrites source addresses; set a key, or \
-                exclude the cluster port from the service mesh"
+                Raft do not receive it; a proxy or NAT probably rewrites source addresses"
         );
         finding(Kind::Unverified, text)
     });
@@ -32,6 +30,6 @@ pub(super) fn findings(metrics: &Metrics, sources: &SourceProblems) -> Vec<Findi
 /// Returns the observations that are worth knowing but are not problems.
 pub(crate) fn hints(metrics: &Metrics) -> Vec<Finding> {
     let text = "connections between members pass through a proxy, so a paused process is declared dead \
-        sooner and some crashes are detected later; if possible, exclude the cluster port from the proxy";
+        sooner and some crashes are detected later";
     (metrics.proxied_streams > 0).then(|| finding(Kind::Proxy, text)).into_iter().collect()
 }

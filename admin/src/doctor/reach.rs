@@ -1,10 +1,12 @@
 //! Derives packet loss and blocked paths from the reports of all nodes. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::finding::{Kind, list_names};
+use super::causes::Located;
+use super::finding::{Kind, finding, list_names};
 use super::paths::{Blocked, Over};
 
 /// The threshold for reporting that a member loses packets. It applies to the fraction of lost pings to that
@@ -43,13 +45,6 @@ impl Reach {
     }
 }
 
-/// A finding about packet loss or blocked network paths. The fields are:
-///
-/// 1. The name of the affected member.
-/// 2. The kind of finding.
-/// 3. The message to print after the member's name.
-pub(super) type Unreached = (String, Kind, String);
-
 /// The details of a blocked network path between two nodes.
 #[derive(Default)]
 struct Pair {
@@ -63,9 +58,9 @@ struct Pair {
 /// Finds packet loss and blocked network paths in the nodes' reports. `nodes` maps each node's name to its
 /// report. If one member has problems with several peers, a single finding blames that member. The peers are
 /// then not reported separately.
-pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
+pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
     let mut found = lossy(nodes);
-    let lossy: BTreeSet<_> = found.iter().map(|(name, _, _)| name.clone()).collect();
+    let lossy: BTreeSet<_> = found.iter().map(|(name, _)| name.clone()).collect();
     let mut pairs: BTreeMap<(&str, &str), Pair> = BTreeMap::new();
     for (from, path) in nodes.iter().flat_map(|(from, reach)| reach.blocked.iter().map(|path| (*from, path)))
     {
@@ -102,9 +97,12 @@ fn most_blocked<'a>(pairs: &BTreeMap<(&'a str, &'a str), Pair>) -> Option<&'a st
     counts.into_iter().rev().max_by_key(|(_, count)| *count).map(|(name, _)| name)
 }
 
-fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) -> Unreached {
+fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) -> Located {
     let (mut others, mut over, mut directions, mut seconds) = (Vec::new(), BTreeSet::new(), [false; 2], 0);
+    let mut reporters = BTreeSet::new();
     for ((one, other), pair) in pairs {
+        let ends = [*one, *other].into_iter().zip(pair.directions);
+        reporters.extend(ends.filter_map(|(end, is_blocked)| is_blocked.then_some(end)));
         let is_first = culprit == *one;
         others.push(if is_first { *other } else { *one });
         over.extend(pair.over.iter().copied());
@@ -128,12 +126,19 @@ fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) ->
         0 => String::new(),
         rest => format!("; the other {rest} report no such problem"),
     };
-    (culprit.to_owned(), Kind::Reach, format!("{what} over {over} for {seconds} s{rest}"))
+    // If only one path is blocked, either end may be at fault.
+    let culprits = if let [other] = others[..] { vec![culprit, other] } else { vec![culprit] };
+    let found = finding(Kind::Reach, format!("{culprit} {what} over {over}{rest}"))
+        .blaming(&culprits)
+        .involving(&others)
+        .reported_by(&Vec::from_iter(reporters))
+        .with_age(Duration::from_secs(seconds));
+    (culprit.to_owned(), found)
 }
 
 /// Finds the members that are losing packets. A member is included if most of its peers report lost pings to
 /// that member.
-fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
+fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
     let loss = |by: &str, of: &str| {
         nodes.get(by).and_then(|reach| reach.losses.get(of)).copied().unwrap_or_default()
     };
@@ -141,17 +146,19 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     if let [one, other] = nodes.keys().copied().collect::<Vec<_>>()[..] {
         let share = loss(one, other).share.max(loss(other, one).share);
         let is_blocked = nodes.values().any(|reach| !reach.blocked.is_empty());
-        let text = format!("and {other} lose {:.0} % of their pings", share * 100.0);
+        let text = format!("{one} and {other} lose {:.0} % of their pings", share * 100.0);
         return (share >= 2.0 * MIN_LOSS && !is_blocked)
-            .then(|| (one.to_owned(), Kind::Loss, text))
+            .then(|| {
+                (one.to_owned(), finding(Kind::Loss, text).blaming(&[one, other]).reported_by(&[one, other]))
+            })
             .into_iter()
             .collect();
     }
     let found = nodes.keys().filter_map(|member| {
-        let by = nodes.keys().filter(|by| *by != member).map(|by| loss(by, member));
-        let by: Vec<_> = by.filter(|loss| loss.share > 0.0).collect();
+        let peers = nodes.keys().filter(|by| *by != member).map(|by| (*by, loss(by, member)));
+        let (reporters, by): (Vec<_>, Vec<_>) = peers.filter(|(_, loss)| loss.share > 0.0).unzip();
         let share = by.iter().map(|loss| loss.share).sum::<f32>() / others as f32;
-        let text = if by.len() == others && by.iter().all(|loss| loss.missed > 0) && others > 2 {
+        let (kind, text) = if by.len() == others && by.iter().all(|loss| loss.missed > 0) && others > 2 {
             let is_tcp = nodes.iter().all(|(by, reach)| by == member || reach.tcp_only);
             let protocol = if is_tcp { "TCP" } else { "UDP" };
             (Kind::Reach, format!("answers no {protocol} pings from any of its {others} peers"))
@@ -167,7 +174,8 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
         } else {
             return None;
         };
-        Some(((*member).to_owned(), text.0, text.1))
+        let found = finding(kind, format!("{member} {text}")).blaming(&[member]).reported_by(&reporters);
+        Some(((*member).to_owned(), found))
     });
     found.collect()
 }
@@ -198,7 +206,7 @@ mod tests {
         let nodes = names.iter().map(String::as_str).zip(&all).collect();
         unreached(&nodes)
             .into_iter()
-            .map(|(at, about, text)| format!("{} {at} {text}", serde_json::json!(about).as_str().unwrap()))
+            .map(|(_, found)| format!("{} {}", serde_json::json!(found.about).as_str().unwrap(), found.text))
             .collect()
     }
 
@@ -221,37 +229,31 @@ mod tests {
         let blocked = |blocked: &[_]| found(7, |_, _| 0.0, blocked);
         assert_eq!(
             blocked(&[(1, 2, Over::Tcp)]),
-            ["reach n1 cannot reach n2 over TCP for 40 s; the other 5 report no such problem"]
+            ["reach n1 cannot reach n2 over TCP; the other 5 report no such problem"]
         );
         assert_eq!(
             blocked(&[(2, 1, Over::Tcp)]),
-            ["reach n2 cannot reach n1 over TCP for 40 s; the other 5 report no such problem"]
+            ["reach n2 cannot reach n1 over TCP; the other 5 report no such problem"]
         );
         assert_eq!(
             blocked(&[(1, 2, Over::Udp), (2, 1, Over::Tcp)]),
-            ["reach n1 and n2 cannot reach each other over TCP and UDP for 40 s; the other 5 \
+            ["reach n1 and n2 cannot reach each other over TCP and UDP; the other 5 \
                     report no such problem"]
         );
-        assert_eq!(
-            found(2, |_, _| 1.0, &[(2, 1, Over::Udp)]),
-            ["reach n2 cannot reach n1 over UDP for 40 s"]
-        );
+        assert_eq!(found(2, |_, _| 1.0, &[(2, 1, Over::Udp)]), ["reach n2 cannot reach n1 over UDP"]);
     }
 
     #[test]
     fn member_that_is_blocked_from_several_is_one_finding() {
         let blocked = |blocked: &[_]| found(7, |_, _| 0.0, blocked);
         let to_all: Vec<_> = [1, 2, 3, 5, 6, 7].map(|other| (4, other, Over::Tcp)).into();
-        assert_eq!(
-            blocked(&to_all),
-            ["reach n4 cannot reach n1, n2, n3, n5, n6 and 1 more over TCP for 40 s"]
-        );
+        assert_eq!(blocked(&to_all), ["reach n4 cannot reach n1, n2, n3, n5, n6 and 1 more over TCP"]);
         assert_eq!(
             blocked(&[(1, 4, Over::Tcp), (2, 4, Over::Tcp), (6, 7, Over::Tcp)]),
             [
-                "reach n4 cannot be reached by n1, n2 over TCP for 40 s; the other 4 report no such \
+                "reach n4 cannot be reached by n1, n2 over TCP; the other 4 report no such \
                     problem",
-                "reach n6 cannot reach n7 over TCP for 40 s; the other 5 report no such problem"
+                "reach n6 cannot reach n7 over TCP; the other 5 report no such problem"
             ]
         );
     }

@@ -31,7 +31,8 @@ pub(super) fn logged<T>(command: impl Display, outcome: Result<T, Refused>) -> R
     let command = line(&command.to_string());
     match &outcome {
         Ok(_) => tracing::info!("operator command: {command}"),
-        Err(Refused(_, why)) => tracing::warn!("operator command: {command}; failed: {}", line(why)),
+        // A warning would become a finding. If the command failed halfway, `doctor` finds that state itself.
+        Err(Refused(_, why)) => tracing::info!("operator command: {command}; failed: {}", line(why)),
     }
     outcome
 }

@@ -132,7 +132,7 @@ pub(super) async fn logs(admin: Data<AdminState>, wanted: Query<Wanted>, request
             Ok(Ok(line)) => format_line(&admin, &line),
             Ok(Err(missed)) => {
                 let text = format!("skipped {missed} lines because the client is too slow").into();
-                format_line(&admin, &LogLine { cause: None, level: Level::WARN, text })
+                format_line(&admin, &LogLine { level: Level::WARN, text })
             }
             Err(_) => Bytes::from_static(b": still there\n\n"),
         };

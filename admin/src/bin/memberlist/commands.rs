@@ -14,6 +14,7 @@ use crate::client::{Client, Target};
 use crate::output::{Failure, names, print, print_object, sanitize, short_duration, table, text};
 use crate::settings::tag;
 
+mod doctor;
 mod keys;
 mod members;
 mod raft;
@@ -179,15 +180,7 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         NodeCommand::Info => print_object(&node.get("/v1/info").await?, json, info),
         NodeCommand::Events { follow } => events(&node, json, false, follow, |_| true).await,
         NodeCommand::Monitor { log_level, follow } => monitor(&node, json, &log_level, follow).await,
-        NodeCommand::Doctor => {
-            let answer = node.get("/v1/doctor").await?;
-            print_object(&answer, json, findings)?;
-            match answer["findings"].as_array().map_or(0, Vec::len) {
-                0 => Ok(()),
-                1 => Err(Failure::refused("1 finding".to_owned())),
-                found => Err(Failure::refused(format!("{found} findings"))),
-            }
-        }
+        NodeCommand::Doctor => doctor::run(&node, json).await,
         NodeCommand::Metrics => print(&node.text(Method::GET, "/metrics", Bytes::new()).await?),
         NodeCommand::Top => top::run(&node, json).await,
         NodeCommand::Debug => debug(&node, json).await,
@@ -264,16 +257,6 @@ async fn debug(node: &Client, json: bool) -> Result<(), Failure> {
         all[name] = lines.map(|line| line.strip_prefix("data: ").unwrap_or(line)).collect();
     }
     print(&if json { all.to_string() } else { format!("{all:#}") })
-}
-
-fn findings(answer: &Value) -> String {
-    let found = answer["findings"].as_array().into_iter().flatten();
-    let rows: Vec<_> = found
-        .map(|finding| vec![text(&finding["about"]), text(&finding["at"]), text(&finding["text"])])
-        .collect();
-    let summary = if rows.is_empty() { "nothing is wrong".to_owned() } else { table(&rows) };
-    let hints = answer["hints"].as_array().into_iter().flatten();
-    hints.fold(summary, |all, hint| format!("{all}\nhint: {}: {}", text(&hint["at"]), text(&hint["text"])))
 }
 
 fn info(answer: &Value) -> String {

@@ -16,6 +16,8 @@ pub(crate) enum Failure {
     Usage(String),
     /// The node could not be reached.
     NoNode(String),
+    /// The cluster has a problem, which the command has printed as its result.
+    Unhealthy,
     /// Standard output is closed.
     StdoutClosed,
 }
@@ -32,6 +34,7 @@ impl Failure {
     pub(crate) fn why(&self) -> &str {
         match self {
             Self::Refused(why) | Self::Usage(why) | Self::NoNode(why) => why,
+            Self::Unhealthy => "the cluster has a problem",
             Self::StdoutClosed => "standard output is closed",
         }
     }
@@ -42,6 +45,7 @@ impl Failure {
             Self::Refused(why) => (1, why),
             Self::Usage(why) => (2, why),
             Self::NoNode(why) => (3, why),
+            Self::Unhealthy => return ExitCode::FAILURE,
             Self::StdoutClosed => return ExitCode::SUCCESS,
         };
         let line = if json { json!({ "error": why }).to_string() } else { sanitize(&why) };

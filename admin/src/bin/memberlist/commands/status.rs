@@ -6,27 +6,28 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::agreement;
+use super::doctor::summary;
 use crate::client::Client;
-use crate::output::{Failure, print, print_object, text};
+use crate::output::{Failure, print, print_object, short_duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints a one-line health summary. If the `doctor` diagnosis finds any problems, the most severe problem is
-/// returned as the error.
+/// Prints a one-line health summary. If `doctor` finds any problems, the line is the most severe problem, and
+/// the command fails.
 pub(super) async fn status(node: &Client, json: bool) -> Result<(), Failure> {
     let (info, doctor) = (node.get("/v1/info").await?, node.get("/v1/doctor").await?);
     let worst = worst_finding(&doctor);
     let tcp_only = info["tcp_only"] == true;
-    if json {
+    let line = if json {
         let summary = json!({ "ok": worst.is_none(), "members": info["members"], "wrong": worst, "tcp_only": tcp_only });
-        print(&summary.to_string())?;
-    }
-    let mode = if tcp_only { " (TCP only)" } else { "" };
-    match worst {
-        Some(worst) => Err(Failure::refused(worst)),
-        None if json => Ok(()),
-        None => print(&format!("all is well: {}{mode}", alive(&info["members"]))),
-    }
+        summary.to_string()
+    } else {
+        let mode = if tcp_only { " (TCP only)" } else { "" };
+        worst.clone().unwrap_or_else(|| format!("all is well: {}{mode}", alive(&info["members"])))
+    };
+    let printed = print(&line);
+    // The exit status must show a problem even if standard output is closed.
+    if worst.is_some() { Err(Failure::Unhealthy) } else { printed }
 }
 
 fn alive(members: &Value) -> String {
@@ -40,11 +41,11 @@ fn worst_finding(doctor: &Value) -> Option<String> {
         0 => String::new(),
         more => format!(" (and {more} more; run `memberlist doctor`)"),
     };
-    // These findings describe peers of the reporting node, and their text already names those peers.
-    let is_named =
-        ["cut", "dead", "unreachable", "probation", "silent"].iter().any(|about| worst["about"] == *about);
-    let who = if is_named { String::new() } else { format!("{}: ", text(&worst["at"])) };
-    Some(format!("{who}{}{more}", text(&worst["text"])))
+    let age = match &worst["seconds"] {
+        Value::Null => String::new(),
+        seconds => format!("; began {} ago", short_duration(seconds)),
+    };
+    Some(format!("{}{age}{more}", summary(worst)))
 }
 
 /// Waits until exactly `wanted` members are alive and, if `agree` is set, all nodes have the same view.
@@ -105,6 +106,8 @@ mod tests {
         assert_eq!(worst_finding(&one).as_deref(), Some("n3 at 10.0.0.3:7946, dead for 12s"));
         let lossy = json!({ "findings": [{ "about": "loss", "at": "n5", "text": "loses 19 % of pings" }] });
         assert_eq!(worst_finding(&lossy).as_deref(), Some("n5: loses 19 % of pings"));
+        let typed = json!({ "findings": [{ "about": "dead", "summary": "n3 is dead", "seconds": 12 }] });
+        assert_eq!(worst_finding(&typed).as_deref(), Some("n3 is dead; began 12s ago"));
         let several = json!({ "findings": [dead, dead, dead] });
         assert!(
             worst_finding(&several).unwrap().ends_with("dead for 12s (and 2 more; run `memberlist doctor`)")

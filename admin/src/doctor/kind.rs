@@ -1,0 +1,262 @@
+//! The categories of findings: how severe each one is, and what an operator should do about it.
+
+use serde::{Deserialize, Serialize};
+
+/// The category of a finding. The serialized names appear in reports and in the JSON output, and must not
+/// change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Kind {
+    /// No peer responds to the reporting node.
+    Alone,
+    /// Several members were declared dead at about the same time, which suggests a network partition.
+    Cut,
+    /// A member is dead.
+    Dead,
+    /// A member is unreachable but has not been declared dead yet.
+    Unreachable,
+    /// The reporting node has not joined the cluster, or has lost all its peers.
+    Join,
+    /// Network paths between live members are blocked.
+    Reach,
+    /// Some of the pings sent to a member go unanswered.
+    Loss,
+    /// A member that keeps failing and recovering is temporarily excluded by flap damping.
+    Probation,
+    /// A member keeps failing and recovering, but is not excluded by flap damping.
+    Flapping,
+    /// The process of the reporting node was paused.
+    Paused,
+    /// Some members did not respond when they were asked for their status reports.
+    Silent,
+    /// A member's membership view differs from the view of the other members.
+    Views,
+    /// A member's encryption keys differ from the keys of most members.
+    Keys,
+    /// A member's cluster label differs from the label of most members.
+    Label,
+    /// Peers answer probes only over TCP.
+    Udp,
+    /// UDP is blocked, so the reporting node sends its packets over TCP although it is not in TCP-only mode.
+    UdpFallback,
+    /// `cidrs_allowed` refuses connections that appear to come from a proxy on the reporting node's host.
+    ProxyRefused,
+    /// The reporting node cannot attribute unencrypted traffic to the member that it claims to come from.
+    Unverified,
+    /// Connections between members pass through a proxy. This category is used only for hints.
+    Proxy,
+    /// The rejoin file cannot be read or written.
+    Files,
+    /// Actors of the reporting node panicked.
+    Panics,
+    /// The reporting node rejects a peer's traffic, for example because the peer uses a different key.
+    Refused,
+    /// A second node tries to join under the name of a live member.
+    DuplicateName,
+    /// The reporting node's TLS certificate has expired, expires soon, or is not valid yet.
+    Certificate,
+    JobOverdue,
+    /// The stored record of a scheduled job has a timestamp in the future.
+    JobRecordAhead,
+    /// A shared map cannot be saved.
+    MapFile,
+    MapFull,
+    MapDiffers,
+    MapUnsynced,
+    /// Some of the nodes that replicate a shared map have no TTL configured for it.
+    MapTtl,
+    /// The application lists Raft voters that have not been added to the group.
+    RaftVoters,
+    /// The reporting node has a poor health score.
+    Health,
+    /// A member's clock differs from the clocks of most members.
+    Clock,
+    /// A warning in the node's log that no other finding category covers.
+    Log,
+    /// A finding category that this version does not recognize, reported by a node that runs another version.
+    /// The category's name is preserved.
+    #[serde(untagged)]
+    Unknown(String),
+}
+
+/// How urgently a finding needs attention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Severity {
+    /// Members are lost or cut off.
+    Critical,
+    /// The cluster works, but is degraded.
+    Warning,
+}
+
+impl Kind {
+    /// Returns the sort key. Lower ranks are more severe.
+    pub(super) fn rank(&self) -> u8 {
+        match self {
+            Self::Alone | Self::ProxyRefused => 0,
+            Self::Cut => 1,
+            Self::Dead => 2,
+            Self::Unreachable => 3,
+            Self::Join => 4,
+            Self::Reach | Self::UdpFallback | Self::Unverified => 5,
+            Self::Loss => 6,
+            Self::Probation | Self::Flapping => 7,
+            Self::Health => 9,
+            Self::Clock => 10,
+            Self::Log => 11,
+            _ => 8,
+        }
+    }
+
+    pub(super) fn severity(&self) -> Severity {
+        if self.rank() <= Self::Join.rank() { Severity::Critical } else { Severity::Warning }
+    }
+
+    /// Returns whether the culprits of such a finding disturb the cluster, so that further findings about
+    /// them are side effects.
+    pub(super) fn has_side_effects(&self) -> bool {
+        matches!(
+            self,
+            Self::Alone
+                | Self::Cut
+                | Self::Dead
+                | Self::Unreachable
+                | Self::Join
+                | Self::Reach
+                | Self::Loss
+                | Self::Probation
+                | Self::Flapping
+                | Self::Paused
+                | Self::Refused
+                | Self::DuplicateName
+        )
+    }
+
+    /// Returns whether a finding of this category can be a mere side effect of a faulty member. The faulty
+    /// member is reported in a separate finding.
+    pub(super) fn can_be_side_effect(&self) -> bool {
+        matches!(self, Self::Health | Self::Log | Self::Silent | Self::Views)
+    }
+
+    /// Returns whether findings of this category describe the network that all members share. Such findings
+    /// have one cause, even if their texts name different addresses or members.
+    pub(super) fn has_shared_cause(&self) -> bool {
+        matches!(self, Self::ProxyRefused | Self::Unverified)
+    }
+
+    /// Returns what an operator should do, unless the finding has more specific advice.
+    pub(super) fn advice(&self) -> &'static str {
+        match self {
+            Self::Alone => "Check the network of that host.",
+            Self::Cut => "Check what the lost members share, such as a network, a switch or a power supply.",
+            Self::Dead => {
+                "Restart the member, or remove it with `memberlist force-leave` if it will not return. \
+                 `memberlist why` shows the evidence."
+            }
+            Self::Unreachable => "Check the member's host and network.",
+            Self::Join => "Check the node's seeds, key, label and advertised address, and the firewall.",
+            Self::Reach => "Allow TCP and UDP on the cluster port between the hosts, in both directions.",
+            Self::Loss => "Check the network for congestion or a faulty link.",
+            Self::Probation | Self::Flapping => {
+                "Look for crashes, process pauses or an unstable network on that host. `memberlist why` \
+                 lists the failures."
+            }
+            Self::Paused => "Look for a VM migration, CPU starvation or a blocking handler.",
+            Self::Silent => "Check the member's load, and that this node can reach it over TCP.",
+            Self::Views => "If the difference lasts, check the firewall and the settings of that member.",
+            Self::Keys => {
+                "Finish the key rotation: repeat `memberlist keys rotate` with the new key. Never return to \
+                 a leaked key."
+            }
+            Self::Label => "Finish the label change: repeat `memberlist label` with the new label.",
+            Self::Udp => "Allow UDP on the cluster port, in both directions.",
+            Self::UdpFallback => {
+                "Open the cluster port for UDP, or configure all nodes with --tcp-only, \
+                 MEMBERLIST_TCP_ONLY=true or ClusterBuilder::tcp_only."
+            }
+            Self::ProxyRefused | Self::Proxy => "If possible, exclude the cluster port from the proxy.",
+            Self::Unverified => "Set a key, or exclude the cluster port from the service mesh.",
+            Self::Files => "Check free space and permissions. The node's log has the error.",
+            Self::Panics => "Read the node's log, and report a bug.",
+            Self::Refused => {
+                "Correct the setting on the refused node, or stop that node if it was excluded. Do not \
+                 change the other members."
+            }
+            Self::DuplicateName => "Stop the second node, or give it a unique name.",
+            Self::Certificate => "Renew the certificate.",
+            Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable register.",
+            Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
+            Self::MapFile => "Check free space and permissions. The node's log has the error.",
+            Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
+            Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
+            Self::MapUnsynced => "Check that the node has joined and reaches another holder.",
+            Self::MapTtl => "Finish the deploy, or open the map with the same TTL everywhere.",
+            Self::RaftVoters => "Add the voters with `memberlist raft add`.",
+            Self::Health => "Check the host's CPU usage, steal time and network.",
+            Self::Clock => "Synchronize the clock with NTP.",
+            Self::Log => "Read the node's log with `memberlist monitor`.",
+            Self::Unknown(_) => "Run `memberlist doctor` on the reporting node, which has a newer version.",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::finding::{Finding, finding};
+    use super::*;
+
+    #[test]
+    fn every_kind_round_trips_through_its_stable_name() {
+        for (kind, name) in [
+            (Kind::Alone, "alone"),
+            (Kind::Cut, "cut"),
+            (Kind::Dead, "dead"),
+            (Kind::Unreachable, "unreachable"),
+            (Kind::Join, "join"),
+            (Kind::Reach, "reach"),
+            (Kind::Loss, "loss"),
+            (Kind::Probation, "probation"),
+            (Kind::Flapping, "flapping"),
+            (Kind::Paused, "paused"),
+            (Kind::Silent, "silent"),
+            (Kind::Views, "views"),
+            (Kind::Keys, "keys"),
+            (Kind::Label, "label"),
+            (Kind::Udp, "udp"),
+            (Kind::UdpFallback, "udp_fallback"),
+            (Kind::ProxyRefused, "proxy_refused"),
+            (Kind::Unverified, "unverified"),
+            (Kind::Proxy, "proxy"),
+            (Kind::Files, "files"),
+            (Kind::Panics, "panics"),
+            (Kind::Refused, "refused"),
+            (Kind::DuplicateName, "duplicate_name"),
+            (Kind::Certificate, "certificate"),
+            (Kind::JobOverdue, "job_overdue"),
+            (Kind::JobRecordAhead, "job_record_ahead"),
+            (Kind::MapFile, "map_file"),
+            (Kind::MapFull, "map_full"),
+            (Kind::MapDiffers, "map_differs"),
+            (Kind::MapUnsynced, "map_unsynced"),
+            (Kind::MapTtl, "map_ttl"),
+            (Kind::RaftVoters, "raft_voters"),
+            (Kind::Health, "health"),
+            (Kind::Clock, "clock"),
+            (Kind::Log, "log"),
+        ] {
+            let (typed, serialized) = (finding(kind, "x"), json!({ "about": name, "text": "x" }));
+            assert_eq!(json!(typed), serialized);
+            assert_eq!(serde_json::from_str::<Finding>(&serialized.to_string()).unwrap(), typed);
+        }
+    }
+
+    #[test]
+    fn unknown_kind_is_preserved() {
+        let newer = json!({ "about": "disk_slow", "text": "x" });
+        let read: Finding = serde_json::from_str(&newer.to_string()).unwrap();
+        assert_eq!(read.about, Kind::Unknown("disk_slow".to_owned()));
+        assert_eq!(json!(read), newer);
+    }
+}

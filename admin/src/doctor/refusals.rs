@@ -1,0 +1,87 @@
+//! Findings about peers whose traffic this node refuses. A refusal is mutual, so these rules also decide which
+//! side is at fault.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use actix_memberlist::{JoinState, Member, MemberState, RefusedPeer, View};
+
+use super::finding::{Finding, Kind, finding};
+use crate::clock::since;
+
+/// How long a refusal is reported. A refused node retries its join well within this time.
+const REFUSAL_WINDOW: Duration = Duration::from_secs(45);
+
+/// Maximum number of findings about refused peers.
+const MAX_REFUSED: usize = 10;
+
+/// Returns one finding for each peer that this node still refuses. `refused` has the most frequently refused
+/// peer first.
+pub(super) fn findings(refused: &[RefusedPeer], state: &JoinState, view: &View) -> Vec<Finding> {
+    let recent = refused.iter().filter(|peer| since(peer.last) < REFUSAL_WINDOW);
+    let recent: Vec<_> = recent.map(|peer| (peer, member(view, peer))).collect();
+    // A stream has no source port that identifies its sender, so datagrams from the same host take precedence.
+    let has_port = |host| recent.iter().any(|(peer, _)| peer.host == host && peer.port.is_some());
+    let current = recent.iter().filter(|(peer, member)| {
+        let has_returned = member
+            .is_some_and(|member| matches!(member.state, MemberState::Alive) && member.since >= peer.last);
+        !has_returned && (peer.port.is_some() || !has_port(peer.host))
+    });
+    let mut seen = BTreeSet::new();
+    let found = current.map(|(peer, member)| (peer, describe(peer, *member)));
+    let found: Vec<_> = found.filter(|(_, finding)| seen.insert(finding.cause())).take(MAX_REFUSED).collect();
+    // A node without peers is the odd one if it cannot join, or if several nodes agree against it.
+    let is_odd = view.alive_count() == 1 && (!state.is_ready() || found.len() > 1);
+    match found.first() {
+        Some((peer, _)) if is_odd => {
+            let own = view.local().name();
+            let text = format!("{own} does not match the other members: {}", peer.why);
+            let advice =
+                format!("Correct the key, label or version of {own}. Do not change the other members.");
+            vec![finding(Kind::Join, text).blaming(&[own]).with_advice(advice)]
+        }
+        _ => found.into_iter().map(|(_, finding)| finding).collect(),
+    }
+}
+
+fn describe(peer: &RefusedPeer, member: Option<&Member>) -> Finding {
+    let host = peer.host.to_string();
+    let addr = peer.port.map(|port| SocketAddr::new(peer.host, port));
+    let place = addr.map_or_else(|| host.clone(), |addr| addr.to_string());
+    let name = member.map(Member::name).or(peer.name.as_deref());
+    let is_name_taken = peer.name.is_some() && peer.why == actix_memberlist::Refusal::NameTaken.to_string();
+    match name {
+        Some(name) if is_name_taken => {
+            let holder = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();
+            let text =
+                format!("{name} is the name of two nodes: the member{holder}, and a refused node at {place}");
+            let advice = format!("Stop the node at {place}, or give it a unique name.");
+            finding(Kind::DuplicateName, text).blaming(&[name]).with_advice(advice)
+        }
+        Some(name) => {
+            finding(Kind::Refused, format!("{name} at {place} is refused: {}", peer.why)).blaming(&[name])
+        }
+        None => finding(Kind::Refused, format!("{place} is refused: {}", peer.why)).blaming(&[&host]),
+    }
+}
+
+/// Returns the member that the refused traffic came from, if exactly one member can be the sender.
+fn member<'a>(view: &'a View, peer: &RefusedPeer) -> Option<&'a Member> {
+    if let Some(name) = &peer.name {
+        return view.get(name).map(|member| &**member);
+    }
+    let on_host = view.all().filter(|member| {
+        member.id != view.local().id
+            && member.addr.ip() == peer.host
+            && peer.port.is_none_or(|port| port == member.addr.port())
+    });
+    let on_host: Vec<&Member> = on_host.map(|member| &**member).collect();
+    // A member that has been alive since before the refusal is the least likely sender.
+    let is_likely = |member: &&Member| member.state != MemberState::Alive || member.since >= peer.last;
+    let likely: Vec<_> = on_host.iter().copied().filter(is_likely).collect();
+    match (&on_host[..], &likely[..]) {
+        ([only], _) | (_, [only]) => Some(only),
+        _ => None,
+    }
+}
