@@ -57,7 +57,7 @@ impl NodeState {
             node.history().note(&id, &why, AccusationOutcome::Open);
             node.joining.attempts.set_unreachable(Some(why.clone()));
             log!(
-                node, LogLine::Unreachable, warn, addr = %state.members.local().addr,
+                node, LogLine::Unreachable, warn[Unreachable], addr = %state.members.local().addr,
                 "this node is unreachable: {}; check the advertised address and that UDP and TCP \
                     traffic can reach it",
                 Unreachable(&why)

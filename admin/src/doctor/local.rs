@@ -112,7 +112,8 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
             );
         }
         None if !state.is_ready() || matches!(state, JoinState::Alone { was_joined: true, .. }) => {
-            found.push(about_self(Kind::Join, format!("is {state}")));
+            let advice = refusals::join_advice(&state, own);
+            found.push(Finding { advice, ..about_self(Kind::Join, format!("is {state}")) });
         }
         None => {}
     }

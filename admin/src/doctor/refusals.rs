@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use actix_memberlist::{JoinState, Member, MemberState, RefusedPeer, View};
+use actix_memberlist::{JoinError, JoinState, Member, MemberState, Refusal, RefusedPeer, View};
 
 use super::finding::{Finding, Kind, finding};
 use crate::clock::since;
@@ -37,12 +37,28 @@ pub(super) fn findings(refused: &[RefusedPeer], state: &JoinState, view: &View) 
         Some((peer, _)) if is_odd => {
             let own = view.local().name();
             let text = format!("{own} does not match the other members: {}", peer.why);
-            let advice =
-                format!("Correct the key, label or version of {own}. Do not change the other members.");
-            vec![finding(Kind::Join, text).blaming(&[own]).with_advice(advice)]
+            vec![finding(Kind::Join, text).blaming(&[own]).with_advice(mismatch_advice(own))]
         }
         _ => found.into_iter().map(|(_, finding)| finding).collect(),
     }
+}
+
+/// Returns what to do if the seeds have refused this node, whose name is `own`.
+pub(super) fn join_advice(state: &JoinState, own: &str) -> Option<String> {
+    let JoinState::Alone { failed, .. } = state else { return None };
+    failed.iter().find_map(|(_, error)| match error {
+        JoinError::Refused(Refusal::Key | Refusal::Label | Refusal::Version | Refusal::Wire) => {
+            Some(mismatch_advice(own))
+        }
+        JoinError::Refused(Refusal::NameTaken) => {
+            Some("Stop this node, or give it a unique name.".to_owned())
+        }
+        _ => None,
+    })
+}
+
+fn mismatch_advice(own: &str) -> String {
+    format!("Correct the key, label or version of {own}. Do not change the other members.")
 }
 
 fn describe(peer: &RefusedPeer, member: Option<&Member>) -> Finding {
@@ -50,7 +66,7 @@ fn describe(peer: &RefusedPeer, member: Option<&Member>) -> Finding {
     let addr = peer.port.map(|port| SocketAddr::new(peer.host, port));
     let place = addr.map_or_else(|| host.clone(), |addr| addr.to_string());
     let name = member.map(Member::name).or(peer.name.as_deref());
-    let is_name_taken = peer.name.is_some() && peer.why == actix_memberlist::Refusal::NameTaken.to_string();
+    let is_name_taken = peer.name.is_some() && peer.why == Refusal::NameTaken.to_string();
     match name {
         Some(name) if is_name_taken => {
             let holder = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();

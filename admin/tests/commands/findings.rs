@@ -1,4 +1,4 @@
-//! What `doctor` and `status` report about real agents.
+//! The findings of `doctor` and `status` for faults of real agents.
 
 use serde_json::{Value, json};
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::LogCause;
 use tokio::time::sleep;
 
 use super::session::Session;
@@ -29,6 +30,7 @@ pub(super) async fn watch(session: &Session) -> ! {
         }
         if let Some(missing) = &missing {
             tracing::warn!(
+                name: LogCause::RaftVoters.event_name(),
                 group = missing.group,
                 voters = ?missing.names,
                 advice = missing.advice(),

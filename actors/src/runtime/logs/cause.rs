@@ -21,12 +21,16 @@ pub enum LogCause {
     RewrittenSource,
     /// This node was paused or partitioned, and is in contact with its peers again.
     Reconnected,
+    /// Peers declare this node dead because they cannot reach it.
+    Unreachable,
     /// This node's TLS certificate is invalid or expires soon.
     Certificate,
     /// A shared map is nearly full, or its replicas on different nodes differ.
     SharedMap,
     /// A scheduled job's stored record has a timestamp that is ahead of this node's clock.
     JobRecord,
+    /// The application lists Raft voters that are not in the group.
+    RaftVoters,
     /// The event reports how many log lines the rate limit has suppressed.
     Summary,
     /// A problem with seeds or the rejoin file. Every event of the `joining` module has this cause.
@@ -34,15 +38,17 @@ pub enum LogCause {
 }
 
 impl LogCause {
-    const NAMED: [Self; 9] = [
+    const NAMED: [Self; 11] = [
         Self::RefusedPeer,
         Self::UdpBlocked,
         Self::DatagramNotSent,
         Self::RewrittenSource,
         Self::Reconnected,
+        Self::Unreachable,
         Self::Certificate,
         Self::SharedMap,
         Self::JobRecord,
+        Self::RaftVoters,
         Self::Summary,
     ];
 
@@ -54,9 +60,11 @@ impl LogCause {
             Self::DatagramNotSent => "memberlist.datagram_not_sent",
             Self::RewrittenSource => "memberlist.rewritten_source",
             Self::Reconnected => "memberlist.reconnected",
+            Self::Unreachable => "memberlist.unreachable",
             Self::Certificate => "memberlist.certificate",
             Self::SharedMap => "memberlist.shared_map",
             Self::JobRecord => "memberlist.job_record",
+            Self::RaftVoters => "memberlist.raft_voters",
             Self::Summary => "memberlist.summary",
             Self::Joining => "memberlist.joining",
         }
