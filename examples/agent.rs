@@ -8,8 +8,8 @@
 //!
 //! The agent prints its address, every event, and the member list every 30 s. Each line on standard input is
 //! broadcast to all members, except that `/tag NAME=VALUE` sets a tag. End of input is ignored. SIGTERM or
-//! SIGINT makes the agent leave gracefully, and a second signal stops it immediately. `--help` lists the
-//! options.
+//! SIGINT makes the agent leave gracefully, and another signal at least a second later stops it immediately.
+//! `--help` lists the options.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -103,7 +103,7 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     };
     tokio::select! {
         () = leave => Ok(ExitCode::SUCCESS),
-        () = signals.next() => std::process::exit(INTERRUPTED),
+        () = signals.repeated() => std::process::exit(INTERRUPTED),
     }
 }
 

@@ -1,9 +1,15 @@
 //! The signals that ask a process to stop.
 
 use std::io;
+use std::time::Duration;
 
 #[cfg(unix)]
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, timeout_at};
+
+/// A signal that arrives within this time of the first signal is a duplicate. For example, `timeout` signals
+/// both its child and the child's process group.
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// SIGTERM and SIGINT on Unix, and Ctrl-C on Windows.
 pub struct StopSignals {
@@ -22,6 +28,13 @@ impl StopSignals {
             #[cfg(windows)]
             ctrl_c: tokio::signal::windows::ctrl_c()?,
         })
+    }
+
+    /// Waits for a second signal, ignoring the duplicates of a signal that has just arrived.
+    pub async fn repeated(&mut self) {
+        let duplicates_end = Instant::now() + DUPLICATE_WINDOW;
+        while timeout_at(duplicates_end, self.next()).await.is_ok() {}
+        self.next().await;
     }
 
     /// Waits for the next signal.
