@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::types::{LogId, Membership, Vote};
 
-/// What each follower has acknowledged to this voter, keyed by voter id.
+/// The last entry that each follower has acknowledged to this voter, keyed by voter id.
 #[derive(Default)]
 pub(super) struct Reversions(Mutex<BTreeMap<u64, Follower>>);
 

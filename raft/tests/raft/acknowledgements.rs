@@ -1,4 +1,4 @@
-//! What a follower acknowledges while its disk is stalled.
+//! The acknowledgements of a follower while its disk is stalled.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -32,7 +32,7 @@ fn command(entry: &Entry) -> &[u8] {
     &command.0
 }
 
-/// What the store must contain.
+/// The data that the store must contain.
 #[derive(Default)]
 struct Acknowledged {
     entries: Range<u64>,

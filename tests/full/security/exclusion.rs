@@ -117,7 +117,7 @@ async fn start(config: Config, tcp_only: bool) -> World {
     world
 }
 
-/// Without probes, nobody is declared dead, so only the revocation can end a connection.
+/// Without probes, no member is declared dead, so only the revocation can end a connection.
 fn without_probes() -> Config {
     Config { probe_interval: Duration::ZERO, ..Config::lan() }
 }

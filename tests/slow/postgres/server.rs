@@ -115,13 +115,13 @@ impl Server {
             command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
             let mut process = Process(command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}")));
             let is_ready = || fs::read_to_string(&log).unwrap().contains(ready);
-            wait_until("the program is ready", async || is_ready() || process.try_wait().unwrap().is_some())
+            wait_until("the server is ready", async || is_ready() || process.try_wait().unwrap().is_some())
                 .await;
             if is_ready() {
                 return (process, port);
             }
         }
-        panic!("the program does not start: {}", fs::read_to_string(&log).unwrap_or_default());
+        panic!("the server does not start: {}", fs::read_to_string(&log).unwrap_or_default());
     }
 
     /// Stops the server without a checkpoint, so that everything in its memory is lost.
