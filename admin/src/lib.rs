@@ -9,6 +9,7 @@ mod exporter;
 mod history;
 mod hosts;
 mod logs;
+mod page;
 mod refused;
 mod reports;
 mod round_trips;

@@ -9,6 +9,7 @@ use actix_web::web::{self, Data, JsonConfig, ServiceConfig, to};
 use actix_web::{HttpResponse, Resource, Route, guard};
 use serde_json::{Value, json};
 
+use crate::page;
 use crate::refused::Refused;
 use crate::state::AdminState;
 
@@ -25,8 +26,8 @@ pub(crate) const MAX_BODY: usize = 64 << 10;
 /// Registers the unauthenticated routes, which reveal nothing about the cluster.
 pub(crate) fn open(routes: &mut ServiceConfig) {
     routes
-        .service(path("", "GET, HEAD", to(health::page)))
-        .service(path("/", "GET, HEAD", to(health::page)))
+        .service(path("", "GET, HEAD", to(page::serve)))
+        .service(path("/", "GET, HEAD", to(page::serve)))
         .service(path("/livez", "GET, HEAD", to(health::livez)))
         .service(path("/readyz", "GET, HEAD", to(health::readyz)));
 }

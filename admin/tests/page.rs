@@ -1,19 +1,22 @@
-//! Tests the live page in a real browser while the cluster changes. The test is skipped with a message if
-//! Chromium is missing or cannot run.
+//! Tests the live page in a real browser. The tests are skipped with a message if Chromium is missing or
+//! cannot run.
 
+use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant, SystemTime};
 
 use actix_memberlist::{Cluster, Config, Until};
 use actix_memberlist_admin::{Access, Admin};
 use actix_web::dev::ServerHandle;
-use actix_web::{App, HttpServer};
+use actix_web::web::{self, Bytes};
+use actix_web::{App, HttpResponse, HttpServer, guard};
+use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
 /// Timeout for content to appear on the page.
@@ -51,9 +54,18 @@ fn chromium(profile: &Path) -> Vec<String> {
 }
 
 impl Browser {
-    /// Opens a page in a phone-sized window.
-    fn open(url: &str) -> Self {
-        let dir = std::env::temp_dir().join(format!("memberlist-page-{}", std::process::id()));
+    /// Opens the live page on a phone-sized screen. Returns `None` if Chromium does not work on this host.
+    fn open(addr: SocketAddr) -> Option<Self> {
+        let dir =
+            std::env::temp_dir().join(format!("memberlist-page-{}-{}", std::process::id(), addr.port()));
+        // Load an empty page first, to distinguish a broken browser from a broken live page.
+        let empty = chromium(&dir);
+        let empty = Command::new(&empty[0]).args(&empty[1..]).args(["--dump-dom", "about:blank"]).output();
+        let _ = std::fs::remove_dir_all(&dir);
+        if !empty.is_ok_and(|shown| String::from_utf8_lossy(&shown.stdout).contains("<html>")) {
+            eprintln!("no working chromium found; skipping the page test");
+            return None;
+        }
         std::fs::create_dir_all(&dir).unwrap();
         let [requests, answers] = ["orders", "answers"].map(|name| dir.join(name));
         assert!(Command::new("mkfifo").args([&requests, &answers]).status().unwrap().success());
@@ -61,18 +73,38 @@ impl Browser {
         browser
             .args(["-c", "in=$1 out=$2; shift 2; exec \"$@\" 3<\"$in\" 4>\"$out\"", "sh"])
             .args([&requests, &answers]);
-        browser
-            .args(chromium(&dir.join("profile")))
-            .args(["--remote-debugging-pipe", "--window-size=390,844"]);
+        browser.args(chromium(&dir.join("profile"))).arg("--remote-debugging-pipe");
         let process = browser.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         // The shell opens the pipes in this order, and each open waits for the other end.
         let requests = OpenOptions::new().write(true).open(requests).unwrap();
         let answers = BufReader::new(File::open(answers).unwrap());
         let mut browser = Self { process, requests, answers, dir, session: Value::Null, number: 0 };
+        let url = format!("http://{addr}/cluster");
         let page = browser.call("Target.createTarget", json!({ "url": url }))["targetId"].take();
         let attached = json!({ "targetId": page, "flatten": true });
         browser.session = browser.call("Target.attachToTarget", attached)["sessionId"].take();
-        browser
+        browser.resize(390, 844);
+        Some(browser)
+    }
+
+    fn resize(&mut self, width: u32, height: u32) {
+        let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", screen);
+    }
+
+    /// Waits until the first element that matches `selector` contains `text`.
+    fn shows(&mut self, selector: &str, text: &str) {
+        self.until(&format!("document.querySelector('{selector}').innerText.includes({})", json!(text)));
+    }
+
+    /// Waits until the elements that match `selector` have exactly these texts.
+    fn lists(&mut self, selector: &str, texts: &[&str]) {
+        let shown = format!("[...document.querySelectorAll('{selector}')].map(one => one.textContent)");
+        self.until(&format!("JSON.stringify({shown}) === JSON.stringify({})", json!(texts)));
+    }
+
+    fn filter(&mut self, words: &str) {
+        self.evaluate(&format!("filter.value = '{words}', filter.dispatchEvent(new Event('input'))"));
     }
 
     /// Calls a DevTools method and waits for the result.
@@ -143,14 +175,51 @@ async fn node(name: &str, seed: Option<&Cluster>) -> Cluster {
     node
 }
 
+/// Responses that replace those of the node.
+#[derive(Default)]
+struct Mocks {
+    findings: Option<Value>,
+    /// If set, the next request for the findings never gets a response. That request clears the flag.
+    hangs_once: bool,
+    members: Option<Value>,
+}
+
+async fn mock_doctor(mocks: web::Data<Mutex<Mocks>>) -> HttpResponse {
+    let hangs = std::mem::take(&mut mocks.lock().unwrap().hangs_once);
+    if hangs {
+        std::future::pending::<()>().await;
+    }
+    HttpResponse::Ok().json(json!({ "findings": mocks.lock().unwrap().findings }))
+}
+
+async fn mock_events(mocks: web::Data<Mutex<Mocks>>) -> HttpResponse {
+    let time = humantime::format_rfc3339(SystemTime::now()).to_string();
+    let (view, history) =
+        (json!({ "members": mocks.lock().unwrap().members }), json!({ "from": time, "events": [] }));
+    let snapshot =
+        json!({ "event": "snapshot", "node": "n0", "time": time, "view": view, "history": history });
+    let snapshot = Ok::<_, Infallible>(Bytes::from(format!("data: {snapshot}\n\n")));
+    HttpResponse::Ok().streaming(stream::iter([snapshot]).chain(stream::pending()))
+}
+
 /// Serves the routes of a node on a background thread until the server is stopped.
-fn serve(node: &Cluster, addr: &str) -> (SocketAddr, ServerHandle) {
+fn serve(node: &Cluster, addr: &str, mocks: &Arc<Mutex<Mocks>>) -> (SocketAddr, ServerHandle) {
     let (node, addr, (sender, served)) = (node.clone(), addr.to_owned(), mpsc::channel());
+    let mocks = web::Data::from(mocks.clone());
     std::thread::spawn(move || {
         actix::System::new().block_on(async {
             let admin = Admin::new(&node).unwrap();
-            let server =
-                HttpServer::new(move || App::new().service(admin.scope("/cluster", Access::Anybody)));
+            let server = HttpServer::new(move || {
+                let mocked = |path, is_set: fn(&Mocks) -> bool| {
+                    let mocks = mocks.clone();
+                    web::resource(path).guard(guard::fn_guard(move |_| is_set(&mocks.lock().unwrap())))
+                };
+                App::new()
+                    .app_data(mocks.clone())
+                    .service(mocked("/cluster/v1/doctor", |mocks| mocks.findings.is_some()).to(mock_doctor))
+                    .service(mocked("/cluster/v1/events", |mocks| mocks.members.is_some()).to(mock_events))
+                    .service(admin.scope("/cluster", Access::Anybody))
+            });
             let server = server.workers(1).disable_signals().bind(addr).unwrap();
             let addr = server.addrs()[0];
             let server = server.run();
@@ -161,59 +230,146 @@ fn serve(node: &Cluster, addr: &str) -> (SocketAddr, ServerHandle) {
     served.recv().unwrap()
 }
 
+/// A member name that would run a script if the page treated it as HTML.
+const FORGED: &str = "b<img src=x onerror=\"document.title='forged'\">";
+const HAS_NO_MARKUP: &str = "document.querySelector('body b, body img') === null";
+const FITS_THE_SCREEN: &str = "document.documentElement.scrollWidth <= innerWidth";
+
 #[test]
 fn page_shows_findings_history_and_lost_contact_in_a_browser() {
-    // Load an empty page first, to distinguish a broken browser from a broken live page.
-    let profile = std::env::temp_dir().join(format!("memberlist-empty-{}", std::process::id()));
-    let empty = chromium(&profile);
-    let empty = Command::new(&empty[0]).args(&empty[1..]).args(["--dump-dom", "about:blank"]).output();
-    let runs = empty.is_ok_and(|shown| String::from_utf8_lossy(&shown.stdout).contains("<html>"));
-    let _ = std::fs::remove_dir_all(profile);
-    if !runs {
-        return eprintln!("no working chromium found; skipping the page test");
-    }
-    const FORGED: &str = "b<img src=x onerror=\"document.title='forged'\">";
-    let system = actix::System::new();
+    let (system, mocks) = (actix::System::new(), Arc::default());
     let a = system.block_on(node("a", None));
-    let (addr, server) = serve(&a, "127.0.0.1:0");
+    let (addr, server) = serve(&a, "127.0.0.1:0", &mocks);
     let b = system.block_on(node(FORGED, Some(&a)));
     assert!(system.block_on(a.ready(Until::Members(2), Duration::from_secs(10))).unwrap());
-    let mut browser = Browser::open(&format!("http://{addr}/cluster"));
-    let shows =
-        |id: &str, text: &str| format!("document.getElementById('{id}').innerText.includes({})", json!(text));
-    let is = |name: &str, state: &str| {
-        let name = json!(name);
-        format!("[...document.querySelectorAll('#boxes .{state}')].some(box => box.innerText === {name})")
-    };
-    browser.until(&shows("verdict", "All is well: 2 members alive"));
-    browser.until(&is(FORGED, "alive"));
+    let Some(mut browser) = Browser::open(addr) else { return };
+    browser.shows("#verdict", "All is well: 2 members alive");
+    browser.lists("#boxes .alive .name", &["a", FORGED]);
+    browser.shows("#boxes .facts", concat!("version ", env!("CARGO_PKG_VERSION")));
+    browser.shows("#boxes .facts", "TLS off");
     system.block_on(b.leave(Duration::from_secs(1))).unwrap();
-    browser.until(&is(FORGED, "left"));
+    browser.lists("#boxes .left .name", &[FORGED]);
+
+    // A drained member is marked, but is not a problem.
     let c = system.block_on(node("c", Some(&a)));
-    browser.until(&is("c", "alive"));
+    browser.lists("#boxes .alive .name", &["a", "c"]);
+    browser.evaluate(
+        "fetch('/cluster/v1/drain', { method: 'POST', headers: { 'content-type': 'application/json' }, \
+         body: '{\"on\":true}' })",
+    );
+    browser.lists("#boxes .drained :is(.name, .status)", &["a", "drained · this node"]);
+    browser.shows("#head.well", "a drained");
+
     system.block_on(c.shutdown());
-    browser.until(&shows("verdict", "1 of 2 members is dead"));
-    browser.until(&shows("wrong", "c"));
+    browser.lists("#head.critical h1", &["c is dead"]);
+    browser.lists("#boxes .dead .name", &["c"]);
+    browser.shows("#wrong .detail", "Since ");
+    browser.shows("#place", "1 of 2 members alive · no majority");
+    browser.until("document.querySelector('#wrong .advice').innerText.length > 0");
     browser.evaluate("document.querySelector('#wrong button').click()");
-    browser.until(&shows("facts", &c.view().local().addr.to_string()));
+    browser.shows("#facts", &c.view().local().addr.to_string());
     browser.evaluate("document.getElementById('one').close()");
 
     // The node remembers events from before the page was opened.
     browser.reload();
-    browser.until(&shows("changes", "c joined"));
-    browser.until(&shows("changes", "b<img src=x"));
-    browser.evaluate("filter = document.getElementById('filter'), filter.value = 'ROLE=<b>web dead', filter.dispatchEvent(new Event('input'))");
-    browser.until("[...document.querySelectorAll('#boxes button')].map(box => box.innerText).join() === 'c'");
-    browser
-        .until("document.querySelectorAll('main b, main img').length === 0 && document.title.endsWith('a')");
-    browser.until("document.documentElement.scrollWidth <= innerWidth");
+    browser.shows("#changes", "c joined");
+    browser.shows("#changes", "b<img src=x");
+    browser.filter("ROLE=<b>web dead");
+    browser.lists("#boxes .name", &["c"]);
+    browser.until(HAS_NO_MARKUP);
+    browser.until(FITS_THE_SCREEN);
+
+    // Measured against the chart's scale, the bars show two joins, one leave and one death.
+    browser.lists("#key li", &["joined", "left", "died", "not recorded"]);
+    for (event, number) in [("joined", 2), ("left", 1), ("dead", 1)] {
+        let bars = format!("[...document.querySelectorAll('#hour .{event}')]");
+        let share = format!("{bars}.reduce((sum, bar) => sum + bar.offsetHeight, 0) / hour.clientHeight");
+        browser.until(&format!("Math.round({share} * scale.firstChild.innerText) === {number}"));
+    }
+
+    // On a wide screen, the history is beside the members, and together they span the screen.
+    browser.filter("");
+    browser.resize(1920, 1080);
+    let edge =
+        |selector, side| format!("document.querySelector('{selector}').getBoundingClientRect().{side}");
+    browser.until(&format!("{} > 1000", edge("#boxes button:last-child", "right")));
+    browser.until(&format!("{} < {}", edge("#boxes", "right"), edge("#chart", "left")));
+    browser.until(&format!("{} < 100 && {} > 1820", edge("#boxes", "left"), edge("#chart", "right")));
 
     // The page reports lost contact, and recovers when the node responds again.
     system.block_on(server.stop(false));
-    browser.until(&shows("verdict", "This page has lost contact with a"));
+    browser.shows("#verdict", "This page has lost contact with a");
     browser.until("document.querySelector('main.old') !== null");
-    let _ = serve(&a, &addr.to_string());
-    browser.until(&shows("verdict", "1 of 2 members is dead"));
+    let _ = serve(&a, &addr.to_string(), &mocks);
+    browser.lists("#head.critical h1", &["c is dead"]);
+    drop(browser);
+    system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
+}
+
+#[test]
+fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
+    let (system, mocks) = (actix::System::new(), Arc::new(Mutex::new(Mocks::default())));
+    let a = system.block_on(node("a", None));
+    let b = system.block_on(node(FORGED, Some(&a)));
+    let finding = |about: &str, severity: &str, summary: &str, culprits: &[&str]| {
+        let since = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(2 * 3600 + 300));
+        json!({
+            "at": "a", "about": about, "text": "fragment", "summary": summary, "culprits": culprits,
+            "reporters": ["a", FORGED], "reporter_count": 2, "since": since.to_string(),
+            "advice": "Run `<b>this</b>`.", "severity": severity,
+        })
+    };
+    let report = |findings: &[Value]| mocks.lock().unwrap().findings = Some(json!(findings));
+    let summary = format!("{FORGED} answers no UDP pings");
+    report(&[finding("reach", "warning", &summary, &[FORGED])]);
+    let (addr, _server) = serve(&a, "127.0.0.1:0", &mocks);
+    let Some(mut browser) = Browser::open(addr) else { return };
+
+    // The culprit is named and marked, although another member reports the problem.
+    browser.lists("#head.warning h1", &[&summary]);
+    browser.lists("#boxes .warning .name", &[FORGED]);
+    browser.shows("#boxes .warning", "alive, warning");
+    browser.lists("#wrong :is(.badge, strong, code)", &["Warning", &format!("{summary}."), "<b>this</b>"]);
+    browser.shows("#wrong .detail", &format!("(2 h 5 min). Reported by a and {FORGED}."));
+    browser.until("!/fragment|reach/.test(document.body.innerText)");
+    browser.until(HAS_NO_MARKUP);
+    browser.until(FITS_THE_SCREEN);
+
+    // A fault of the whole network marks its reporters. The page need not know the kind of a finding.
+    report(&[finding("new_kind", "critical", "The network fails", &[])]);
+    browser.lists("#head.critical h1", &["The network fails"]);
+    browser.lists("#boxes .critical .name", &["a", FORGED]);
+
+    report(&[finding("alone", "critical", "a is isolated", &["a"])]);
+    browser.lists("#boxes .status", &["isolated · this node", "unknown"]);
+
+    // During a simulated outage of a minute, a poll hangs. The page must not wait for that poll afterwards.
+    mocks.lock().unwrap().hangs_once = true;
+    let start = Instant::now();
+    while mocks.lock().unwrap().hangs_once {
+        assert!(start.elapsed() < TIMEOUT, "the page stopped polling");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    report(&[]);
+    browser.evaluate("realNow = Date.now, Date.now = () => realNow() + 60000");
+    browser.lists("#head.well h1", &["All is well: 2 members alive"]);
+
+    // In a large cluster, the boxes shrink to symbols, and the filter brings the details back.
+    let member = |number: usize| {
+        let state = if number < 400 { "alive" } else { "dead" };
+        json!({ "name": format!("n{number}"), "state": state, "seconds_in_state": 5, "tags": {} })
+    };
+    mocks.lock().unwrap().members = Some((0..1000).map(member).collect());
+    browser.reload();
+    browser.lists("#head.critical h1", &["n400, n401, n402 and 597 more are dead"]);
+    browser.lists("#tally li", &["400 healthy", "600 dead"]);
+    browser
+        .until("wrong.children.length === 1 && boxes.children.length === 1000 && boxes.offsetHeight < 1000");
+    let symbol = |child| format!("getComputedStyle(boxes.{child}, '::before').content");
+    browser.until(&format!("{} !== {}", symbol("firstChild"), symbol("lastChild")));
+    browser.until(FITS_THE_SCREEN);
+    browser.filter("n999");
+    browser.shows("#boxes", "n999\ndead");
     drop(browser);
     system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
 }

@@ -1,4 +1,4 @@
-//! The live page, health probes, metrics, node information and diagnosis.
+//! Health probes, metrics, node information and diagnosis.
 
 use std::time::Instant;
 
@@ -10,25 +10,6 @@ use super::{Answer, answer};
 use crate::access::Access;
 use crate::routes::control::DRAIN;
 use crate::state::AdminState;
-
-const PAGE: &str = concat!(
-    "<!doctype html>\n<html lang=\"en\">\n<style>\n",
-    include_str!("../page.css"),
-    "</style>\n",
-    include_str!("../page.html"),
-    "<script type=\"module\">\n",
-    include_str!("../page.js"),
-    "</script>\n"
-);
-
-/// Serves the live page. The page itself contains no cluster data, and prompts for the token if required.
-pub(super) async fn page() -> HttpResponse {
-    let policy = "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
-                  frame-ancestors 'none'; form-action 'none'; base-uri 'none'";
-    let mut response = HttpResponse::Ok();
-    response.content_type("text/html; charset=utf-8").insert_header(("content-security-policy", policy));
-    response.insert_header(("referrer-policy", "no-referrer")).body(PAGE)
-}
 
 /// The liveness probe, which succeeds while the node's actors are running.
 pub(super) async fn livez(admin: Data<AdminState>) -> HttpResponse {

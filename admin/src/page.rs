@@ -1,0 +1,30 @@
+//! The live page, which is served as one document so that it works under any path prefix.
+
+use actix_web::HttpResponse;
+
+/// The scripts form one JavaScript module and share its scope. `main.js` starts the page, so it comes last.
+const PAGE: &str = concat!(
+    "<!doctype html>\n<html lang=\"en\">\n<style>\n",
+    include_str!("page/style.css"),
+    "</style>\n",
+    include_str!("page/body.html"),
+    "<script type=\"module\">\n",
+    include_str!("page/elements.js"),
+    include_str!("page/format.js"),
+    include_str!("page/node.js"),
+    include_str!("page/problems.js"),
+    include_str!("page/members.js"),
+    include_str!("page/history.js"),
+    include_str!("page/main.js"),
+    "</script>\n"
+);
+
+const POLICY: &str = "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; \
+                      style-src 'unsafe-inline'; frame-ancestors 'none'; form-action 'none'; base-uri 'none'";
+
+/// Serves the live page. The page itself contains no cluster data, and prompts for the token if required.
+pub(crate) async fn serve() -> HttpResponse {
+    let mut response = HttpResponse::Ok();
+    response.content_type("text/html; charset=utf-8").insert_header(("content-security-policy", POLICY));
+    response.insert_header(("referrer-policy", "no-referrer")).body(PAGE)
+}
