@@ -71,6 +71,7 @@ impl Display for Evidence {
             Self::ForceLeave => "forced to leave by an operator",
             Self::Announced => "it announced that it is leaving",
             Self::Replaced => "replaced by a new instance with the same name",
+            Self::Probation => "on probation after repeated failures",
             Self::Unreachable { at, here, port } => {
                 write!(f, "peers try to reach it at {at}")?;
                 return match here {

@@ -23,6 +23,7 @@ pub(crate) use deref_to;
 pub(crate) mod held_packets;
 pub(crate) mod local;
 pub(crate) mod packets;
+mod probation;
 mod routes;
 pub(crate) mod shared;
 

@@ -350,10 +350,13 @@ impl Detector {
         };
         let ack = Ack { seq: ping.seq, payload: payload.clone(), digest: view.digest(now) };
         let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ack(ack)];
-        // A member that flap damping still lists as dead has already refuted its death, so it needs no
-        // notice.
         if !view.is_on_probation(requester.name()) {
             messages.extend(accusation(requester, view.local()));
+        } else if self.config.wire.has_version_4(requester.versions) {
+            // The member has already refuted its death. An older version would only repeat the refutation.
+            let from = view.local().id.shared_name();
+            let notice = Dead::by(from, &requester.id, requester.incarnation, Evidence::Probation);
+            messages.push(Message::Dead(notice));
         }
         Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::Yes, report: None })
     }

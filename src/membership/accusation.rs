@@ -53,6 +53,9 @@ pub enum Evidence {
         /// The number of peers that were asked to probe the member and also found its host unreachable.
         helpers: u8,
     },
+    /// The member is running, but flap damping still lists it as dead. Only the member itself receives this
+    /// evidence, as a notice that needs no refutation.
+    Probation,
 }
 
 impl Evidence {
@@ -68,6 +71,7 @@ impl Evidence {
             Self::ForceLeave => "force_leave",
             Self::Announced => "announced",
             Self::Replaced => "replaced",
+            Self::Probation => "probation",
             Self::Unreachable { .. } => "unreachable",
         }
     }

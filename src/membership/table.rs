@@ -49,7 +49,7 @@ mod unconfirmed;
 pub use carry_out::{Effects, MembershipAction};
 use change::RuleResult;
 pub use change::{Change, Decision, ForceLeaveError, UpdateDropReason};
-use flap_damping::FlapDamping;
+use flap_damping::{FlapDamping, Overdue};
 use name_conflicts::NameConflicts;
 use oldest::OldestMember;
 use suspicions::{Reminder, Suspicions};
@@ -158,6 +158,7 @@ impl Members {
     pub fn view(&self) -> View {
         View::new(self.rev, self.local.clone(), self.members.clone())
             .with_probations(self.flaps.probations().clone())
+            .with_flapping(self.flaps.reported().clone())
             .with_unreachable(self.suspicions.unreachable().clone())
             .with_oldest(self.oldest.get().cloned())
             .settled(self.config.compare_views.then_some(self.settled))
@@ -203,6 +204,13 @@ impl Members {
         }
         while let Some((name, death)) = self.unconfirmed_deaths.next(now) {
             if let Some(decision) = self.resolve_unconfirmed(&name, death, now, rng) {
+                return Some(decision);
+            }
+        }
+        self.version += u64::from(self.flaps.expire_reports(now));
+        while let Some(overdue) = self.flaps.overdue(now) {
+            self.version += u64::from(matches!(overdue, Overdue::Dead(_)));
+            if let Some(decision) = self.unrefuted_on_probation(overdue) {
                 return Some(decision);
             }
         }

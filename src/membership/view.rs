@@ -20,6 +20,8 @@ pub struct View {
     members: MemberMap,
     /// The members that flap damping has put on probation, each with the time at which its probation ends.
     probations: Arc<BTreeMap<Name, Instant>>,
+    /// The flapping members that are not on probation, each with the time at which its report ends.
+    flapping: Arc<BTreeMap<Name, Instant>>,
     /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
     oldest: Option<Arc<Member>>,
@@ -31,8 +33,8 @@ pub struct View {
 impl View {
     /// Creates a view that includes all events up to revision `rev`.
     pub fn new(rev: u64, local: Arc<Member>, members: MemberMap) -> Self {
-        let (probations, unreachable) = Default::default();
-        Self { rev, local, members, probations, unreachable, oldest: None, settled: None }
+        let (probations, flapping, unreachable) = Default::default();
+        Self { rev, local, members, probations, flapping, unreachable, oldest: None, settled: None }
     }
 
     /// Sets the earliest time at which [`View::digest`] returns a digest. `None` disables the digest.
@@ -46,6 +48,11 @@ impl View {
     #[must_use]
     pub fn with_probations(self, probations: Arc<BTreeMap<Name, Instant>>) -> Self {
         Self { probations, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_flapping(self, flapping: Arc<BTreeMap<Name, Instant>>) -> Self {
+        Self { flapping, ..self }
     }
 
     /// Sets the unreachable members.
@@ -148,6 +155,21 @@ impl View {
     /// Iterates over the names of the members that flap damping has put on probation.
     pub fn on_probation(&self) -> impl ExactSizeIterator<Item = &Name> {
         self.probations.keys()
+    }
+
+    /// Iterates over the names of the members that are running again after repeated failures.
+    ///
+    /// These are the members [on probation](Self::is_on_probation), and for 50 s after their return the
+    /// flapping members that count as alive: a process in a crash loop, or a member of a cluster that is too
+    /// small for probation.
+    #[doc(alias = "crash loop")]
+    pub fn flapping(&self) -> impl Iterator<Item = &Name> {
+        self.probations.keys().chain(self.flapping.keys())
+    }
+
+    /// Returns `true` if the named member is [flapping](Self::flapping).
+    pub fn is_flapping(&self, name: &str) -> bool {
+        self.is_on_probation(name) || self.flapping.contains_key(name)
     }
 
     /// Returns `true` if the named member's host is unreachable. Requests should then go to other members.

@@ -97,6 +97,7 @@ fn golden_bytes_of_each_evidence() {
         (Evidence::ForceLeave, "04_000000"),
         (Evidence::Announced, "05_000000"),
         (Evidence::Replaced, "06_000000"),
+        (Evidence::Probation, "07_000000"),
     ];
     for (evidence, expected) in all {
         let message = Message::Suspect(Suspect { id: id("b"), incarnation: 3, from: "a".into(), evidence });

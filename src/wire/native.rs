@@ -133,6 +133,7 @@ impl From<Evidence> for WireEvidence {
             Evidence::ForceLeave => 4,
             Evidence::Announced => 5,
             Evidence::Replaced => 6,
+            Evidence::Probation => 7,
         };
         let details = match evidence {
             Evidence::NoAnswer { direct, helpers, nacks, healthy } => {
@@ -158,6 +159,7 @@ impl From<WireEvidence> for Evidence {
             4 => Self::ForceLeave,
             5 => Self::Announced,
             6 => Self::Replaced,
+            7 => Self::Probation,
             _ => Self::Hearsay,
         }
     }

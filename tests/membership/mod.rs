@@ -7,6 +7,7 @@ use tokio::time::timeout;
 
 mod clock_steps;
 mod events_and_views;
+mod flapping;
 mod intervals;
 mod leave;
 mod ping;

@@ -450,6 +450,15 @@ impl Cluster {
         self.node().refused.list()
     }
 
+    /// Returns the name of a peer that has put this node [on probation](View::is_on_probation), or `None` if
+    /// no peer has reported that within the last five probe intervals.
+    ///
+    /// Such a peer treats this node as dead, and refuses its messages. Versions up to 0.1.2 send no reports.
+    #[doc(alias = "flapping")]
+    pub fn on_probation_at(&self) -> Option<String> {
+        self.node().on_probation_at().map(|name| name.to_string())
+    }
+
     /// Returns the problems that suggest a proxy which rewrites source addresses. Used by `doctor`.
     #[doc(hidden)]
     pub fn source_problems(&self) -> SourceProblems {

@@ -60,7 +60,7 @@ impl HandleNode {
         note("joined", local, joined);
         note("cut_off", local, cut_off);
 
-        view.on_probation().take(MAX_REPORTED_NAMES).for_each(|name| note("flapping", name, true));
+        view.flapping().take(MAX_REPORTED_NAMES).for_each(|name| note("flapping", name, true));
         if view.count(MemberState::Dead) > 0 {
             let is_dead = |state, name: &str| state == MemberState::Dead && !view.is_on_probation(name);
             let mut dead: Vec<_> = view.all().filter(|member| is_dead(member.state, member.name())).collect();

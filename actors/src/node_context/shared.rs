@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
 use memberlist_protocol::membership::accusation::AccusationHistory;
-use memberlist_protocol::membership::{Evidence, Member, NodeId};
+use memberlist_protocol::membership::{Evidence, Member, Name, NodeId};
 use memberlist_protocol::wire::shared_state;
 
 use crate::actor_messages::{Addressed, Mailboxes, ToTransport};
@@ -36,6 +37,8 @@ pub(crate) struct NodeShared {
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
     /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
+    /// The peer that most recently reported that this node is on probation, and the time of that report.
+    pub(super) probation: Mutex<Option<(Name, Instant)>>,
     /// The application-defined payload that this node includes when it acknowledges a ping.
     ping_payload: Mutex<Bytes>,
     pub(crate) max_broadcast: AtomicUsize,
@@ -63,6 +66,7 @@ impl NodeShared {
             credentials,
             unmet: Mutex::default(),
             history: Mutex::default(),
+            probation: Mutex::default(),
             ping_payload: Mutex::default(),
             max_broadcast: 0.into(),
             all_have_version_4: Mutex::default(),

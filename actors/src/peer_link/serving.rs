@@ -3,7 +3,7 @@
 
 use super::inbound::{AnswerBox, Inbound, InboundConnection, to_relative_deadline};
 use crate::handlers::Payload;
-use crate::metrics::up;
+use crate::metrics::{DropReason, up};
 use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
 use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
@@ -80,7 +80,12 @@ pub(crate) async fn serve(
     let (opened, place, _) = match admitted {
         Ok(admitted) => admitted,
         Err(refusal) => {
-            refused(node, &refusal, &hello.from, from, None);
+            if refusal == Refusal::Stranger && is_on_probation(node, &hello) {
+                // The member is reported as flapping, and nothing is wrong with its settings.
+                node.counters.drop(DropReason::refused(&refusal));
+            } else {
+                refused(node, &refusal, &hello.from, from, None);
+            }
             node.link_event(&LinkEvent::Refused { peer: hello.from, remote: from, why: refusal });
             return Ok(());
         }
@@ -109,6 +114,11 @@ pub(crate) async fn serve(
         () = inbound.replaced(&place) => Err(StreamError::Unserved),
         served = served => served,
     }
+}
+
+fn is_on_probation(node: &LinkNode, hello: &Hello) -> bool {
+    let (view, name) = (node.view.borrow(), hello.from.name());
+    view.is_on_probation(name) && view.get(name).is_some_and(|member| member.id == hello.from)
 }
 
 /// Decides whether to accept an incoming link connection. If it is accepted, returns the connection's state

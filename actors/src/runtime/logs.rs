@@ -80,6 +80,7 @@ log_lines! {
     NotDecrypted INFO "packets that could not be decrypted shortly after startup"
     Suspected INFO "suspicions of this node (refuted)"
     DeclaredDead WARN "reports that this node is dead (refuted)"
+    OnProbation WARN "reports that this node is on probation"
     Silent WARN "long periods without contact with any peer"
     Conflict WARN "node name conflicts"
     Refused WARN "refused joins and push/pulls"

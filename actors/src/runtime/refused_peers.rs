@@ -67,20 +67,24 @@ struct Entry {
 pub(crate) struct RefusedPeers(Mutex<Vec<Entry>>);
 
 impl RefusedPeers {
-    /// Records that this node rejected a packet or stream from a peer. `why` describes the reason.
+    /// Records that this node rejected a packet or stream from a peer. `why` describes the reason. A named
+    /// node has one entry per host, and its port is 0 if unknown.
     pub(crate) fn note(&self, who: &Subject, why: impl FnOnce() -> String) {
         let (host, port, name) = match who {
             Subject::At(addr) => (addr.ip(), Some(addr.port()), None),
             Subject::Host(ip) => (*ip, None, None),
-            Subject::Node(name, addr) => (addr.ip(), Some(addr.port()), Some(&**name)),
+            Subject::Node(name, addr) => {
+                (addr.ip(), Some(addr.port()).filter(|port| *port != 0), Some(&**name))
+            }
             Subject::Source(_) | Subject::Messages(..) | Subject::Kind(_) | Subject::Map(..) => return,
         };
         let now = now();
         let mut known = lock(&self.0);
-        if let Some(entry) = known.iter_mut().find(|entry| entry.who == *who) {
+        if let Some(entry) = known.iter_mut().find(|entry| entry.who.is(who)) {
             if now.saturating_duration_since(entry.reason_updated_at) >= REASON_UPDATE_INTERVAL {
                 (entry.peer.why, entry.reason_updated_at) = (why(), now);
             }
+            entry.peer.port = port.or(entry.peer.port);
             entry.peer.times += 1;
             entry.peer.last = now;
             return;
@@ -122,6 +126,19 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+
+    #[test]
+    fn refusals_of_one_node_share_an_entry_whatever_their_port() {
+        let peers = RefusedPeers::default();
+        for (name, port) in [("n4", 0), ("n4", 0), ("n5", 0), ("n5", 7946), ("n5", 0)] {
+            peers.note(&Subject::Node(name.into(), ([10, 0, 0, 9], port).into()), || "unknown".to_owned());
+        }
+        let listed: Vec<_> = peers.list().iter().map(ToString::to_string).collect();
+        assert_eq!(
+            listed,
+            ["n5 at 10.0.0.9:7946, refused 3 times: unknown", "n4 at 10.0.0.9, refused 2 times: unknown"]
+        );
+    }
 
     #[test]
     fn refused_peers_keep_the_most_frequent_ones_in_a_flood() {

@@ -100,7 +100,8 @@ pub(crate) fn refused_stream(core: &Core, from: IpAddr, bound: IpAddr) {
     }
 }
 
-/// Counts and logs a peer that this node refuses. `addr` is the peer's advertised address, if known.
+/// Counts and logs a peer that this node refuses. In a push/pull, the peer sends its `versions`, and `addr` is
+/// its advertised address if known. For a link, `addr` is the source of the stream.
 pub(crate) fn refused(
     core: &Core,
     refusal: &Refusal,
@@ -109,13 +110,15 @@ pub(crate) fn refused(
     versions: Option<Versions>,
 ) {
     core.counters.drop(DropReason::refused(refusal));
+    let port = if versions.is_some() { addr.port() } else { 0 };
+    let listed = Subject::node(peer, SocketAddr::new(addr.ip(), port));
     let differ = versions.filter(|_| *refusal == Refusal::Version);
     let versions = differ.map(|theirs| self::versions(theirs, core.view.borrow().local().versions));
     let holder = core.view.borrow().get(peer.name()).map(|member| member.addr);
     let holder = holder.filter(|_| *refusal == Refusal::NameTaken);
     let (who, peer, why) = (Subject::node(peer, addr), logs::node(peer), logs::text(refusal));
     core.refused
-        .note(&who, || versions.as_ref().map_or(why.to_string(), |versions| format!("{why}: {versions}")));
+        .note(&listed, || versions.as_ref().map_or(why.to_string(), |versions| format!("{why}: {versions}")));
     log!(
             core,
         LogLine::Refused.of(who),

@@ -290,6 +290,7 @@ impl Transport {
                 self.queue_accusation(m.incarnation, ToState::Suspect(Box::new(m)));
             }
             Message::Suspect(m) => node.push_update(ToState::Suspect(Box::new(m))),
+            Message::Dead(m) if m.evidence == Evidence::Probation => node.note_probation(&m),
             Message::Dead(m) if self.is_about_self(&m.id) => {
                 self.queue_accusation(m.incarnation, ToState::Dead(Box::new(m)))
             }

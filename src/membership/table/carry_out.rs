@@ -273,7 +273,9 @@ impl Members {
         }
         self.repeat_missed_leaves(&member, follow_ups);
         self.flaps.settle(&member);
-        self.members.put(member.clone());
+        if let Some(old) = self.members.put(member.clone()).filter(|_| member.id != self.local.id) {
+            self.flaps.report(&old, &member, self.members.present(), now);
+        }
         self.oldest.changed(&name, Some(&member), &self.members);
         self.version += 1;
     }

@@ -14,7 +14,11 @@
 //!
 //! A member on probation is probed normally and its alive messages are broadcast, but it stays dead until the
 //! probation ends. If many members flap at the same time, the network is assumed to be at fault, and none of
-//! them is put on probation.
+//! them is put on probation. A member that does not refute a suspicion during its probation is simply dead
+//! again.
+//!
+//! Two kinds of flapping members are readmitted immediately, and only reported: a member of a cluster that is
+//! too small for probation, and a process in a crash loop, whose restart may have fixed the problem.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,6 +56,15 @@ const OUTLIER_FACTOR: usize = 4;
 /// small the cluster is.
 const RELAPSE_DIVISOR: usize = 10;
 
+/// Number of restarts without a leave that count as a crash loop, within `RELAPSE_PERIODS` probation periods.
+const CRASH_LOOP_RESTARTS: usize = 3;
+
+/// How long a flapping member that was readmitted without probation is reported after its return.
+const REPORT_PERIOD: Duration = Duration::from_secs(50);
+
+/// Number of times that a member on probation is reminded of a suspicion before it counts as dead again.
+const REMINDERS: u32 = 3;
+
 #[derive(Clone, Debug, Default)]
 struct FlapRecord {
     run: u64,
@@ -59,6 +72,10 @@ struct FlapRecord {
     relapsed: bool,
     refuted: SmallVec<[Instant; 4]>,
     probation: Option<Probation>,
+    /// Whether the member has completed a probation, and is about to be readmitted.
+    has_served: bool,
+    /// The latest times at which a new instance replaced one that had not left.
+    restarts: SmallVec<[Instant; CRASH_LOOP_RESTARTS]>,
 }
 
 /// The quarantine (probation) state of a flapping member. The member was declared dead, and has since
@@ -69,14 +86,31 @@ struct Probation {
     /// The time from which the probation period is measured. This is the start of the probation, or the time
     /// at which the member was last suspected.
     since: Instant,
+    unrefuted: Option<Unrefuted>,
+}
+
+/// A suspicion that a member on probation has not refuted yet.
+#[derive(Clone, Copy, Debug)]
+struct Unrefuted {
+    /// The time of the next reminder, or of the verdict if no reminders are left.
+    due: Instant,
+    interval: Duration,
+    reminders: u32,
+}
+
+/// The next step for a member on probation that has not refuted a suspicion of the given alive message.
+pub(super) enum Overdue {
+    Remind(Alive),
+    Dead(Alive),
 }
 
 #[derive(Debug)]
 pub(super) enum ProbationChange {
     /// The member sent an alive message.
     Alive(Box<Alive>),
-    /// The member was suspected, which restarts its probation period.
-    Accused(Name),
+    /// The member was suspected, which restarts its probation period. The member must refute the suspicion
+    /// within the given time.
+    Accused(Name, Duration),
 }
 
 /// Tracks flapping members.
@@ -88,6 +122,8 @@ pub(super) struct FlapDamping {
     known: BTreeMap<Name, FlapRecord>,
     /// The time at which each member's probation ends, by member name.
     probations: Arc<BTreeMap<Name, Instant>>,
+    /// The flapping members that were readmitted without probation, each with the end of its report.
+    reported: Arc<BTreeMap<Name, Instant>>,
 }
 
 impl FlapDamping {
@@ -104,6 +140,10 @@ impl FlapDamping {
         &self.probations
     }
 
+    pub(super) fn reported(&self) -> &Arc<BTreeMap<Name, Instant>> {
+        &self.reported
+    }
+
     fn of(&self, id: &NodeId) -> Option<&FlapRecord> {
         self.known.get(id.name()).filter(|flap| flap.run == id.run())
     }
@@ -115,7 +155,7 @@ impl FlapDamping {
         let new = || FlapRecord { run: id.run(), ..FlapRecord::default() };
         let flap = self.known.entry(id.shared_name().clone()).or_insert_with(new);
         if flap.run != id.run() {
-            *flap = new();
+            *flap = FlapRecord { restarts: std::mem::take(&mut flap.restarts), ..new() };
         }
         if flap.died.is_some_and(|at| now.saturating_duration_since(at) > self.probation * RELAPSE_PERIODS) {
             (flap.died, flap.relapsed) = (None, false);
@@ -124,7 +164,7 @@ impl FlapDamping {
     }
 
     fn make_room(&mut self) {
-        let last = |flap: &FlapRecord| flap.died.max(flap.refuted.last().copied());
+        let last = |flap: &FlapRecord| flap.died.max(flap.refuted.last().max(flap.restarts.last()).copied());
         let free = self.known.iter().filter(|(_, flap)| flap.probation.is_none());
         let mut free: Vec<_> = free.map(|(name, flap)| (last(flap), name.clone())).collect();
         free.sort_unstable();
@@ -212,14 +252,22 @@ impl FlapDamping {
                 let flap = self.entry(&id, now);
                 // A further alive message means that other nodes suspected the member or declared it dead.
                 let since = flap.probation.as_ref().map_or(now, |probation| probation.since);
-                flap.probation = Some(Probation { alive, since });
+                flap.probation = Some(Probation { alive, since, unrefuted: None });
                 let before = Arc::make_mut(&mut self.probations).insert(name.clone(), since + self.probation);
                 before.is_none().then_some(name)
             }
-            ProbationChange::Accused(name) => {
+            ProbationChange::Accused(name, timeout) => {
                 let flap = self.known.get_mut(&name);
                 if let Some(probation) = flap.and_then(|flap| flap.probation.as_mut()) {
                     probation.since = now;
+                    let interval = timeout.min(self.probation) / (REMINDERS + 1);
+                    let is_sooner = |old: Unrefuted| {
+                        now + interval * (REMINDERS + 1) < old.due + old.interval * old.reminders
+                    };
+                    if probation.unrefuted.is_none_or(is_sooner) {
+                        let due = now + interval;
+                        probation.unrefuted = Some(Unrefuted { due, interval, reminders: REMINDERS });
+                    }
                     Arc::make_mut(&mut self.probations).insert(name, now + self.probation);
                 }
                 None
@@ -244,6 +292,49 @@ impl FlapDamping {
         }
     }
 
+    /// Starts or ends the report that a member is flapping, after its record has changed from `old` to `new`.
+    /// `present` is the number of alive and suspect members.
+    pub(super) fn report(&mut self, old: &Member, new: &Member, present: usize, now: Instant) {
+        let name = new.id.shared_name();
+        if new.state.is_gone() {
+            if self.reported.contains_key(name) {
+                Arc::make_mut(&mut self.reported).remove(name);
+            }
+            return;
+        }
+        if self.probation.is_zero() || old.state == MemberState::Left {
+            return;
+        }
+        let is_flapping = if old.id != new.id {
+            let window = self.probation * RELAPSE_PERIODS;
+            let restarts = &mut self.entry(&new.id, now).restarts;
+            restarts.retain(|at| now.saturating_duration_since(*at) <= window);
+            if restarts.len() == CRASH_LOOP_RESTARTS {
+                restarts.remove(0);
+            }
+            restarts.push(now);
+            restarts.len() == CRASH_LOOP_RESTARTS
+        } else if old.state == MemberState::Dead {
+            let has_served =
+                self.known.get_mut(name).is_some_and(|flap| std::mem::take(&mut flap.has_served));
+            !has_served && self.is_relapse(&new.id, present, now)
+        } else {
+            false
+        };
+        if is_flapping && (self.reported.len() < MAX_RECORDS || self.reported.contains_key(name)) {
+            Arc::make_mut(&mut self.reported).insert(name.clone(), now + REPORT_PERIOD);
+        }
+    }
+
+    /// Ends the reports whose time is up. Returns `true` if there were any.
+    pub(super) fn expire_reports(&mut self, now: Instant) -> bool {
+        let has_expired = self.reported.values().any(|end| *end <= now);
+        if has_expired {
+            Arc::make_mut(&mut self.reported).retain(|_, end| *end > now);
+        }
+        has_expired
+    }
+
     /// Ends the probation of the member `name`, and returns the alive message that was held back during the
     /// probation.
     pub(super) fn forget(&mut self, name: &str) -> Option<Alive> {
@@ -251,16 +342,42 @@ impl FlapDamping {
         Some(*self.known.get_mut(name)?.probation.take()?.alive)
     }
 
-    /// Returns the time at which the next probation ends.
+    fn unrefuted(&self, name: &str) -> Option<Unrefuted> {
+        self.known.get(name)?.probation.as_ref()?.unrefuted
+    }
+
+    /// Returns the time of the next reminder or verdict, or at which a probation or a report ends.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.probations.values().min().copied()
+        let probations =
+            self.probations.iter().map(|(name, end)| self.unrefuted(name).map_or(*end, |open| open.due));
+        probations.chain(self.reported.values().copied()).min()
+    }
+
+    /// Returns the next step for one member on probation whose refutation is overdue.
+    pub(super) fn overdue(&mut self, now: Instant) -> Option<Overdue> {
+        let is_overdue = |name: &&Name| self.unrefuted(name).is_some_and(|open| open.due <= now);
+        let name = self.probations.keys().find(is_overdue)?.clone();
+        let probation = self.known.get_mut(&name)?.probation.as_mut()?;
+        let open = probation.unrefuted.as_mut()?;
+        if open.reminders > 0 {
+            // The interval counts from now, so that a stall of this node leaves time for the refutation.
+            (open.due, open.reminders) = (now + open.interval, open.reminders - 1);
+            return Some(Overdue::Remind(Alive::clone(&probation.alive)));
+        }
+        let alive = self.forget(&name)?;
+        self.died(&alive.id, true, now);
+        Some(Overdue::Dead(alive))
     }
 
     /// Ends one probation whose time is up, and returns the alive message that was held back during that
     /// probation.
     pub(super) fn next(&mut self, now: Instant) -> Option<Alive> {
-        let (name, _) = self.probations.iter().find(|(_, end)| **end <= now)?;
-        self.forget(&name.clone())
+        let is_over = |(name, end): &(&Name, &Instant)| **end <= now && self.unrefuted(name).is_none();
+        let name = self.probations.iter().find(is_over)?.0.clone();
+        if let Some(flap) = self.known.get_mut(&name) {
+            flap.has_served = true;
+        }
+        self.forget(&name)
     }
 }
 

@@ -10,9 +10,9 @@ use super::Members;
 use super::change::{Change, Decision, RuleResult, SuspicionChange, UpdateDropReason};
 use super::suspicions::RunningSuspicion;
 use crate::membership::suspicion::{Bounds, Confirmation, Suspicion};
-use crate::membership::table::flap_damping;
+use crate::membership::table::flap_damping::{self, Overdue};
 use crate::membership::{Accusation, Evidence, Exit, Member, MemberState, NodeId};
-use crate::wire::message::{Dead, Message, Suspect};
+use crate::wire::message::{Alive, Dead, Message, Suspect};
 
 impl Members {
     /// Decides how to handle a suspect message from a peer or from the local failure detector.
@@ -171,11 +171,30 @@ impl Members {
         }
         let name = last.id.shared_name();
         let gossiped = self.flaps.is_gossiped(&m.id, now);
+        let bounds = Bounds::new(&self.config, self.members.present());
+        let timeout = if m.evidence == Evidence::Refused { bounds.min } else { bounds.max };
         Some(Ok(Decision {
             broadcast: gossiped.then(|| (name.clone(), Message::Suspect(m.clone()))),
-            flap: Some(flap_damping::ProbationChange::Accused(name.clone())),
+            flap: Some(flap_damping::ProbationChange::Accused(name.clone(), timeout)),
             ..Decision::default()
         }))
+    }
+
+    /// Reminds a member on probation of a suspicion, or records that the member is dead again.
+    pub(super) fn unrefuted_on_probation(&self, overdue: Overdue) -> Option<Decision> {
+        match overdue {
+            Overdue::Remind(Alive { id, incarnation, addr, .. }) => {
+                let (run, from) = (id.run(), self.local.id.shared_name().clone());
+                let suspect = Suspect { id, incarnation, from, evidence: Evidence::Hearsay };
+                let send = (!self.leaving).then_some((addr, run, Message::Suspect(suspect)));
+                Some(Decision { send, ..Decision::default() })
+            }
+            // With the higher incarnation, a late copy of the alive message cannot start another probation.
+            Overdue::Dead(alive) => {
+                let record = self.accused_record(&alive.id, alive.incarnation).ok()?;
+                self.raise_incarnation(record, alive.incarnation).ok()
+            }
+        }
     }
 
     /// Returns `true` if a suspicion with this evidence should be broadcast.

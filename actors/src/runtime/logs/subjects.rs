@@ -62,7 +62,7 @@ impl Subject {
 
     /// Returns whether both values refer to the same subject. A node's port is ignored, because it may be the
     /// ephemeral port of a stream.
-    fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Node(name, addr), Self::Node(other, there)) => name == other && addr.ip() == there.ip(),
             _ => self == other,

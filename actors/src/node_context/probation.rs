@@ -1,0 +1,38 @@
+//! Tracks whether peers have put this node on probation. A peer reports that with each ack, so the state ends
+//! when the reports stop.
+
+use memberlist_protocol::membership::Name;
+use memberlist_protocol::wire::message::Dead;
+
+use super::NodeShared;
+use crate::runtime::{LogLine, log, logs, now};
+use crate::supervisor::lock;
+
+/// Number of probe intervals for which a peer's report stays valid.
+const VALID_INTERVALS: u32 = 5;
+
+impl NodeShared {
+    /// Records a peer's notice that this node is on probation.
+    pub(crate) fn note_probation(&self, notice: &Dead) {
+        if notice.id != self.view.borrow().local().id {
+            return;
+        }
+        if self.on_probation_at().is_none() {
+            log!(
+                self,
+                LogLine::OnProbation,
+                warn[Reconnected],
+                by = %logs::name(&notice.from),
+                period = ?self.config.flap_probation,
+                "this node is flapping; peers treat it as dead until it has been stable for a probation period"
+            );
+        }
+        *lock(&self.probation) = Some((notice.from.clone(), now()));
+    }
+
+    /// Returns a peer that currently has this node on probation.
+    pub(crate) fn on_probation_at(&self) -> Option<Name> {
+        let (by, at) = lock(&self.probation).clone()?;
+        (now().saturating_duration_since(at) < self.config.suspicion_base() * VALID_INTERVALS).then_some(by)
+    }
+}
