@@ -3,6 +3,7 @@
 
 pub(crate) mod advertise;
 pub(crate) mod attempts;
+mod dead_members;
 pub mod discover;
 pub(crate) mod join;
 pub(crate) mod lookup;

@@ -18,6 +18,8 @@
 //! A member becomes `Left` through its own leave message or an operator's command. A dead or left member
 //! becomes `Alive` again with a higher incarnation or as a new instance.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -42,6 +44,7 @@ mod full_state;
 mod local_node;
 mod name_conflicts;
 mod oldest;
+mod restored;
 mod suspect;
 mod suspicions;
 mod unconfirmed;
@@ -79,6 +82,8 @@ pub struct Members {
     /// Timers that remove dead and left members from the table once their retention time has passed.
     reaping: TimerQueue<Name>,
     tombstones: Tombstones,
+    /// The addresses of the dead members that this node knows only from before its restart.
+    restored: Arc<BTreeMap<Name, SocketAddr>>,
     unconfirmed_deaths: UnconfirmedDeaths,
     flaps: FlapDamping,
     conflict_reports: KeyedRateLimit<Name>,
@@ -116,6 +121,7 @@ impl Members {
             oldest: OldestMember::of(&members),
             members,
             reaping: TimerQueue::default(),
+            restored: Arc::default(),
             unconfirmed_deaths: UnconfirmedDeaths::default(),
             conflict_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
             answers,
@@ -159,6 +165,7 @@ impl Members {
         View::new(self.rev, self.local.clone(), self.members.clone())
             .with_probations(self.flaps.probations().clone())
             .with_flapping(self.flaps.reported().clone())
+            .with_restored(self.restored.clone())
             .with_unreachable(self.suspicions.unreachable().clone())
             .with_oldest(self.oldest.get().cloned())
             .settled(self.config.compare_views.then_some(self.settled))

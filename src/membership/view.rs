@@ -1,6 +1,7 @@
 //! Immutable snapshots of cluster membership.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -22,6 +23,7 @@ pub struct View {
     probations: Arc<BTreeMap<Name, Instant>>,
     /// The flapping members that are not on probation, each with the time at which its report ends.
     flapping: Arc<BTreeMap<Name, Instant>>,
+    restored: Arc<BTreeMap<Name, SocketAddr>>,
     /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
     oldest: Option<Arc<Member>>,
@@ -33,8 +35,8 @@ pub struct View {
 impl View {
     /// Creates a view that includes all events up to revision `rev`.
     pub fn new(rev: u64, local: Arc<Member>, members: MemberMap) -> Self {
-        let (probations, flapping, unreachable) = Default::default();
-        Self { rev, local, members, probations, flapping, unreachable, oldest: None, settled: None }
+        let (probations, flapping, restored, unreachable) = Default::default();
+        Self { rev, local, members, probations, flapping, restored, unreachable, oldest: None, settled: None }
     }
 
     /// Sets the earliest time at which [`View::digest`] returns a digest. `None` disables the digest.
@@ -53,6 +55,22 @@ impl View {
     #[must_use]
     pub(crate) fn with_flapping(self, flapping: Arc<BTreeMap<Name, Instant>>) -> Self {
         Self { flapping, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_restored(self, restored: Arc<BTreeMap<Name, SocketAddr>>) -> Self {
+        Self { restored, ..self }
+    }
+
+    /// Returns the dead members that the node knows only from before its restart, with their addresses.
+    pub(crate) fn restored(&self) -> &BTreeMap<Name, SocketAddr> {
+        &self.restored
+    }
+
+    /// Returns `true` if the node has learned of a peer since it started, whatever that peer's state is now.
+    #[doc(hidden)]
+    pub fn has_met_peers(&self) -> bool {
+        self.members.len() > 1 + self.restored.len()
     }
 
     /// Sets the unreachable members.

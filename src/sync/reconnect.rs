@@ -171,8 +171,9 @@ impl Reconnect {
         if view.local().state.is_gone() {
             return None;
         }
-        // Members on probation are reachable, so they do not count as missing.
-        let dead = view.count(MemberState::Dead) - view.on_probation().len();
+        // Members on probation are reachable, so they do not count as missing. Neither do restored
+        // members, because a node that has left must not rejoin through them after a restart.
+        let dead = view.count(MemberState::Dead) - view.on_probation().len() - view.restored().len();
         let seeds = seeds().missing(view, &mut self.at_seeds);
         let missing = dead + seeds.len();
         let present = view.alive_count().max(1);
@@ -207,8 +208,11 @@ impl Reconnect {
     /// Attempts alternate between two lists: the members that died recently, and all dead members in shuffled
     /// order. Every dead member is therefore tried eventually, even if new deaths keep occurring.
     fn next_dead(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
-        let is_missing =
-            |member: &&Arc<Member>| member.state == MemberState::Dead && !view.is_on_probation(member.name());
+        let is_missing = |member: &&Arc<Member>| {
+            member.state == MemberState::Dead
+                && !view.is_on_probation(member.name())
+                && !view.restored().contains_key(member.name())
+        };
         let dead = |name: &Name| view.get(name).filter(is_missing);
         while self.attempts.is_multiple_of(2) && !self.latest.is_empty() {
             let name = self.latest.swap_remove(rng.random_range(0..self.latest.len()));

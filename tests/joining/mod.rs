@@ -6,6 +6,7 @@ mod address_reuse;
 mod admission;
 mod advertised_address;
 mod cluster_isolation;
+mod dead_members;
 mod join;
 mod join_state;
 mod resolver;

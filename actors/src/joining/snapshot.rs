@@ -1,15 +1,17 @@
 //! The rejoin file, which survives a restart. It holds a snapshot of a node's incarnation, labels and known
 //! members.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use memberlist_protocol::config::Config;
-use memberlist_protocol::membership::{Name, View};
+use memberlist_protocol::membership::table::Members;
+use memberlist_protocol::membership::{Name, NodeId, View};
 use memberlist_protocol::snapshot::{LabelChange, Peer, Snapshot, SnapshotError};
 use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
@@ -17,6 +19,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{sleep, timeout};
 
 use crate::joining::attempts::JoinRequester;
+use crate::joining::dead_members::{self, DeadFile};
 use crate::joining::{JoiningNode, discover};
 use crate::metrics::up;
 use crate::node_context::NodeLocal;
@@ -52,10 +55,11 @@ pub(crate) struct RestoredSnapshot {
     store: RunningStore,
     last: Option<SnapshotRecord>,
     file: FileOwner,
+    dead: Option<DeadFile>,
 }
 
 /// Identifies whether the rejoin file belongs to this node or to another node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum FileOwner {
     /// The file belongs to this node, which may overwrite it.
     This,
@@ -63,7 +67,11 @@ enum FileOwner {
     /// may have been this node, before an operator corrected its label. This node overwrites the file only
     /// after it has joined a peer under the configured label.
     OtherLabel,
-    /// The rejoin file belongs to a different node.
+    /// The rejoin file was written by this instance of a node with another name, usually this node before it
+    /// was renamed. This node overwrites the file after it has joined a peer, unless that instance still runs
+    /// on this host.
+    OtherName(NodeId),
+    /// The file is not a rejoin file.
     Other,
 }
 
@@ -71,8 +79,25 @@ impl FileOwner {
     fn of(found: &Result<Option<FoundSnapshot>, SnapshotProblem>) -> Self {
         match found {
             Err(SnapshotProblem::Record(SnapshotError::Label { .. })) => Self::OtherLabel,
+            Err(SnapshotProblem::Renamed(writer, _)) => Self::OtherName(writer.clone()),
             Err(SnapshotProblem::Record(error)) if !error.may_be_replaced() => Self::Other,
             _ => Self::This,
+        }
+    }
+
+    /// Returns whether this node may overwrite the file.
+    fn yields(&self, view: &View) -> bool {
+        match self {
+            Self::This => true,
+            Self::OtherLabel => view.alive_count() > 1,
+            Self::OtherName(writer) => {
+                let host = view.local().addr.ip();
+                let is_shared = view.get(writer.name()).is_some_and(|member| {
+                    member.id == *writer && member.state.is_present() && member.addr.ip() == host
+                });
+                view.alive_count() > 1 && !is_shared
+            }
+            Self::Other => false,
         }
     }
 }
@@ -84,24 +109,28 @@ type SnapshotRecord = (Snapshot, Option<LabelChange>);
 enum SnapshotProblem {
     Store(ThreadError),
     Record(SnapshotError),
+    Renamed(NodeId, SnapshotError),
 }
 
 /// Reads the snapshot that this node saved in the rejoin file before it restarted. If the snapshot is
 /// unusable, logs the problem and returns the initial state of a new node.
 pub(crate) async fn read(
     store: RunningStore,
+    dead_store: Option<RunningStore>,
     name: &str,
     labels: &Labels,
     config: &Config,
 ) -> RestoredSnapshot {
     let wall = store.wall();
-    let found = load(&store, name, labels).await;
+    let dead = async { Some(DeadFile::read(dead_store?, name, READ_TIMEOUT).await) };
+    let (found, dead) = tokio::join!(load(&store, name, labels), dead);
     let mut restored = RestoredSnapshot {
         incarnation: 1,
         run: None,
         labels: labels.clone(),
         peers: Vec::new(),
-        failed: found.is_err(),
+        failed: !matches!(found, Ok(_) | Err(SnapshotProblem::Renamed(..))),
+        dead,
         last: None,
         file: FileOwner::of(&found),
         store,
@@ -132,7 +161,10 @@ async fn load(
     let (record, label_change) = Snapshot::decode_relabelled(&bytes).map_err(SnapshotProblem::Record)?;
     let resumed =
         label_change.as_ref().map_or_else(|| labels.clone(), |label_change| label_change.resume(labels));
-    record.check(name, &resumed).map_err(SnapshotProblem::Record)?;
+    record.check(name, &resumed).map_err(|error| match error {
+        SnapshotError::Name { .. } => SnapshotProblem::Renamed(record.id.clone(), error),
+        error => SnapshotProblem::Record(error),
+    })?;
     Ok(Some(((record, label_change), resumed)))
 }
 
@@ -143,6 +175,14 @@ impl SnapshotProblem {
             Self::Store(trouble) => {
                 let trouble = logs::text(trouble);
                 tracing::warn!(%node, %file, %trouble, "cannot read the rejoin file; starting as a new node");
+            }
+            Self::Renamed(_, error) => {
+                let error = logs::text(error);
+                tracing::warn!(
+                    %node, %file, %error,
+                    "rejoin file belongs to another node name; starting a new file once this node has \
+                        joined peers, unless that node is running on this host"
+                );
             }
             Self::Record(error) if error.may_be_replaced() => {
                 let error = logs::text(error);
@@ -208,6 +248,13 @@ impl RestoredSnapshot {
         self.last = Some((Snapshot { peers: self.peers.clone(), ..record }, label_change));
     }
 
+    /// Adds the members that were dead before the restart to the table, if the rejoin file is this node's.
+    pub(crate) fn restore_dead(&self, members: &mut Members, now: Instant) {
+        if let Some(dead) = self.dead.as_ref().filter(|_| self.last.is_some()) {
+            dead.restore(members, self.store.wall(), now);
+        }
+    }
+
     /// Starts two background activities: searching for the members listed in the restored snapshot, and
     /// writing new snapshots to the rejoin file.
     pub(crate) fn resume(
@@ -237,8 +284,8 @@ impl RestoredSnapshot {
         if self.file == FileOwner::Other {
             return None;
         }
-        let is_ours = Cell::new(self.file == FileOwner::This);
-        let snapshots = Rc::new(SnapshotWriter { store: self.store, is_ours, last, rng });
+        let (owner, dead) = (RefCell::new(self.file), self.dead);
+        let snapshots = Rc::new(SnapshotWriter { store: self.store, owner, dead, last, rng });
         if !node.config.rejoin_interval.is_zero() {
             let (joining, snapshots) = (joining.clone(), snapshots.clone());
             node.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
@@ -253,9 +300,8 @@ fn names(peers: &[Peer]) -> BTreeSet<Name> {
 
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
-    /// Whether this node may overwrite the rejoin file. If the file was written under a different cluster
-    /// label, this stays false until the node has joined at least one peer.
-    is_ours: Cell<bool>,
+    owner: RefCell<FileOwner>,
+    dead: Option<DeadFile>,
     /// The most recent snapshot that is known to have been written to the rejoin file.
     last: RefCell<Option<SnapshotRecord>>,
     rng: RefCell<Xoshiro256PlusPlus>,
@@ -289,16 +335,36 @@ impl SnapshotWriter {
         Some((record, label_change))
     }
 
-    /// Writes a new snapshot to the rejoin file if the saved snapshot is outdated. Returns false if the write
+    /// Writes the rejoin file and the list of dead members, if they are outdated. Returns false if a write
     /// failed.
     async fn save(&self, node: &JoiningNode, view: &View) -> bool {
-        self.is_ours.set(self.is_ours.get() || view.alive_count() > 1);
-        if !self.is_ours.get() {
+        if !self.owner.borrow().yields(view) {
             return true;
         }
-        let Some((record, label_change)) = self.due(node, view) else { return true };
-        let file = || logs::text(self.store.place());
-        let save = self.store.save(record.encode_relabelled(label_change.as_ref()));
+        self.owner.replace(FileOwner::This);
+        if let Some((record, label_change)) = self.due(node, view) {
+            if !Self::write(node, &self.store, record.encode_relabelled(label_change.as_ref())).await {
+                return false;
+            }
+            up(&node.counters.rejoin_saves);
+            self.last.replace(Some((record, label_change)));
+        }
+        if let Some(file) = &self.dead
+            && let Some(deaths) = file.due(view, self.store.wall())
+        {
+            if !Self::write(node, &file.store, dead_members::encode(&deaths).into()).await {
+                return false;
+            }
+            file.note_saved(deaths);
+        }
+        node.counters.rejoin_failing.store(0, Relaxed);
+        true
+    }
+
+    /// Writes one file, and reports a stalled or failed write. Returns false if the write failed.
+    async fn write(node: &JoiningNode, store: &RunningStore, bytes: Bytes) -> bool {
+        let file = || logs::text(store.place());
+        let save = store.save(bytes);
         let mut late = false;
         tokio::pin!(save);
         let saved = tokio::select! {
@@ -320,13 +386,10 @@ impl SnapshotWriter {
         };
         match saved {
             Ok(()) => {
-                up(&node.counters.rejoin_saves);
-                node.counters.rejoin_failing.store(0, Relaxed);
                 if late {
                     let node = node.logs.node();
                     tracing::info!(%node, file = %file(), "stalled rejoin file write completed");
                 }
-                self.last.replace(Some((record, label_change)));
                 true
             }
             Err(trouble) => {

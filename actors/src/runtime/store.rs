@@ -44,11 +44,17 @@
 //! |---|---|
 //! | The file is incomplete, corrupt, or from a newer version | The node ignores the file and replaces it |
 //! | The file cannot be read within one second | The node ignores the file and replaces it |
-//! | The file belongs to another node, or is not a snapshot | The node ignores the file and never writes to it |
+//! | The file is not a snapshot | The node ignores the file and never writes to it |
 //! | The file has a different cluster label | The node ignores the file, and replaces it after joining peers under its own label |
 //! | The path is a directory, device, pipe or socket | The node leaves the path untouched, and retries as for a failed write |
 //! | The file is older than [`Config::dead_retention`](crate::Config::dead_retention) | The node uses the incarnation but not the members, because another cluster may have reused their addresses |
 //! | The file cannot be written | The node retries with a backoff of up to one minute |
+//!
+//! If the file has another node's name, the node assumes that it was renamed. It logs one warning, ignores the
+//! file, and replaces it after joining peers, unless the file's writer is still running on the same host.
+//!
+//! With [`rejoin_file`](crate::ClusterBuilder::rejoin_file), the node also saves up to 256 dead members in
+//! `<file>.dead`. After a restart, it lists them as dead until `dead_retention` has passed since their deaths.
 //!
 //! After a [leave](crate::Cluster::leave), the file holds the incarnation but no members, so the node rejoins
 //! only when the application asks it to.

@@ -125,7 +125,7 @@ async fn own_part(
     why: PushPull,
     join: bool,
 ) -> Result<([Bytes; 3], bool), JoinError> {
-    let is_alone = node.view.borrow().members().len() == 1;
+    let is_alone = !node.view.borrow().has_met_peers();
     let mut own = match why {
         // The peer already knows all or nearly all members.
         PushPull::FollowUp { .. } | PushPull::Differences => introduction(node, join),

@@ -31,7 +31,8 @@ impl Members {
         }
         self.check_peer(&m)?;
         let tombstoned = self.tombstones.covers(&m.id, m.incarnation);
-        let Some(record) = self.members.get(m.id.name()) else {
+        let is_restored = self.restored.contains_key(m.id.name());
+        let Some(record) = self.members.get(m.id.name()).filter(|_| !is_restored) else {
             return if tombstoned {
                 self.answer_tombstoned(&m, now)
             } else {
@@ -119,6 +120,7 @@ impl Members {
         }
         let member = Arc::new(m.into_owned().into_member(now));
         self.members.put(member.clone());
+        self.supersede_restored(&member, now);
         self.oldest.changed(member.name(), Some(&member), &self.members);
         self.settled = now + self.config.settling_time(self.members.present());
         self.version += 1;

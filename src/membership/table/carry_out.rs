@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::Members;
 use super::change::{Change, Decision, RateLimited, SuspicionChange};
 use crate::membership::suspicion::Suspicion;
-use crate::membership::{Accusation, Evidence, Member, Name, NodeId};
+use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Message};
 
 /// An action that the node must perform after a decision has been applied to the membership table.
@@ -263,11 +263,16 @@ impl Members {
     /// Inserts a record, replacing any record with the same name.
     fn put(&mut self, member: Arc<Member>, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
         let name = member.id.shared_name().clone();
-        self.reaping.cancel(&name);
+        // A restored member that stays dead keeps the time of its removal.
+        let is_restored = member.state == MemberState::Dead && self.restored.contains_key(&name);
+        if !is_restored {
+            self.reaping.cancel(&name);
+        }
+        self.supersede_restored(&member, now);
         // The local node is never reaped, even after it has left.
         if name == *self.local.id.shared_name() {
             self.local = member.clone();
-        } else if let Some(at) = self.reap_at(&member) {
+        } else if let Some(at) = self.reap_at(&member).filter(|_| !is_restored) {
             follow_ups.extend(self.name_conflicts.take(&name, now).map(MembershipAction::ProbeClaimant));
             self.reaping.set(name.clone(), at);
         }
@@ -287,7 +292,11 @@ impl Members {
         self.oldest.changed(name, None, &self.members);
         self.flaps.forget(name);
         self.reaping.cancel(name);
-        self.tombstones.bury(old.id.clone(), old.incarnation, now);
+        // A restored record may be wrong, so it must not leave a tombstone that blocks the member.
+        if !self.restored.contains_key(name) {
+            self.tombstones.bury(old.id.clone(), old.incarnation, now);
+        }
+        self.forget_restored(name);
         self.version += 1;
     }
 }

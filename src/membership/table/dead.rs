@@ -29,6 +29,9 @@ impl Members {
         if self.has_refuted(&m.id, m.incarnation) {
             return self.repeat_refutation(&m.from, now);
         }
+        if let Some(left) = self.restored_left(m, now) {
+            return Ok(left);
+        }
         let record = self.accused_record(&m.id, m.incarnation)?;
         if record.id == self.local.id {
             let answer = self.refute_to(&m.from, m.incarnation, now, rng)?;

@@ -86,7 +86,9 @@ impl Seeds {
     pub(super) fn missing(&self, view: &View, cached: &mut Vec<Name>) -> Vec<SocketAddr> {
         let is_missing = |(addr, meant): &&(SocketAddr, SeedIdentity)| match meant {
             // A known member is tried by name, at its current address.
-            SeedIdentity::Member(name) => view.get(name).is_none() && view.local().addr != *addr,
+            SeedIdentity::Member(name) => {
+                (view.get(name).is_none() || view.restored().contains_key(name)) && view.local().addr != *addr
+            }
             SeedIdentity::Anybody | SeedIdentity::Host(..) => view.local().addr != *addr,
         };
         let mut missing: Vec<_> = self.0.iter().filter(is_missing).map(|(addr, _)| *addr).collect();

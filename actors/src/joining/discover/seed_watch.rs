@@ -98,7 +98,7 @@ impl SeedWatch {
                 former_peer.changed().await.ok()?;
                 let (addr, view) = ((*former_peer.borrow_and_update())?, node.view.borrow().clone());
                 let is_own_seed = self.0.borrow().iter().any(|name| **name == *view.local().name());
-                if is_own_seed && view.members().len() == 1 && !view.local().state.is_gone() {
+                if is_own_seed && !view.has_met_peers() && !view.local().state.is_gone() {
                     join(addr).await;
                 }
             }
