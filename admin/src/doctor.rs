@@ -54,7 +54,7 @@ mod views;
 mod warnings;
 
 use self::causes::{Cause, Located};
-pub(crate) use self::failed::probation;
+pub(crate) use self::failed::{flapping, own_probation};
 use self::finding::{Finding, Kind, finding, list_names};
 
 /// The result of a diagnosis.
@@ -83,6 +83,7 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
 
     drop_unreliable(&mut found, known.len() > 1);
     causes::drop_side_effects(&mut found);
+    failed::merge_pauses(&mut found);
     jobs::prefer_failures(&mut found);
     let mut hints = reported(&known, |report| &report.hints);
     if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {

@@ -1,9 +1,10 @@
-//! Findings about members that are dead, unreachable, or temporarily excluded by flap damping (probation).
+//! Findings about members that are dead, unreachable, or flapping.
 
 use std::time::Duration;
 
 use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
 
+use super::causes::Located;
 use super::finding::{Finding, Kind, finding, list_names};
 use crate::clock::{now, since};
 
@@ -16,16 +17,15 @@ const PARTITION_WINDOW: Duration = Duration::from_secs(30);
 /// this many members were declared dead at about the same time.
 const MIN_PARTITION_DEATHS: usize = 3;
 
-/// Returns the findings about dead members. Members that died together share one finding, because the likely
+/// Returns the findings about dead and flapping members. Members that died together share one finding, because the likely
 /// cause is a partition.
 pub(super) fn of(node: &Cluster) -> Vec<Finding> {
     let view = node.view();
-    let (back, mut dead): (Vec<_>, Vec<_>) = view
+    let mut found = flapping_members(node, &view);
+    let mut dead: Vec<_> = view
         .all()
-        .filter(|member| member.state == MemberState::Dead)
-        .partition(|member| view.is_on_probation(member.name()));
-    let back = back.iter().filter_map(|member| Some((member, probation(node, &view, member.name())?)));
-    let mut found: Vec<_> = back.map(|(member, text)| about(member, Kind::Probation, &text)).collect();
+        .filter(|member| member.state == MemberState::Dead && !view.is_on_probation(member.name()))
+        .collect();
     dead.sort_by_key(|member| member.since);
     for members in
         dead.chunk_by(|one, next| next.since.saturating_duration_since(one.since) <= PARTITION_WINDOW)
@@ -61,29 +61,71 @@ pub(super) fn unreachable(node: &Cluster, view: &View) -> Option<Finding> {
 fn describe(node: &Cluster, member: &Member, kind: Kind, state: &str) -> Finding {
     let why = node.why(member.name()).and_then(|why| Some(why.accusations.last()?.0.evidence));
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-    about(member, kind, &format!("{state} ({}){why}", member.addr))
+    let (name, addr) = (member.name(), member.addr);
+    finding(kind, format!("{name} is {state} ({addr}){why}")).blaming(&[name]).with_age(since(member.since))
 }
 
-/// Returns a finding that states what a member is.
-fn about(member: &Member, kind: Kind, state: &str) -> Finding {
-    let name = member.name();
-    finding(kind, format!("{name} is {state}")).blaming(&[name]).with_age(since(member.since))
+/// Returns one finding for each flapping member, including this node if it is on probation.
+fn flapping_members(node: &Cluster, view: &View) -> Vec<Finding> {
+    let peers = view.flapping().filter_map(|name| {
+        let kind = if view.is_on_probation(name) { Kind::Probation } else { Kind::Flapping };
+        let text = format!("{name} is {}", flapping(node, view, name)?);
+        let age = deaths(node, name).into_iter().max().unwrap_or_default();
+        Some(finding(kind, text).blaming(&[name]).with_age(age))
+    });
+    let own = own_probation(node).map(|state| {
+        let name = view.local().name();
+        // The peers refuse this node's requests for their reports, which is no fault of theirs.
+        let peers: Vec<_> = view.alive().map(|member| member.name()).filter(|peer| *peer != name).collect();
+        finding(Kind::Probation, format!("{name} is {state}")).blaming(&[name]).involving(&peers)
+    });
+    peers.chain(own).collect()
 }
 
-/// Describes a member that is temporarily excluded by flap damping (probation). The text states when the
-/// member will be considered alive again. It also states how often the member has been declared dead.
-pub(crate) fn probation(node: &Cluster, view: &View, name: &str) -> Option<String> {
-    let left = view.probation_end(name)?.saturating_duration_since(now()).as_secs();
+/// Moves the pause of a flapping member into the finding about its flapping, because both have one cause.
+pub(super) fn merge_pauses(found: &mut Vec<Located>) {
+    let is_flapping = |finding: &Finding, name: &String| {
+        matches!(finding.about, Kind::Probation | Kind::Flapping)
+            && finding.culprits.as_deref() == Some(std::slice::from_ref(name))
+    };
+    let pauses: Vec<_> = found.extract_if(.., |(_, finding)| finding.about == Kind::Paused).collect();
+    for (at, pause) in pauses {
+        match found.iter_mut().find(|(_, finding)| is_flapping(finding, &at)) {
+            Some((_, flapping)) => flapping.text = format!("{}; {}", flapping.text, pause.text),
+            None => found.push((at, pause)),
+        }
+    }
+}
+
+/// Describes this node's probation, if a peer has reported one.
+pub(crate) fn own_probation(node: &Cluster) -> Option<String> {
+    let peer = node.on_probation_at()?;
+    Some(format!(
+        "on probation after repeated failures: peers such as {peer} treat it as dead until it has been \
+        stable for a full probation period"
+    ))
+}
+
+/// Describes a flapping member: how often it was declared dead, and when its probation ends, if it has one.
+pub(crate) fn flapping(node: &Cluster, view: &View, name: &str) -> Option<String> {
+    if !view.is_flapping(name) {
+        return None;
+    }
+    let probation = view.probation_end(name).map(|end| {
+        format!(", and will count as alive in {} s", end.saturating_duration_since(now()).as_secs())
+    });
+    let deaths = deaths(node, name);
+    let minutes = deaths.iter().max().map_or(0, |first| first.as_secs().div_ceil(60)).max(1);
+    let (probation, times) = (probation.unwrap_or_default(), deaths.len());
+    Some(format!("back but flapping{probation} (declared dead {times} times in {minutes} min)"))
+}
+
+/// Returns how long ago each recorded death of a member was.
+fn deaths(node: &Cluster, name: &str) -> Vec<Duration> {
     let accusations = node.why(name).map(|why| why.accusations).unwrap_or_default();
     let deaths = accusations.iter().filter_map(|(_, outcome)| match outcome {
         AccusationOutcome::Dead(at) => Some(since(*at)),
         _ => None,
     });
-    let deaths: Vec<_> = deaths.collect();
-    let since = deaths.iter().max().map_or(0, |first| first.as_secs().div_ceil(60));
-    let times = deaths.len();
-    Some(format!(
-        "back but flapping, and will count as alive in {left} s (declared dead {times} times in {since} \
-        min)"
-    ))
+    deaths.collect()
 }

@@ -72,7 +72,7 @@ fn probation_event(admin: &AdminState, reported: &mut Option<BTreeSet<Name>>) ->
     reported.insert(name.clone());
     let why =
         admin.node.why(&name).and_then(|mut why| why.accusations.pop()).map(|(accusation, _)| accusation);
-    let text = format!("{name} is {}", doctor::probation(&admin.node, &view, &name)?);
+    let text = format!("{name} is {}", doctor::flapping(&admin.node, &view, &name)?);
     let object = json!({ "event": "probation", "member": view.get(&name), "why": why, "text": text });
     Some(format!("event: probation\ndata: {}\n\n", with_time_and_node(admin, object)).into())
 }

@@ -66,6 +66,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
         "state": local.state,
         "ready": node.readiness().is_ready(),
         "join": node.join_state().to_string(),
+        "probation": crate::doctor::own_probation(node),
         "members": view.alive_count(),
         "health": node.health(),
         "tcp_only": node.is_tcp_only(),

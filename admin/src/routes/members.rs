@@ -151,7 +151,9 @@ fn member_json(
     object["wire_version"] = json!(version::wire(view, member));
     object["tls"] = json!((member.id == view.local().id).then(|| admin.node.tls_mode()));
     object["accusations_lately"] = recent.count().into();
-    object["probation"] = json!(doctor::probation(&admin.node, view, member.name()));
+    let flapping = doctor::flapping(&admin.node, view, member.name());
+    object["probation"] = json!(flapping.as_ref().filter(|_| view.is_on_probation(member.name())));
+    object["flapping"] = json!(flapping);
     if view.is_unreachable(member.name()) {
         object["unreachable"] = true.into();
     }

@@ -281,7 +281,9 @@ fn info(answer: &Value) -> String {
         ("tags", tags(&answer["tags"])),
         ("version", text(&answer["version"])),
     ];
-    table(&rows.map(|(name, value)| vec![name.to_owned(), value]))
+    let probation = answer["probation"].is_string().then(|| ("flapping", text(&answer["probation"])));
+    let rows = rows.into_iter().chain(probation).map(|(name, value)| vec![name.to_owned(), value]);
+    table(&rows.collect::<Vec<_>>())
 }
 
 fn rtt(answer: &Value) -> String {

@@ -28,9 +28,7 @@ pub(super) fn members(answer: &Value) -> String {
             notes =
                 format!("{notes}  {}; detected by {by}", text(&why["evidence"]["text"])).trim().to_owned();
         }
-        if member["probation"].is_string() {
-            notes = text(&member["probation"]);
-        }
+        let notes = flapping(member).unwrap_or(notes);
         let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
         let cells = [
             text(&member["name"]),
@@ -63,6 +61,11 @@ pub(super) fn members(answer: &Value) -> String {
 fn version(member: &Value) -> Option<String> {
     let release = member["version"].is_string().then(|| text(&member["version"]));
     release.or_else(|| Some(format!("wire {}", member["wire_version"].as_u64()?)))
+}
+
+/// Describes a flapping member. Versions up to 0.1.2 report only members on probation.
+fn flapping(member: &Value) -> Option<String> {
+    [&member["flapping"], &member["probation"]].into_iter().find(|note| note.is_string()).map(text)
 }
 
 fn tls_mode(member: &Value) -> Option<String> {
@@ -121,9 +124,7 @@ pub(super) fn why(name: &str, answer: &Value) -> String {
             short_duration(&member["seconds_in_state"])
         ),
     }];
-    if member["probation"].is_string() {
-        lines.push(format!("the member is {}", text(&member["probation"])));
-    }
+    lines.extend(flapping(member).map(|flapping| format!("the member is {flapping}")));
     let seen: Vec<_> = answer["seen_as"].as_object().into_iter().flatten().collect();
     if seen.len() > 1 {
         let seen: Vec<_> =
