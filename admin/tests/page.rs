@@ -340,6 +340,12 @@ fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
     browser.lists("#head.critical h1", &["The network fails"]);
     browser.lists("#boxes .critical .name", &["a", FORGED]);
 
+    report(&[finding("refused", "warning", "192.0.2.7 is refused", &["192.0.2.7"])]);
+    browser.lists("#boxes .warning :is(.name, .status)", &["192.0.2.7", "not a member"]);
+    browser.evaluate("boxes.firstChild.click()");
+    browser.shows("#facts", "192.0.2.7 is refused.");
+    browser.evaluate("one.close()");
+
     report(&[finding("alone", "critical", "a is isolated", &["a"])]);
     browser.lists("#boxes .status", &["isolated · this node", "unknown"]);
 

@@ -5,7 +5,7 @@ const maxCards = 24, maxLabels = 200;
 // The ways in which a box can be marked, in the order of the legend. Each mark has a symbol in the style sheet.
 const marks = {
   alive: "healthy", dead: "dead", critical: "critical", unreachable: "unreachable", suspect: "not responding",
-  warning: "warning", drained: "drained", left: "left", unknown: "unknown",
+  warning: "with a warning", drained: "drained", left: "left", unknown: "unknown",
 };
 
 const isDrained = ({ tags }) => "drain" in tags;
@@ -26,7 +26,7 @@ const statusOf = (member, problem, alone) => {
   if (problem?.about === "probation") return [problem.severity, "flapping"];
   if (member.state !== "alive") return [member.state, predicates[member.state] ?? member.state];
   const drained = isDrained(member) && "drained";
-  if (problem) return [problem.severity, joined([drained || "alive", marks[problem.severity]], ", ")];
+  if (problem) return [problem.severity, joined([drained || "alive", problem.severity], ", ")];
   return [drained || "alive", drained || "alive"];
 };
 
@@ -51,6 +51,10 @@ const drawBoxes = problems => {
     const [mark, status] = statusOf(member, blamed.get(member.name), alone);
     return { ...member, key: member.name, mark, status };
   });
+  // A culprit that is not a member, such as a refused host, gets a box before the members.
+  const outsiders = [...blamed].filter(([name]) => !members.has(name))
+    .map(([name, { severity }]) => ({ name, key: name, tags: {}, mark: severity, status: "not a member" }));
+  all.unshift(...outsiders);
   const words = byId("filter").value.toLowerCase().match(/\S+/g) ?? [];
   const shown = !words.length ? all : all.filter(member => {
     const text = [member.name, member.status, marks[member.mark], tagsOf(member), versionOf(member)].join(" ").toLowerCase();
@@ -70,7 +74,7 @@ const drawBoxes = problems => {
     update(box.children[2], { textContent: joined([member.addr, versionOf(member), tagsOf(member)], "\n") });
   });
   if (boxes.firstChild && !boxes.querySelector("[tabindex='0']")) boxes.firstChild.tabIndex = 0;
-  write(byId("shown"), words.length ? shown.length + " of " + members.size : "");
+  write(byId("shown"), words.length ? shown.length + " of " + all.length : "");
   drawLegend(all);
 };
 
@@ -87,34 +91,39 @@ byId("boxes").addEventListener("keydown", event => {
   to.focus();
 });
 
+const problemsOf = name => currentProblems().filter(({ culprits }) => culprits.includes(name))
+  .slice(0, maxLines).map(({ summary }) => summary + ".").join("\n") || "none";
+
+const definitions = facts => Object.entries(facts).flatMap(([name, value]) => [element("dt", name), element("dd", value)]);
+
 const factElements = (member, accusations) => {
   const { name, addr, state, since, why, loss, version, tls } = member;
   const suspicions = accusations.map(({ by, confirmed_by, evidence, outcome, seconds_ago }) => {
     const accusers = [by, ...confirmed_by].join(", ");
     return clock(now() - seconds_ago * second) + " " + accusers + ": " + evidence.text + " (" + outcome.kind + ")";
   });
-  const problems = currentProblems().filter(({ culprits }) => culprits.includes(name));
-  return Object.entries({
+  return definitions({
     State: (predicates[state] ?? state) + " for " + span(now() - since) + (why ? ": " + why.evidence.text : ""),
-    Problems: problems.slice(0, maxLines).map(({ summary }) => summary + ".").join("\n") || "none",
+    Problems: problemsOf(name),
     Address: addr,
     "Round trip": (roundTripOf(member) || "not measured") + (loss ? ", " + Math.round(loss * 100) + " % of pings lost" : ""),
     Version: version ?? members.get(name)?.version ?? "unknown",
     TLS: tls ?? members.get(name)?.tls ?? "unknown",
     Tags: tagsOf(member) || "none",
     "Suspected by": suspicions.reverse().slice(0, maxLines).join("\n") || "no recent suspicions",
-  }).flatMap(([name, value]) => [element("dt", name), element("dd", value)]);
+  });
 };
 
 const openDialog = async name => {
   const known = members.get(name);
   byId("name").textContent = name;
-  byId("facts").replaceChildren(...(known ? factElements(known, []) : []));
+  byId("facts").replaceChildren(...(known ? factElements(known, []) : definitions({ State: "not a member", Problems: problemsOf(name) })));
   byId("one").showModal();
+  if (!known) return;
   try {
     const { member, accusations } = await askJson("/v1/members/" + encodeURIComponent(name) + "/why");
     if (member && byId("name").textContent === name) byId("facts").replaceChildren(...factElements(toMember(member), accusations));
   } catch (error) {
-    byId("facts").append(element("dt", "Request failed"), element("dd", error.message));
+    byId("facts").append(...definitions({ "Request failed": error.message }));
   }
 };

@@ -2,6 +2,8 @@
 
 // As in `doctor`, at least `partitionSize` deaths, each within `partitionWindow` of the last, suggest a partition.
 const partitionWindow = 30 * second, partitionSize = 3;
+// A headline with more characters than this gets a smaller font.
+const longHeadline = 70;
 const severities = { critical: "Critical", warning: "Warning" };
 // The event stream reports the start and the end of these problems sooner than `doctor` does.
 const streamedKinds = ["dead", "cut", "unreachable"];
@@ -93,6 +95,7 @@ const problemElement = problem => {
 const drawProblems = problems => {
   const [headline, facts, style] = banner(problems);
   write(byId("verdict"), headline);
+  byId("verdict").classList.toggle("long", headline.length > longHeadline);
   write(byId("place"), facts);
   update(document, { title: headline + " · " + node });
   byId("head").className = style;
