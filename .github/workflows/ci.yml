@@ -45,7 +45,7 @@ jobs:
       matrix:
         stages:
           - lint
-          - full simulate load hosts postgres released
+          - full simulate load hosts postgres kubernetes released
           - api fuzz packages
           - msrv
     runs-on: ubuntu-latest
@@ -68,7 +68,7 @@ jobs:
           go-version-file: tests/slow/interop/go/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.stages == 'lint'
+        if: matrix.stages == 'lint' || contains(matrix.stages, 'kubernetes')
         with:
           init-shell: none
       - uses: Swatinem/rust-cache@v2

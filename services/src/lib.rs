@@ -34,6 +34,8 @@ pub use self::keyed::{
     Key, Keyed, KeyedActor, KeyedBuilder, KeyedError, KeyedStats, MAX_KEY, NotHandled, Numbered, StopReason,
     Term,
 };
+#[cfg(feature = "kubernetes")]
+pub use self::register::KubernetesRegister;
 #[cfg(feature = "postgres")]
 pub use self::register::PostgresRegister;
 pub use self::register::{MemoryRegister, Register, RegisterFailure};

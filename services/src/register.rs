@@ -2,10 +2,14 @@
 
 use std::error::Error;
 
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
 mod memory;
 #[cfg(feature = "postgres")]
 mod postgres;
 
+#[cfg(feature = "kubernetes")]
+pub use self::kubernetes::KubernetesRegister;
 pub use self::memory::MemoryRegister;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresRegister;
@@ -27,6 +31,8 @@ pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 #[doc(alias = "compare-and-swap store")]
 pub trait Register: 'static {
     /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.
+    ///
+    /// A register may also start a name at a higher number, to stay above the numbers of lost writes.
     fn read(&self, name: &str) -> impl Future<Output = Result<(u64, Vec<u8>), RegisterFailure>>;
 
     /// Stores `value` under `name` with the version number `number + 1`, provided that the current version

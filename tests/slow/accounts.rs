@@ -256,7 +256,7 @@ fn register_explains_an_invalid_connection_string_without_quoting_it() {
     }
 }
 
-fn accounts(arguments: &str) -> Command {
+pub(crate) fn accounts(arguments: &str) -> Command {
     let mut command = Command::new(programs::binary("accounts"));
     command.args(arguments.split(' '));
     command
@@ -270,7 +270,12 @@ fn assert_balanced(arguments: &str) {
     let lines: Vec<Value> = lines.collect::<Result<_, _>>().expect(&said);
     println!("{said}");
     assert!(status.success());
-    let [.., details, summary] = &lines[..] else { panic!("there is no summary") };
+    assert_summary(&lines);
+}
+
+/// Checks the summary at the end of a run's output.
+pub(crate) fn assert_summary(lines: &[Value]) {
+    let [.., details, summary] = lines else { panic!("there is no summary") };
     assert_eq!(summary["event"], "summary");
     for figure in ["lost", "twice", "stale_writes_taken"] {
         assert_eq!(summary[figure], 0);
@@ -334,7 +339,9 @@ fn accounts_end_with_a_summary_at_ctrl_c() {
 
 #[test]
 fn accounts_without_a_server_name_the_script_that_starts_one() {
-    let output = accounts("--register postgres").env_remove("DATABASE_URL").output().unwrap();
-    assert_eq!(output.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("tests/postgres"));
+    for (register, variable) in [("postgres", "DATABASE_URL"), ("kubernetes", "KUBERNETES_URL")] {
+        let output = accounts(&format!("--register {register}")).env_remove(variable).output().unwrap();
+        assert_eq!(output.status.code(), Some(2));
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("tests/{register}")));
+    }
 }

@@ -5,6 +5,7 @@
 
 mod accounts;
 mod interop;
+mod kubernetes;
 mod mixed_versions;
 mod namespaces;
 mod postgres;

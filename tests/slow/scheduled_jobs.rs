@@ -32,6 +32,8 @@ struct Completion {
 #[derive(Default)]
 struct Service {
     agents: Agents,
+    /// The options that select the register.
+    options: Vec<String>,
     /// The numbers of the running replicas, oldest first.
     running: VecDeque<usize>,
     started: usize,
@@ -41,7 +43,8 @@ impl Service {
     fn start_replica(&mut self) {
         let (number, from) = (self.started, self.agents.now());
         let program = Path::new(env!("CARGO_BIN_EXE_scheduled_job"));
-        self.agents.start(number, program, self.running.back().copied(), &[]);
+        let options: Vec<_> = self.options.iter().map(String::as_str).collect();
+        self.agents.start(number, program, self.running.back().copied(), &options);
         self.agents
             .wait_quietly("the replica is ready", from, [number], NEWS, |line| line["event"] == "ready");
         self.running.push_back(number);
@@ -80,7 +83,13 @@ fn each_occurrence_completes_exactly_once_during_rolling_deploys() {
         "DATABASE_URL is missing: put tests/postgres before the command"
     );
     let seconds = std::env::var("SCHEDULE_SECONDS").map_or(30, |text| text.parse().expect("a number"));
-    let (mut service, mut rng) = (Service::default(), Xoshiro256PlusPlus::seed_from_u64(1));
+    assert_exactly_once_during_deploys(seconds, Vec::new());
+}
+
+/// Replaces replicas for `seconds`, and checks the runs. Each replica gets `options`.
+pub(crate) fn assert_exactly_once_during_deploys(seconds: u64, options: Vec<String>) {
+    let (mut service, mut rng) =
+        (Service { options, ..Service::default() }, Xoshiro256PlusPlus::seed_from_u64(1));
     (0..REPLICAS).for_each(|_| service.start_replica());
     service.wait_for_next_occurrence();
 

@@ -175,7 +175,8 @@ async fn inject_fault(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Resu
             run.tell("thaw", Some(node));
         }
         Fault::Cut | Fault::CutWithRegister => {
-            let register = matches!(fault, Fault::CutWithRegister) && run.options.postgres.is_some();
+            let has_server = run.options.postgres.is_some() || run.options.kubernetes.is_some();
+            let register = matches!(fault, Fault::CutWithRegister) && has_server;
             run.tell(if register { "cut_with_register" } else { "cut" }, Some(node));
             node.process.cut(Cut { all_nodes: true, register, ..Cut::NONE })?;
             sleep(length).await;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network, SystemNetwork};
-use actix_memberlist_services::{PostgresRegister, Register, RegisterFailure};
+use actix_memberlist_services::{Register, RegisterFailure};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -143,15 +143,15 @@ impl AsyncWrite for Stream {
 
 /// A register that obeys the current partition. Names are prefixed with the run's name, so that runs can
 /// share a server.
-pub(crate) struct RunRegister {
+pub(crate) struct RunRegister<R> {
     pub(crate) run: String,
-    pub(crate) postgres: PostgresRegister,
+    pub(crate) shared: R,
 }
 
-impl Register for RunRegister {
+impl<R: Register> Register for RunRegister<R> {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
         poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
-        self.postgres.read(&format!("{}/{name}", self.run)).await
+        self.shared.read(&format!("{}/{name}", self.run)).await
     }
 
     async fn compare_and_swap(
@@ -161,6 +161,6 @@ impl Register for RunRegister {
         value: Vec<u8>,
     ) -> Result<bool, RegisterFailure> {
         poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
-        self.postgres.compare_and_swap(&format!("{}/{name}", self.run), number, value).await
+        self.shared.compare_and_swap(&format!("{}/{name}", self.run), number, value).await
     }
 }

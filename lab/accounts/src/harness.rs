@@ -55,6 +55,10 @@ pub(crate) async fn run(options: Options) -> Result<(), Error> {
         let read = timeout(SETTLE_TIMEOUT, PostgresRegister::new(postgres)?.read(&name)).await;
         read.map_err(|_| "timed out connecting to PostgreSQL")?.map_err(|error| error as Error)?;
     }
+    if let Some(kubernetes) = &options.kubernetes {
+        let lease = format!("{name}/keyed/account");
+        kubernetes.register()?.create(&lease).await.map_err(|error| error as Error)?;
+    }
     let notes = Notes::default();
     let (_storage, addr) = Process::start(&Role::Storage, notes.clone()).await?;
     let member = node::builder(&name, "asker", ANY_PORT).start().await?;
@@ -126,10 +130,11 @@ impl Run {
             bind,
             seed: self.addr(),
             storage: self.storage.addr,
-            authority: match (&self.voters, &self.options.postgres) {
-                (Some(voters), _) => voters.authority(&name),
-                (None, Some(url)) => Authority::Postgres(url.clone()),
-                (None, None) => Authority::View,
+            authority: match (&self.voters, &self.options.postgres, &self.options.kubernetes) {
+                (Some(voters), ..) => voters.authority(&name),
+                (None, Some(url), _) => Authority::Postgres(url.clone()),
+                (None, None, Some(kubernetes)) => Authority::Kubernetes(kubernetes.clone()),
+                (None, None, None) => Authority::View,
             },
             accounts: self.options.accounts,
         };
@@ -162,6 +167,7 @@ impl Run {
                 complete_since = Instant::now();
             }
             if complete_since.elapsed() >= STABLE_PERIOD && self.deposits_succeed() {
+                self.tell("settled", None);
                 return Ok(());
             }
         }

@@ -5,6 +5,7 @@
 //! cargo run -p memberlist-accounts -- --chaos --seconds 60
 //! cargo run -p memberlist-accounts -- --chaos --seconds 60 --register raft
 //! tests/postgres cargo run -p memberlist-accounts -- --chaos --seconds 60 --register postgres
+//! tests/kubernetes cargo run -p memberlist-accounts -- --chaos --seconds 60 --register kubernetes
 //! ```
 //!
 //! This file contains the code that a real service would have: the actor, its startup, and a deposit. An
@@ -14,7 +15,7 @@
 //! The program starts its own child processes: the nodes, and a storage process that keeps the balances in
 //! SQLite. At the end it prints a summary, whose fields are documented in `summary.rs`. The program fails if
 //! a deposit was lost or counted twice, or if storage accepted a stale write. A run with PostgreSQL leaves
-//! one row in the register's table.
+//! one row in the register's table, and a run with Kubernetes leaves one Lease.
 
 use std::process::ExitCode;
 use std::time::Duration;

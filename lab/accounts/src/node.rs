@@ -9,7 +9,7 @@ use std::time::Duration;
 use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
 use actix_memberlist_raft::RaftRegister;
-use actix_memberlist_services::{PostgresRegister, Services};
+use actix_memberlist_services::{KubernetesRegister, MemoryRegister, PostgresRegister, Services};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -45,11 +45,25 @@ pub(crate) enum Authority {
     View,
     /// A PostgreSQL register, with its connection string.
     Postgres(String),
+    Kubernetes(Kubernetes),
     /// A Raft register with these voters. The node runs a voter or a spare that stores its state in `file`.
     Raft {
         voters: Vec<String>,
         file: PathBuf,
     },
+}
+
+/// The API server of a Kubernetes register.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Kubernetes {
+    pub(crate) url: String,
+    pub(crate) credentials: PathBuf,
+}
+
+impl Kubernetes {
+    pub(crate) fn register(&self) -> std::io::Result<KubernetesRegister> {
+        KubernetesRegister::with_server("chaos", &self.url, &self.credentials)
+    }
 }
 
 /// Returns a builder for a member of the run's cluster. The label excludes nodes of other runs, which may
@@ -67,9 +81,13 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let services = Services::start(&node).await?;
     let storage = Storage { addr: storage, node: process };
     let (keyed, _voter) = match authority {
-        Authority::View => (crate::host(&services, storage, None::<RunRegister>)?, None),
+        Authority::View => (crate::host(&services, storage, None::<MemoryRegister>)?, None),
         Authority::Postgres(url) => {
-            let register = RunRegister { run, postgres: PostgresRegister::new(&url)? };
+            let register = RunRegister { run, shared: PostgresRegister::new(&url)? };
+            (crate::host(&services, storage, Some(register))?, None)
+        }
+        Authority::Kubernetes(kubernetes) => {
+            let register = RunRegister { run, shared: kubernetes.register()? };
             (crate::host(&services, storage, Some(register))?, None)
         }
         Authority::Raft { voters, file } => {

@@ -5,12 +5,16 @@ use std::ops::RangeInclusive;
 use lexopt::prelude::*;
 use serde_json::Value;
 
+use crate::node::Kubernetes;
+
 const USAGE: &str = "\
 accounts [OPTION]..
   --nodes N                 processes that host accounts (default 3)
   --seconds S               how long the run lasts once the cluster is up (default 10)
-  --register KIND           placement of accounts: view (default), postgres or raft
+  --register KIND           placement of accounts: view (default), postgres, kubernetes or raft
   --postgres URL            the server for --register postgres (default: DATABASE_URL)
+  --kubernetes URL          the API server for --register kubernetes (default: KUBERNETES_URL)
+  --credentials DIR         its token, ca.crt and namespace files (default: KUBERNETES_CREDENTIALS)
   --chaos                   kill, pause and partition nodes, with planned leaves and joins
   --planned                 run only planned leaves and joins
   --seed N                  random seed for the fault schedule (default 0)
@@ -32,6 +36,7 @@ pub(crate) struct Options {
     pub(crate) seconds: u32,
     /// The connection string, if the register is in PostgreSQL.
     pub(crate) postgres: Option<String>,
+    pub(crate) kubernetes: Option<Kubernetes>,
     /// Whether the register is a Raft group of three nodes.
     pub(crate) raft: bool,
     pub(crate) changes: Changes,
@@ -52,6 +57,7 @@ impl Options {
             nodes: 3,
             seconds: 10,
             postgres: None,
+            kubernetes: None,
             raft: false,
             changes: Changes::None,
             seed: 0,
@@ -60,6 +66,7 @@ impl Options {
             json: false,
         };
         let (mut register, mut url) = (String::from("view"), None);
+        let (mut api_server, mut credentials) = (None, None);
         let mut args = lexopt::Parser::from_env();
         while let Some(arg) = args.next()? {
             match arg {
@@ -67,6 +74,8 @@ impl Options {
                 Long("seconds") => options.seconds = number("seconds", &mut args, 1..=86_400)?,
                 Long("register") => register = args.value()?.string()?,
                 Long("postgres") => url = Some(common::value("postgres", args.value()?, str::parse)?),
+                Long("kubernetes") => api_server = Some(args.value()?.string()?),
+                Long("credentials") => credentials = Some(args.value()?),
                 Long("chaos") => options.changes = Changes::PlannedAndFaults,
                 Long("planned") => options.changes = Changes::Planned,
                 Long("seed") => options.seed = common::value("seed", args.value()?, str::parse)?,
@@ -83,14 +92,27 @@ impl Options {
             }
         }
         options.postgres = match register.as_str() {
-            "view" | "raft" if url.is_some() => return Err("--postgres needs --register postgres".into()),
-            "view" | "raft" => None,
+            "view" | "kubernetes" | "raft" if url.is_some() => {
+                return Err("--postgres needs --register postgres".into());
+            }
+            "view" | "kubernetes" | "raft" => None,
             "postgres" => Some(url.or_else(|| std::env::var("DATABASE_URL").ok()).ok_or(
                 "--register postgres requires a server: pass --postgres URL, set DATABASE_URL, or \
                     prefix the command with tests/postgres to start a temporary server",
             )?),
-            _ => return Err("--register: expected view, postgres or raft".into()),
+            _ => return Err("--register: expected view, postgres, kubernetes or raft".into()),
         };
+        if register == "kubernetes" {
+            let url = api_server.or_else(|| std::env::var("KUBERNETES_URL").ok());
+            let credentials = credentials.or_else(|| std::env::var_os("KUBERNETES_CREDENTIALS"));
+            let (url, credentials) = url.zip(credentials).ok_or(
+                "--register kubernetes requires an API server: pass --kubernetes URL and --credentials DIR, or \
+                    prefix the command with tests/kubernetes to start a temporary server",
+            )?;
+            options.kubernetes = Some(Kubernetes { url, credentials: credentials.into() });
+        } else if api_server.is_some() || credentials.is_some() {
+            return Err("--kubernetes and --credentials need --register kubernetes".into());
+        }
         options.raft = register == "raft";
         if options.raft && options.nodes < 3 {
             return Err("--register raft needs at least 3 nodes".into());

@@ -20,7 +20,7 @@ const UPSTREAM_TESTS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 38] = [
+const DOCUMENTS: [&str; 39] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -35,6 +35,7 @@ const DOCUMENTS: [&str; 38] = [
     "docs/guide.md",
     "docs/hashicorp.md",
     "docs/keyed-actors.md",
+    "docs/kubernetes.md",
     "docs/map-replication.md",
     "docs/messages.md",
     "docs/metrics.md",

@@ -1,7 +1,8 @@
-//! One replica of a service whose job is due every second, with its record in PostgreSQL.
+//! One replica of a service whose job is due every second, with its record in PostgreSQL or Kubernetes.
 //!
 //! ```text
 //! DATABASE_URL=.. scheduled_job --name NAME --bind ADDR [--join SEED]
+//! scheduled_job --kubernetes URL --credentials DIR --name NAME --bind ADDR [--join SEED]
 //! ```
 //!
 //! The replica prints one JSON line for each event, and leaves on SIGTERM.
@@ -11,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use actix::clock::sleep;
 use actix_memberlist::Cluster;
-use actix_memberlist_services::{PostgresRegister, Run, Schedule, Services, Term};
+use actix_memberlist_services::{KubernetesRegister, PostgresRegister, Run, Schedule, Services, Term};
 use serde_json::json;
 
 /// The duration of each run. Long enough that many signals arrive during a run, and short enough that a
@@ -47,9 +48,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .seeds(option("--join").unwrap_or_default())
         .start()
         .await?;
-    let register = PostgresRegister::new(&std::env::var("DATABASE_URL")?)?;
     let services = Services::start(&node).await?;
-    services.numbered(register).schedule("tick", Schedule::every(Duration::from_secs(1))).run(work)?.detach();
+    let fenced = match option("--kubernetes").zip(option("--credentials")) {
+        Some((url, credentials)) => {
+            services.numbered(KubernetesRegister::with_server("shop", &url, credentials)?)
+        }
+        None => services.numbered(PostgresRegister::new(&std::env::var("DATABASE_URL")?)?),
+    };
+    fenced.schedule("tick", Schedule::every(Duration::from_secs(1))).run(work)?.detach();
     println!("{}", json!({ "event": "started", "addr": node.view().local().addr }));
 
     let report_readiness = async {

@@ -1,0 +1,11 @@
+//! Tests of the Kubernetes register and of the manifests, against a real API server.
+//!
+//! ```text
+//! tests/kubernetes cargo test --workspace --test slow kubernetes:: -- --include-ignored
+//! ```
+
+mod client;
+mod hosts;
+mod leases;
+mod manifests;
+mod server;
