@@ -15,6 +15,17 @@ spec:
     - { name: gossip-tcp, port: 7946, protocol: TCP }
     - { name: http, port: 8946, protocol: TCP }
 ---
+# Draining hosts evicts one agent at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: memberlist
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: memberlist
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -60,6 +71,10 @@ spec:
             httpGet: { path: /livez, port: 8946 }
           readinessProbe:
             httpGet: { path: /readyz, port: 8946 }
+          # There is no CPU limit, because a throttled agent answers its peers' probes late.
+          resources:
+            requests: { cpu: 50m, memory: 64Mi }
+            limits: { memory: 256Mi }
           volumeMounts:
             - { name: state, mountPath: /var/lib/memberlist }
           securityContext:
