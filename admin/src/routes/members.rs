@@ -147,8 +147,10 @@ fn member_json(
     let why = admin.node.why(member.name());
     let recent =
         why.iter().flat_map(|why| &why.accusations).filter(|(why, _)| why.at.elapsed() < RECENT_WINDOW);
-    object["version"] = json!(version::of(view, member));
-    object["wire_version"] = json!(version::wire(view, member));
+    // The versions of a member that died before this node restarted are not stored.
+    let has_versions = member.state != MemberState::Dead || why.is_some();
+    object["version"] = json!(has_versions.then(|| version::of(view, member)));
+    object["wire_version"] = json!(has_versions.then(|| version::wire(view, member)));
     object["tls"] = json!((member.id == view.local().id).then(|| admin.node.tls_mode()));
     object["accusations_lately"] = recent.count().into();
     let flapping = doctor::flapping(&admin.node, view, member.name());
