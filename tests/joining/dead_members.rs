@@ -1,4 +1,4 @@
-//! What a node with a rejoin file remembers about dead members, and what a renamed node does with its file.
+//! Dead members are remembered across restarts, and a renamed node starts a new rejoin file.
 
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{ClusterBuilder, Config, MemberState};

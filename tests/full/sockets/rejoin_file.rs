@@ -174,6 +174,13 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
         world.kill(2).await;
         dies(&world, 2, 1).await;
         world.kill(0).await;
+        // Without its list of dead members, as after an upgrade, the node has only the rejoin file.
+        let rejoin_file_only = |old: &MemoryStore| {
+            let store = MemoryStore::new();
+            store.put(old.record());
+            store
+        };
+        let store = rejoin_file_only(&store);
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
         assert_eq!(world.nodes[0].ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         assert!(world.nodes[0].view().get("n002").is_none(), "the node should not know the member");
@@ -189,6 +196,7 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
         world.kill(1).await;
         dies(&world, 1, 0).await;
         world.kill(0).await;
+        let store = rejoin_file_only(&store);
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
         sleep(secs(5)).await;
         world.nodes[0].force_leave("n001").await.expect("the member should be in the rejoin file");
