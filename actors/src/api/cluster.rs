@@ -432,6 +432,23 @@ impl Cluster {
         self.node().ping(name, addr).await
     }
 
+    /// Returns whether a connection to `addr` can be opened on this node's network within `timeout`. The
+    /// connection is closed without sending data. Used by `doctor`.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
+    pub async fn can_connect(&self, addr: SocketAddr, timeout: Duration) -> Result<bool, Stopped> {
+        let (endpoint, (reply, answer)) = (self.node().endpoint.clone(), oneshot::channel());
+        // An endpoint may be called only from the node's thread.
+        self.spawn(async move {
+            let dialing = endpoint.upgrade().map(|endpoint| endpoint.dial_without_handshake(addr));
+            let Some(dialing) = dialing else { return };
+            let _ = reply.send(matches!(tokio::time::timeout(timeout, dialing).await, Ok(Ok(_))));
+        })?;
+        answer.await.map_err(|_| Stopped)
+    }
+
     /// Returns the round-trip time and the loss rate of this node's recent probes, per member. Members that
     /// have not been probed yet are omitted.
     ///

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use actix::{Addr, Recipient};
 use memberlist_protocol::membership::MemberState;
@@ -13,7 +13,7 @@ use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
-use crate::network::Network;
+use crate::network::{Endpoint, Network};
 use crate::public_types::BeforeLeave;
 use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
@@ -40,6 +40,8 @@ pub(crate) struct HandleNode {
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
     /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,
+    /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
+    pub(super) endpoint: Weak<dyn Endpoint>,
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     pub(super) readiness: ReadinessState,
@@ -60,7 +62,12 @@ impl Deref for HandleNode {
 }
 
 impl HandleNode {
-    pub(crate) fn new(joining: Arc<JoiningNode>, network: Arc<dyn Network>, own_thread: bool) -> Self {
+    pub(crate) fn new(
+        joining: Arc<JoiningNode>,
+        network: Arc<dyn Network>,
+        endpoint: &Arc<dyn Endpoint>,
+        own_thread: bool,
+    ) -> Self {
         Self {
             replicas: Arc::new(Replicas::new(joining.node.clone(), network.clone())),
             replicator: Mutex::default(),
@@ -71,6 +78,7 @@ impl HandleNode {
             member_states: Mutex::default(),
             shared_values: Mutex::default(),
             network,
+            endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             readiness: ReadinessState::default(),
             own_thread,

@@ -29,7 +29,7 @@ const MIN_CORRELATED_DEATHS: usize = 3;
 
 /// How long the metrics report a peer as `refused` after this node last rejected the peer's traffic. A
 /// joining peer retries within 10 s, so the metrics report such a peer without gaps.
-const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
+const REFUSAL_WINDOW: Duration = Duration::from_secs(30);
 
 /// The metric label value shared by all rejected senders that are not members. A separate value for each
 /// sender could create an unlimited number of time series.
@@ -74,8 +74,9 @@ impl HandleNode {
             });
             states.take(MAX_REPORTED_NAMES).for_each(|(state, name)| note(state, name, true));
         }
-        for who in self.refused.lately(REFUSAL_WINDOW) {
+        for (who, is_name_taken) in self.refused.lately(REFUSAL_WINDOW) {
             match who.member(view) {
+                Some(member) if is_name_taken => note("duplicate_name", member.id.shared_name(), true),
                 Some(member) => note("refused", member.id.shared_name(), true),
                 None => note("refused", &NON_MEMBER_LABEL.into(), true),
             }

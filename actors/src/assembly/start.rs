@@ -139,7 +139,7 @@ pub(crate) async fn start(
     let address = advertised.choice.map(|choice| AutoAddress::new(plan.network.clone(), bind, choice));
     let is_address_automatic = address.is_some();
     let joining = Arc::new(JoiningNode::new(shared.clone(), plan.resolver, seed_port, address));
-    let handle = HandleNode::new(joining.clone(), plan.network.clone(), own_thread);
+    let handle = HandleNode::new(joining.clone(), plan.network.clone(), &endpoint, own_thread);
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());
     let handle = Arc::new(handle);

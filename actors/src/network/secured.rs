@@ -119,6 +119,10 @@ impl Endpoint for SecuredEndpoint {
     fn dial_and_report_source(&self, to: SocketAddr, source: Box<dyn FnOnce(SocketAddr) + Send>) -> Dialing {
         self.handshake(self.inner.dial_and_report_source(to, source), to)
     }
+
+    fn dial_without_handshake(&self, to: SocketAddr) -> Dialing {
+        self.inner.dial(to)
+    }
 }
 
 impl SecuredEndpoint {

@@ -37,6 +37,8 @@ pub struct RefusedPeer {
     pub name: Option<String>,
     /// How the peer's settings differ from this node's settings, and what to check.
     pub why: String,
+    /// Whether the peer was refused because a member already has its name.
+    pub is_name_taken: bool,
     /// How many times this node has rejected a packet or stream from the peer.
     pub times: u64,
     /// When this node last rejected a packet or stream from the peer.
@@ -96,8 +98,15 @@ impl RefusedPeers {
             rarest.map(|place| known.swap_remove(place));
         }
         let name = name.map(str::to_owned);
-        let peer = RefusedPeer { host, port, name, why: why(), times: 1, last: now };
+        let peer = RefusedPeer { host, port, name, why: why(), is_name_taken: false, times: 1, last: now };
         known.push(Entry { who: who.clone(), peer, reason_updated_at: now });
+    }
+
+    /// Records whether the latest refusal of a listed peer was due to its name.
+    pub(crate) fn set_name_taken(&self, who: &Subject, is_name_taken: bool) {
+        if let Some(entry) = lock(&self.0).iter_mut().find(|entry| entry.who == *who) {
+            entry.peer.is_name_taken = is_name_taken;
+        }
     }
 
     /// Returns the peers that were refused within the last hour, most frequently refused first.
@@ -112,12 +121,12 @@ impl RefusedPeers {
     }
 
     /// Returns the peers whose packets or streams this node has rejected recently. `time` specifies how far
-    /// back to look.
-    pub(crate) fn lately(&self, time: Duration) -> Vec<Subject> {
+    /// back to look. The flag is [`RefusedPeer::is_name_taken`].
+    pub(crate) fn lately(&self, time: Duration) -> Vec<(Subject, bool)> {
         let now = now();
         let known = lock(&self.0);
         let lately = known.iter().filter(|entry| now.saturating_duration_since(entry.peer.last) < time);
-        lately.map(|entry| entry.who.clone()).collect()
+        lately.map(|entry| (entry.who.clone(), entry.peer.is_name_taken)).collect()
     }
 }
 

@@ -119,6 +119,7 @@ pub(crate) fn refused(
     let (who, peer, why) = (Subject::node(peer, addr), logs::node(peer), logs::text(refusal));
     core.refused
         .note(&listed, || versions.as_ref().map_or(why.to_string(), |versions| format!("{why}: {versions}")));
+    core.refused.set_name_taken(&listed, *refusal == Refusal::NameTaken);
     log!(
             core,
         LogLine::Refused.of(who),
