@@ -17,6 +17,12 @@ groups:
         expr: |
           memberlist:member_state:nodes{state=~"dead|dead_together"}
           unless on (job, member) memberlist_member_state{state=~"joined|cut_off"} == 1
+      # The nodes that are isolated for no other reported reason.
+      - record: memberlist:isolated
+        expr: |
+          memberlist_member_state{state="cut_off"} == 1
+          unless on (job, member) memberlist:member_state:nodes{state=~"refused|duplicate_name"}
+          unless on (job, member) max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
       # The maximum number of live members that a node saw in two minutes. Nodes that just joined are excluded, because not
       # all peers know them yet.
       - record: memberlist:members_seen:max2m
@@ -28,13 +34,46 @@ groups:
       - record: memberlist:udp_lost:share3m
         expr: |
           clamp_max(increase({__name__=~"memberlist_udp_lost(_total)?"}[3m]) / increase(memberlist_probe_seconds_count[3m]), 1)
+      # The nodes whose UDP is blocked. A node of version 0.1.2 has no fallback, so its probes are counted instead. The peers
+      # of a blocked node also lose some probes, so only the nodes with the highest loss count.
+      - record: memberlist:udp_blocked
+        expr: |
+          memberlist_udp_fallback == 1
+          or (
+            memberlist:udp_lost:share3m > 0.5
+            and memberlist:udp_lost:share3m > on (job) group_left () 0.8 * max by (job) (memberlist:udp_lost:share3m)
+            unless memberlist_udp_fallback
+          )
+      - record: memberlist:udp_blocked_everywhere
+        expr: count by (job) (memberlist:udp_blocked) > 1 > count by (job) (memberlist_member_state{state="joined"} == 1) / 2
+      # The network paths with a problem. Each path is listed once for each of its ends, in the label `member`.
+      - record: memberlist:path_ends
+        expr: |
+          label_replace(max by (job, one, other, problem) (memberlist_path_failure_ratio), "member", "$1", "one", "(.*)")
+          or label_replace(max by (job, one, other, problem) (memberlist_path_failure_ratio), "member", "$1", "other", "(.*)")
+      - record: memberlist:bad_paths:count
+        expr: count by (job, member, problem) (memberlist:path_ends)
+      # The members that are to blame for their bad paths, because they have at least three or have no good path.
+      - record: memberlist:path_culprit
+        expr: |
+          memberlist:bad_paths:count > 2 > on (job, problem) group_left () max by (job, problem) (memberlist:bad_paths:count) / 2
+          or memberlist:bad_paths:count == 2 and on (job, member) memberlist:members_seen:max2m == 3
+      # The members whose own problem explains their bad paths.
+      - record: memberlist:paths_explained
+        expr: |
+          count by (job, member) (
+            memberlist:path_culprit
+            or max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+            or memberlist_member_state{state="joined"} and on (job, instance) memberlist:udp_blocked
+              unless on (job) memberlist:udp_blocked_everywhere
+          )
 
       - alert: MemberlistViewsDiffer
         # Fires if some node sees fewer members than are running, ignoring flapping members, or if several nodes are isolated.
         expr: |
           count by (job) (memberlist:members_seen:max2m unless on (job, member) memberlist:member_state:nodes{state="flapping"})
           > min by (job) (memberlist:members_seen:max2m)
-          or sum by (job) (memberlist_member_state{state="cut_off"}) > 1
+          or sum by (job) (memberlist:isolated) > 1
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -48,7 +87,7 @@ groups:
             {{- range . | sortByLabel "member" }} {{ .Labels.member }}{{ end }}{{ end }}{{ end }}{{ end }}
           runbook: "memberlist doctor on both sides, then check the network between them"
       - alert: MemberlistNodeAlone
-        expr: memberlist_member_state{state="cut_off"} == 1 unless on (job) sum by (job) (memberlist_member_state{state="cut_off"}) > 1
+        expr: memberlist:isolated unless on (job) sum by (job) (memberlist:isolated) > 1
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -77,23 +116,84 @@ groups:
         annotations:
           summary: "{{ $labels.job }} refuses {{ $labels.member }}: its key, label, version or network does not match"
           runbook: "memberlist doctor shows the node's address and the mismatch"
+      - alert: MemberlistDuplicateName
+        expr: memberlist:member_state:nodes{state="duplicate_name"}
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} is the name of two nodes of {{ $labels.job }}, so one of them is refused"
+          runbook: "memberlist doctor shows both addresses; stop or rename the refused node"
       - alert: MemberlistFlapping
-        expr: max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+        # A flapping node can see its healthy peers as flapping, so a member with few reporters is ignored.
+        expr: |
+          max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+          > on (job) group_left () max by (job) (max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])) / 2
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.member }} of {{ $labels.job }} is flapping; reporting nodes: {{ $value }}"
           runbook: "memberlist why {{ $labels.member }}"
       - alert: MemberlistUdpBlocked
-        # A node that has fallen back to TCP keeps testing UDP, so the alert stays active. A node in TCP-only mode tests no UDP.
-        # The peers of a blocked node also lose some probes, so alert only for the nodes with the highest loss.
-        expr: |
-          memberlist:udp_lost:share3m > 0.5
-          and memberlist:udp_lost:share3m > on (job) group_left () 0.8 * max by (job) (memberlist:udp_lost:share3m)
+        expr: memberlist:udp_blocked unless on (job) memberlist:udp_blocked_everywhere
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} reaches {{ $value | humanizePercentage }} of the members only over TCP"
           runbook: "memberlist doctor, then open UDP between the hosts in both directions"
+      - alert: MemberlistUdpBlockedEverywhere
+        expr: memberlist:udp_blocked_everywhere
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "UDP is blocked in the network of {{ $labels.job }}, so {{ $value }} nodes reach their peers only over TCP"
+          runbook: "open the cluster port for UDP, or set MEMBERLIST_TCP_ONLY=true on all nodes"
+      - alert: MemberlistTcpBlocked
+        expr: max by (job, member) (memberlist:path_culprit{problem="tcp_blocked"})
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.job }} has no TCP connectivity with {{ $value }} members"
+          runbook: "memberlist doctor, then open the cluster port of that host for TCP in both directions"
+      - alert: MemberlistPacketLoss
+        # Pings travel over TCP while UDP is blocked, so blocked TCP can also lose pings.
+        expr: |
+          avg by (job, member) (memberlist:path_ends{problem!="tcp_blocked"})
+          and on (job, member) memberlist:path_culprit{problem!="tcp_blocked"}
+          unless on (job, member) memberlist:path_culprit{problem="tcp_blocked"}
+          unless on (job, member) (memberlist_member_state{state="joined"} and on (job, instance) memberlist:udp_blocked)
+          unless on (job, member) max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.job }} loses {{ $value | humanizePercentage }} of its pings"
+          runbook: "memberlist doctor, then check the network of that host for congestion or a faulty link"
+      - alert: MemberlistPathBlocked
+        expr: |
+          count by (job, one, other) (memberlist:path_ends{problem!="loss"})
+          unless on (job, one, other) (memberlist:path_ends and on (job, member) memberlist:paths_explained)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Traffic between {{ $labels.one }} and {{ $labels.other }} of {{ $labels.job }} is blocked"
+          runbook: "memberlist doctor shows the protocol and the direction; check the firewall between the two hosts"
+      - alert: MemberlistClockWrong
+        # The comparison with the median ignores an error in the clock of Prometheus.
+        expr: |
+          abs(
+            (memberlist_clock_seconds - timestamp(memberlist_clock_seconds))
+            - on (job) group_left () quantile by (job) (0.5, memberlist_clock_seconds - timestamp(memberlist_clock_seconds))
+          ) > 5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a clock that differs from the other nodes by {{ $value | humanizeDuration }}"
+          runbook: "synchronize the clock with NTP"
+      - alert: MemberlistKeysDiffer
+        expr: memberlist_keys != on (job) group_left () quantile by (job) (0.5, memberlist_keys)
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a different number of keys than most nodes, so a key rotation has probably stopped"
+          runbook: "memberlist keys list, then repeat memberlist keys rotate with the new key"
       - alert: MemberlistUnhealthy
         expr: memberlist_health_score > 3 unless ignoring (member, state) memberlist_member_state{state="cut_off"} == 1
         for: 2m

@@ -44,7 +44,8 @@ pub(crate) mod local;
 mod maps;
 pub(crate) mod network;
 pub(crate) mod onsets;
-mod paths;
+pub(crate) mod paths;
+mod pings;
 mod raft;
 pub(crate) mod reach;
 pub(crate) mod recent;
@@ -79,6 +80,7 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
     found.extend(compare::findings(&known));
     found.extend(views::findings(admin, &known).await);
     found.extend(reported(&known, |report| &report.findings));
+    network::blame_network_for_udp(&mut found, known.len());
     found.extend(silent(&reports, &causes::disturbed_members(&found)).map(here));
 
     drop_unreliable(&mut found, known.len() > 1);

@@ -1,12 +1,15 @@
 //! Renders a node's metrics in the Prometheus text format, independently of the application's recorder.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use actix_memberlist::metrics::{Reporter, Sample, Value, histograms};
 use actix_memberlist::{Cluster, Metrics};
-use metrics::{Label, counter, gauge};
+use metrics::{Label, counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 use metrics_util::MetricKindMask;
+
+use crate::doctor::paths::Over;
+use crate::doctor::reach::{MIN_LOSS, Reach};
 
 /// A gauge that has not been updated for this long is removed. This is needed because some gauges describe
 /// individual members, and members can leave.
@@ -34,8 +37,8 @@ impl Exporter {
     }
 
     /// Renders the current values.
-    pub(crate) fn render(&self, node: &Cluster) -> String {
-        self.render_metrics(node.metrics())
+    pub(crate) fn render(&self, node: &Cluster, reach: &Reach) -> String {
+        self.render_metrics(node.metrics()) + &render_checks(node, reach)
     }
 
     fn render_metrics(&self, mut values: Metrics) -> String {
@@ -49,6 +52,36 @@ impl Exporter {
         let is_valid = |line: &&str| !invalid_names.iter().any(|name| line.contains(name));
         handle.render().split_inclusive('\n').filter(is_valid).chain([&*maps]).collect()
     }
+}
+
+/// Renders the metrics that only the admin routes have. A new recorder is created for each scrape, so that the
+/// series of a network path disappears with its problem.
+fn render_checks(node: &Cluster, reach: &Reach) -> String {
+    let (recorder, view) = (PrometheusBuilder::new().build_recorder(), node.view());
+    let path = |peer: &str, problem: &'static str| {
+        // Both ends export the same labels, so that an alert can count the path once.
+        let own = view.local().name();
+        let (one, other) = (own.min(peer).to_owned(), own.max(peer).to_owned());
+        gauge!("memberlist_path_failure_ratio", "one" => one, "other" => other, "problem" => problem)
+    };
+    metrics::with_local_recorder(&recorder, || {
+        describe_gauge!("memberlist_path_failure_ratio", "fraction of failed tests between two members");
+        describe_gauge!("memberlist_clock_seconds", "the node's wall-clock time");
+        describe_gauge!("memberlist_keys", "encryption keys that the node accepts");
+        for blocked in &reach.blocked {
+            path(&blocked.to, if blocked.over == Over::Tcp { "tcp_blocked" } else { "udp_blocked" }).set(1);
+        }
+        let is_blocked = |to| reach.blocked.iter().any(|path| path.to == to && path.over == Over::Udp);
+        for (to, loss) in &reach.losses {
+            if loss.share >= MIN_LOSS && !is_blocked(to.as_str()) {
+                path(to, "loss").set(loss.share);
+            }
+        }
+        let time = node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        gauge!("memberlist_clock_seconds").set(time);
+        gauge!("memberlist_keys").set(node.keyring().map_or(0, |ring| ring.list().len()) as f64);
+    });
+    recorder.handle().render()
 }
 
 /// Renders the metrics of shared maps. A new recorder is created for each scrape, because a long-lived

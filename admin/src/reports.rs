@@ -92,7 +92,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    async fn of(admin: &AdminState) -> Self {
+    fn of(admin: &AdminState) -> Self {
         let metrics = admin.node.metrics();
         Self {
             view: admin.node.view().digest(clock::now()),
@@ -103,7 +103,7 @@ impl Report {
             keeps_label: metrics.rejoin_saves > 0,
             findings: local::findings(admin),
             hints: network::hints(&metrics),
-            reach: local::reach(admin).await,
+            reach: local::reach(admin),
             ..Self::of_settings(admin)
         }
     }
@@ -156,21 +156,18 @@ impl Handler<AskReports> for Reporter {
             let view = admin.node.view();
             let ids = asked.of.iter().filter_map(|name| Some(view.get(name)?.id.clone()));
             let mut reports = ask_directly(&admin, ids.take(MAX_DIRECT).collect()).await;
-            reports.insert(view.local().name().to_owned(), Ok(Report::of(&admin).await));
+            reports.insert(view.local().name().to_owned(), Ok(Report::of(&admin)));
             serde_json::to_string(&reports).unwrap_or_default()
         })
     }
 }
 
 impl Handler<AskReport> for Reporter {
-    type Result = actix::ResponseFuture<String>;
-    fn handle(&mut self, _: AskReport, _: &mut Context<Self>) -> Self::Result {
-        let admin = self.0.upgrade();
-        Box::pin(async move {
-            let report = if let Some(admin) = admin { Report::of(&admin).await } else { Report::default() };
-            // A report contains only strings and numbers, so this cannot fail.
-            serde_json::to_string(&report).unwrap_or_default()
-        })
+    type Result = String;
+    fn handle(&mut self, _: AskReport, _: &mut Context<Self>) -> String {
+        let report = self.0.upgrade().map(|admin| Report::of(&admin)).unwrap_or_default();
+        // A report contains only strings and numbers, so this cannot fail.
+        serde_json::to_string(&report).unwrap_or_default()
     }
 }
 
@@ -251,16 +248,14 @@ pub(crate) async fn all(admin: &AdminState) -> Reports {
     let mut others: Vec<_> = view.alive().map(|member| member.id.clone()).collect();
     others.retain(|id| *id != view.local().id);
     let own = Report::of(admin);
-    let others = async {
-        if others.len() <= MAX_DIRECT {
-            return ask_directly(admin, others).await;
-        }
+    let mut reports: Reports = if others.len() <= MAX_DIRECT {
+        ask_directly(admin, others).await
+    } else {
         // A group size of the square root of the member count minimizes the connections per node.
         let groups = others.chunks(others.len().isqrt().min(MAX_DIRECT));
         let answers = groups.map(|group| ask_through_relay(admin, group));
         stream::iter(answers).buffer_unordered(MAX_DIRECT).flat_map(stream::iter).collect().await
     };
-    let (own, mut reports): (_, Reports) = futures_util::future::join(own, others).await;
     reports.insert(view.local().name().to_owned(), Ok(own));
     reports
 }

@@ -176,7 +176,8 @@ fn dashboard_queries_existing_metrics() {
     for expression in asked.iter().map(String::as_str).chain(read("rules.yaml").lines()) {
         let names = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for name in names.filter(|name| name.starts_with("memberlist_")) {
-            assert!(exported.iter().any(|known| name.starts_with(known)), "{name}");
+            let is_from_routes = include_str!("../src/exporter.rs").contains(&format!("gauge!({name:?}"));
+            assert!(is_from_routes || exported.iter().any(|known| name.starts_with(known)), "{name}");
         }
     }
     if has("promtool") {

@@ -215,6 +215,125 @@ tests:
               runbook: memberlist doctor, then open UDP between the hosts in both directions
     promql_expr_test: [*is_over]
 
+  - name: a second node with a member's name
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="joined", member="n2"}', values: "1x30" }
+      - { series: 'memberlist_member_state{job="m", instance="h3", state="cut_off", member="n2"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="duplicate_name", member="n2"}', values: "_x5 1x9 0x30" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistDuplicateName
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, member: n2, state: duplicate_name }
+            exp_annotations:
+              summary: "n2 is the name of two nodes of m, so one of them is refused"
+              runbook: "memberlist doctor shows both addresses; stop or rename the refused node"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a host whose TCP is blocked
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h1", one="n1", other="n4", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h2", one="n2", other="n4", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h3", one="n3", other="n4", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h4", one="n1", other="n4", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistTcpBlocked
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, member: n4 }
+            exp_annotations:
+              summary: "n4 of m has no TCP connectivity with 3 members"
+              runbook: "memberlist doctor, then open the cluster port of that host for TCP in both directions"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a blocked pair of hosts
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h1", one="n1", other="n3", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h1", one="n1", other="n3", problem="udp_blocked"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h3", one="n1", other="n3", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h3", one="n1", other="n3", problem="udp_blocked"}', values: "_x5 1x9 stale" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistPathBlocked
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, one: n1, other: n3 }
+            exp_annotations:
+              summary: "Traffic between n1 and n3 of m is blocked"
+              runbook: "memberlist doctor shows the protocol and the direction; check the firewall between the two hosts"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a host that loses packets, and therefore some connections
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h1", one="n1", other="n4", problem="loss"}', values: "_x5 0.25x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h2", one="n2", other="n4", problem="loss"}', values: "_x5 0.25x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h3", one="n3", other="n4", problem="loss"}', values: "_x5 0.25x9 stale" }
+      - { series: 'memberlist_path_failure_ratio{job="m", instance="h1", one="n1", other="n4", problem="tcp_blocked"}', values: "_x5 1x9 stale" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistPacketLoss
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, member: n4 }
+            exp_annotations:
+              summary: "n4 of m loses 25% of its pings"
+              runbook: "memberlist doctor, then check the network of that host for congestion or a faulty link"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: UDP that is blocked everywhere
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
+      - { series: 'memberlist_udp_fallback{job="m", instance="h1"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="joined", member="n2"}', values: "1x30" }
+      - { series: 'memberlist_udp_fallback{job="m", instance="h2"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_member_state{job="m", instance="h3", state="joined", member="n3"}', values: "1x30" }
+      - { series: 'memberlist_udp_fallback{job="m", instance="h3"}', values: "0x4 1x9 0x30" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistUdpBlockedEverywhere
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m }
+            exp_annotations:
+              summary: "UDP is blocked in the network of m, so 3 nodes reach their peers only over TCP"
+              runbook: "open the cluster port for UDP, or set MEMBERLIST_TCP_ONLY=true on all nodes"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a wrong clock, while the clock of Prometheus is wrong too
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_clock_seconds{job="m", instance="h1"}', values: "1000+60x30" }
+      - { series: 'memberlist_clock_seconds{job="m", instance="h2"}', values: "1000+60x30" }
+      - { series: 'memberlist_clock_seconds{job="m", instance="h3"}', values: "1000+60x4 1210+60x9 1900+60x15" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistClockWrong
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, instance: h3 }
+            exp_annotations:
+              summary: "h3 has a clock that differs from the other nodes by 1m 30s"
+              runbook: "synchronize the clock with NTP"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a key rotation that has missed one node
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_keys{job="m", instance="h1"}', values: "1x4 2x9 1x30" }
+      - { series: 'memberlist_keys{job="m", instance="h2"}', values: "1x4 2x9 1x30" }
+      - { series: 'memberlist_keys{job="m", instance="h3"}', values: "1x30" }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MemberlistKeysDiffer
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, instance: h3 }
+            exp_annotations:
+              summary: "h3 has a different number of keys than most nodes, so a key rotation has probably stopped"
+              runbook: "memberlist keys list, then repeat memberlist keys rotate with the new key"
+    promql_expr_test: [*one_alert, *is_over]
+
   - name: a host that is overloaded
     interval: 1m
     input_series:

@@ -112,6 +112,7 @@ pub(super) fn disturbed_members(found: &[Located]) -> BTreeSet<String> {
 pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
     let disturbed = disturbed_members(found);
     let (paused, refused) = (blamed(found, &[Kind::Paused]), blamed(found, &[Kind::Refused]));
+    let flapping = blamed(found, &[Kind::Probation, Kind::Flapping]);
     let is_lossy =
         found.iter().any(|(_, found)| matches!(found.about, Kind::Reach | Kind::Loss | Kind::UdpFallback));
     found.retain(|located @ (_, finding)| {
@@ -121,6 +122,8 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
         match &finding.about {
             // A UDP finding names no peer, so any finding about packet loss or blocked paths explains it.
             Kind::Udp => !is_lossy,
+            // The tests of a network path fail whenever a flapping member is down.
+            Kind::Reach | Kind::Loss if blames_only(&flapping) => false,
             Kind::Loss => !blames_only(&paused),
             // A member whose traffic is refused is running, but looks dead.
             Kind::Dead | Kind::Unreachable => !blames_only(&refused),

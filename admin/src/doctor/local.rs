@@ -3,17 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::{JoinState, MemberState};
-use futures_util::future::join_all;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
+use actix_memberlist::{AskError, JoinState, MemberState};
+use futures_util::future::{join, join_all};
 
 use super::finding::{Finding, Kind, finding};
-use super::paths::Over;
-use super::reach::{Loss, Reach};
+use super::paths::{MIN_MISSED_PINGS, Over};
+use super::reach::Reach;
 use super::recent::{Counters, RECENT_WINDOW};
 use super::warnings::NodeState;
-use super::{jobs, maps, network, raft, refusals, warnings};
+use super::{jobs, maps, network, pings, raft, refusals, warnings};
 use crate::clock::now;
 use crate::state::AdminState;
 
@@ -25,9 +23,6 @@ const MAX_HEALTHY_SCORE: u8 = 3;
 /// datagrams. Such losses are especially common when a host comes back online.
 const MIN_UDP_LOST: u64 = 3;
 
-/// Maximum number of peers for which a node reports ping loss. Peers with the highest loss come first.
-const MAX_LOSSY_PEERS: usize = 64;
-
 /// If no peer has responded for this long, the node may be isolated rather than just busy.
 const ISOLATION_THRESHOLD: Duration = Duration::from_secs(3);
 
@@ -38,7 +33,18 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Records a periodic tick, which shows that the process is not paused. Returns `true` if it is time to call
 /// [`check`] again.
 pub(crate) fn tick(admin: &AdminState) -> bool {
+    if isolation(admin).is_some() {
+        admin.recent().note_isolation(now());
+    }
     admin.recent().tick(now())
+}
+
+/// Returns how long the node has been isolated, or `None` if peers respond to it.
+fn isolation(admin: &AdminState) -> Option<Duration> {
+    let view = admin.node.view();
+    let has_lost = view.count(MemberState::Dead) > 1 && view.alive_count() == 1;
+    let silence = admin.recent().silence(now());
+    silence.filter(|silence| *silence > ISOLATION_THRESHOLD && (has_lost || !admin.node.is_in_touch()))
 }
 
 /// Records the node's counters and tests which peers it can reach. Each test connection is closed
@@ -46,20 +52,32 @@ pub(crate) fn tick(admin: &AdminState) -> bool {
 pub(crate) async fn check(admin: Arc<AdminState>) {
     // This dates the problems that begin between two queries.
     findings(&admin);
-    let probes = admin.node.probe_stats().await.unwrap_or_default();
-    let chosen = {
-        let mut recent = admin.recent();
-        // In TCP-only mode, pings do not test UDP.
-        if !admin.node.is_tcp_only() {
-            recent.paths.note_pings(&probes, now());
-        }
-        recent.paths.next(&admin.node.view())
-    };
-    let dials = chosen.iter().map(|(_, addr)| timeout(DIAL_TIMEOUT, TcpStream::connect(addr)));
-    let dials = join_all(dials).await;
-    let (mut recent, now) = (admin.recent(), now());
+    join(test_connections(&admin), test_pings(&admin)).await;
+}
+
+async fn test_connections(admin: &AdminState) {
+    let chosen = admin.recent().paths.next(&admin.node.view());
+    let dials = join_all(chosen.iter().map(|(_, addr)| admin.node.can_connect(*addr, DIAL_TIMEOUT))).await;
     for ((to, _), dialled) in chosen.iter().zip(dials) {
-        recent.paths.note(to, Over::Tcp, matches!(dialled, Ok(Ok(_))), now);
+        if let Ok(is_open) = dialled {
+            admin.recent().paths.note(to, Over::Tcp, is_open, now());
+        }
+    }
+}
+
+async fn test_pings(admin: &AdminState) {
+    let Ok(probes) = admin.node.probe_stats().await else { return };
+    let (node, view) = (&admin.node, admin.node.view());
+    let chosen = admin.recent().pings.next(probes, &view);
+    let series =
+        chosen.iter().map(|(to, addr)| join_all((0..pings::series_len(&view)).map(|_| node.ping(to, *addr))));
+    for ((to, _), outcomes) in chosen.iter().zip(join_all(series).await) {
+        // A ping that the node was too busy to accept has not tested the network.
+        let sent = outcomes.iter().filter(|outcome| !matches!(outcome, Err(AskError::Send(_))));
+        let mut recent = admin.recent();
+        let missed = recent.pings.note(to, &sent.map(Result::is_err).collect::<Vec<_>>());
+        // In TCP-only mode, pings do not test UDP.
+        recent.paths.note(to, Over::Udp, missed < MIN_MISSED_PINGS || node.is_tcp_only(), now());
     }
 }
 
@@ -74,16 +92,10 @@ fn count(admin: &AdminState) {
 }
 
 /// Returns the packet loss and the blocked paths from this node to its peers.
-pub(crate) async fn reach(admin: &AdminState) -> Reach {
-    let probes = admin.node.probe_stats().await.unwrap_or_default();
-    let mut losing: Vec<_> = probes.into_iter().filter(|(_, probes)| probes.loss > 0.0).collect();
-    losing.sort_by(|(_, one), (_, other)| other.loss.total_cmp(&one.loss));
-    losing.truncate(MAX_LOSSY_PEERS);
-    let losses = losing
-        .into_iter()
-        .map(|(id, probes)| (id.name().to_owned(), Loss { share: probes.loss, missed: probes.missed }));
-    let blocked = admin.recent().paths.blocked(&admin.node.view(), now());
-    Reach { losses: losses.collect(), blocked, tcp_only: admin.node.is_tcp_only() }
+pub(crate) fn reach(admin: &AdminState) -> Reach {
+    let recent = admin.recent();
+    let blocked = recent.paths.blocked(&admin.node.view(), now());
+    Reach { losses: recent.pings.losses(), blocked, tcp_only: admin.node.is_tcp_only() }
 }
 
 /// Returns the findings about this node.
@@ -91,9 +103,10 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     count(admin);
     let node = &admin.node;
     let now = now();
-    let (counters, pause, silence) = {
+    let (counters, pause, is_recovering, loses_pings) = {
         let recent = admin.recent();
-        (recent.increase(), recent.last_pause(now), recent.silence(now))
+        let loses_pings = !recent.pings.losses().is_empty();
+        (recent.increase(), recent.last_pause(now), recent.is_recovering(now), loses_pings)
     };
     let (state, view, sources) = (node.join_state(), node.view(), node.source_problems());
     let own = view.local().name();
@@ -102,8 +115,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     // A refused proxy has a finding of its own.
     refused.retain(|peer| Some(peer.host) != sources.refused);
     let mut found = refusals::findings(&refused, &state, &view);
-    let has_lost = view.count(MemberState::Dead) > 1 && view.alive_count() == 1;
-    match silence.filter(|silence| *silence > ISOLATION_THRESHOLD && (has_lost || !node.is_in_touch())) {
+    match isolation(admin) {
         // A mismatch explains why the node has no peers.
         _ if view.alive_count() == 1 && found.iter().any(|found| found.about == Kind::Join) => {}
         Some(silence) => {
@@ -123,7 +135,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
         );
     }
     let mut add = |about, text: String| found.push(finding(about, text));
-    if node.health() > MAX_HEALTHY_SCORE {
+    if node.health() > MAX_HEALTHY_SCORE && !is_recovering {
         let score = node.health();
         add(
             Kind::Health,
@@ -131,7 +143,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
         );
     }
     let times = |times: u64| if times == 1 { "once".to_owned() } else { format!("{times} times") };
-    if counters.udp_lost >= MIN_UDP_LOST {
+    if counters.udp_lost >= MIN_UDP_LOST && loses_pings {
         let lost = counters.udp_lost;
         let why = "UDP is blocked or lossy";
         add(Kind::Udp, format!("{lost} probes in the last minute were answered only over TCP: {why}"));
@@ -145,7 +157,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
         add(Kind::Panics, format!("actors panicked {times} in the last minute"));
     }
     let metrics = node.metrics();
-    found.extend(network::findings(&metrics, &sources));
+    found.extend(network::findings(own, &metrics, &sources));
     found.extend(jobs::findings(&metrics.schedules, node.now()));
     found.extend(maps::findings(&metrics.maps));
     found.extend(raft::findings(node));

@@ -2,12 +2,15 @@
 
 use actix_memberlist::{Metrics, SourceProblems};
 
+use super::causes::Located;
 use super::finding::{Finding, Kind, finding};
 
 /// Returns the findings about blocked UDP and rewritten source addresses.
-pub(super) fn findings(metrics: &Metrics, sources: &SourceProblems) -> Vec<Finding> {
-    let fallback = (metrics.udp_fallback > 0)
-        .then(|| finding(Kind::UdpFallback, "UDP is blocked, so the node has fallen back to TCP"));
+pub(super) fn findings(own: &str, metrics: &Metrics, sources: &SourceProblems) -> Vec<Finding> {
+    let fallback = (metrics.udp_fallback > 0).then(|| {
+        finding(Kind::UdpFallback, format!("{own} has fallen back to TCP because UDP is blocked"))
+            .blaming(&[own])
+    });
     let refused = sources.refused.map(|from| {
         let text = format!(
             "cidrs_allowed refuses connections from {from}, which is probably a proxy that hides the peers' \
@@ -25,6 +28,21 @@ pub(super) fn findings(metrics: &Metrics, sources: &SourceProblems) -> Vec<Findi
         finding(Kind::Unverified, text)
     });
     [fallback, refused, unverified].into_iter().flatten().collect()
+}
+
+/// If most of the `reporting` members have fallen back to TCP, blames the network instead of each member.
+pub(super) fn blame_network_for_udp(found: &mut [Located], reporting: usize) {
+    let fallen_back: Vec<_> =
+        found.iter_mut().filter(|(_, found)| found.about == Kind::UdpFallback).collect();
+    let count = fallen_back.len();
+    if count > 1 && count * 2 > reporting {
+        for (_, found) in fallen_back {
+            found.text = format!(
+                "UDP is blocked in the network, so {count} of {reporting} nodes have fallen back to TCP"
+            );
+            found.culprits = Some(Vec::new());
+        }
+    }
 }
 
 /// Returns the observations that are worth knowing but are not problems.

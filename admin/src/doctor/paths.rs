@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{MemberState, NodeId, ProbeStats, View};
+use actix_memberlist::{MemberState, View};
 use serde::{Deserialize, Serialize};
 
 /// Interval at which the node samples its problem counters and tests the network paths to its peers.
@@ -20,9 +20,9 @@ const DIALS_PER_CHECK: usize = 6;
 const MAX_BLOCKED: usize = 16;
 
 /// Number of consecutive lost pings after which the UDP path to a peer is considered blocked. False alarms
-/// are rare. Even if a working path loses a third of its pings, the probability of so many consecutive losses
-/// is only about 1 in 250.
-const MIN_MISSED_PINGS: u32 = 5;
+/// are rare. Even if a working path loses half of its pings, the probability of so many consecutive losses is
+/// only about 1 in 1,000.
+pub(super) const MIN_MISSED_PINGS: u32 = 10;
 
 /// The protocol of a path. Firewalls have separate rules for TCP and UDP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -94,12 +94,6 @@ impl Paths {
             self.blocked.remove(&path);
         } else {
             self.blocked.entry(path).or_insert(now);
-        }
-    }
-
-    pub(super) fn note_pings(&mut self, probes: &BTreeMap<NodeId, ProbeStats>, now: Instant) {
-        for (id, probes) in probes {
-            self.note(id.name(), Over::Udp, probes.missed < MIN_MISSED_PINGS, now);
         }
     }
 }

@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use super::causes::Located;
 use super::finding::{Kind, finding, list_names};
-use super::paths::{Blocked, Over};
+use super::paths::{Blocked, MIN_MISSED_PINGS, Over};
 
 /// The threshold for reporting that a member loses packets. It applies to the fraction of lost pings to that
 /// member, averaged over all peers. The threshold is needed because even a healthy path occasionally loses
 /// one ping in eight.
-const MIN_LOSS: f32 = 0.08;
+pub(crate) const MIN_LOSS: f32 = 0.08;
 
 /// The recent ping loss to one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Loss {
-    /// The fraction of recent pings (roughly the last eight) that were lost.
+    /// The fraction of recent pings that were lost.
     pub(crate) share: f32,
     /// The number of pings lost since the peer last answered.
     pub(crate) missed: u32,
@@ -61,6 +61,9 @@ struct Pair {
 pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
     let mut found = lossy(nodes);
     let lossy: BTreeSet<_> = found.iter().map(|(name, _)| name.clone()).collect();
+    if lossy.len() > 2 && lossy.len() * 2 > nodes.len() {
+        return vec![lossy_network(&found, nodes.len())];
+    }
     let mut pairs: BTreeMap<(&str, &str), Pair> = BTreeMap::new();
     for (from, path) in nodes.iter().flat_map(|(from, reach)| reach.blocked.iter().map(|path| (*from, path)))
     {
@@ -81,6 +84,17 @@ pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
         found.push(blocked(culprit, &own, nodes.len()));
     }
     found
+}
+
+/// Returns one finding without a culprit in place of the findings about most members.
+fn lossy_network(members: &[Located], nodes: usize) -> Located {
+    let names: Vec<_> = members.iter().map(|(name, _)| name.as_str()).collect();
+    let (kind, what) = match members.iter().all(|(_, found)| found.about == Kind::Reach) {
+        true => (Kind::Reach, "drops all pings"),
+        false => (Kind::Loss, "loses pings"),
+    };
+    let text = format!("The network {what} to {} of {nodes} members", names.len());
+    (members[0].0.clone(), finding(kind, text).blaming(&[]).involving(&names).reported_by(&names))
 }
 
 /// Returns the node that is involved in the most blocked paths. In a tie, prefers a node whose outgoing
@@ -142,7 +156,6 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
     let loss = |by: &str, of: &str| {
         nodes.get(by).and_then(|reach| reach.losses.get(of)).copied().unwrap_or_default()
     };
-    let others = nodes.len().saturating_sub(1);
     if let [one, other] = nodes.keys().copied().collect::<Vec<_>>()[..] {
         let share = loss(one, other).share.max(loss(other, one).share);
         let is_blocked = nodes.values().any(|reach| !reach.blocked.is_empty());
@@ -154,7 +167,13 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
             .into_iter()
             .collect();
     }
-    let found = nodes.keys().filter_map(|member| {
+    // The report of a lossy member often arrives too late, so every member that answers some pings is a
+    // candidate. A member that neither reports nor answers has a finding of its own.
+    let losses = nodes.values().flat_map(|reach| &reach.losses);
+    let answering = losses.filter(|(_, loss)| loss.missed < MIN_MISSED_PINGS).map(|(name, _)| name.as_str());
+    let members: BTreeSet<_> = nodes.keys().copied().chain(answering).collect();
+    let found = members.iter().filter_map(|member| {
+        let others = nodes.len() - usize::from(nodes.contains_key(member));
         let peers = nodes.keys().filter(|by| *by != member).map(|by| (*by, loss(by, member)));
         let (reporters, by): (Vec<_>, Vec<_>) = peers.filter(|(_, loss)| loss.share > 0.0).unzip();
         let share = by.iter().map(|loss| loss.share).sum::<f32>() / others as f32;
@@ -256,6 +275,21 @@ mod tests {
                 "reach n6 cannot reach n7 over TCP; the other 5 report no such problem"
             ]
         );
+    }
+
+    #[test]
+    fn lossy_member_is_reported_without_its_own_report() {
+        let losses = [("n4".to_owned(), Loss { share: 0.2, missed: 0 })].into();
+        let reach = Reach { losses, ..Reach::default() };
+        let found = unreached(&["n1", "n2", "n3"].map(|name| (name, &reach)).into());
+        let texts: Vec<_> = found.iter().map(|(_, found)| found.text.as_str()).collect();
+        assert_eq!(texts, ["n4 loses 20 % of pings, as reported by 3 of 3 peers"]);
+    }
+
+    #[test]
+    fn loss_between_all_members_is_one_finding() {
+        assert_eq!(found(5, |_, _| 0.2, &[]), ["loss The network loses pings to 5 of 5 members"]);
+        assert_eq!(found(5, |_, _| 1.0, &[]), ["reach The network drops all pings to 5 of 5 members"]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use actix_memberlist::Metrics;
 
 use super::paths::{CHECK_INTERVAL, Paths};
+use super::pings::Pings;
 
 /// How long a finding persists after its problem last occurred.
 pub(crate) const RECENT_WINDOW: Duration = Duration::from_secs(60);
@@ -17,6 +18,10 @@ pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// If the gap between two ticks is longer than this, the process is assumed to have been paused rather than
 /// just busy.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
+
+/// How long a node takes to recover from a pause or an isolation. The pause is reported for this long, and the
+/// health score is not, because the score improves only by one point per successful probe.
+const RECOVERY_TIME: Duration = Duration::from_secs(45);
 
 /// The subset of a node's metric counters from which `doctor` derives findings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,7 +64,10 @@ pub(crate) struct Recent {
     last_pause: Option<(Duration, Instant)>,
     /// When a peer last answered a ping.
     answered: Option<Instant>,
+    /// The last time at which the node was isolated.
+    isolated: Option<Instant>,
     pub(crate) paths: Paths,
+    pub(crate) pings: Pings,
 }
 
 impl Recent {
@@ -82,7 +90,17 @@ impl Recent {
     pub(crate) fn last_pause(&self, now: Instant) -> Option<(Duration, Duration)> {
         let (span, end) = self.last_pause?;
         let ago = now.saturating_duration_since(end);
-        (ago < RECENT_WINDOW).then_some((span, ago))
+        (ago < RECOVERY_TIME).then_some((span, ago))
+    }
+
+    /// Records that the node is isolated.
+    pub(crate) fn note_isolation(&mut self, now: Instant) {
+        self.isolated = Some(now);
+    }
+
+    /// Returns whether the node is isolated, or was so recently that its health score is still poor.
+    pub(crate) fn is_recovering(&self, now: Instant) -> bool {
+        self.isolated.is_some_and(|last| now.saturating_duration_since(last) < RECOVERY_TIME)
     }
 
     /// Records that a peer answered a ping.
@@ -167,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_are_paced_and_a_pause_of_the_process_is_reported_for_a_minute() {
+    fn checks_are_paced_and_a_pause_of_the_process_is_reported_for_45_seconds() {
         let (mut recent, start, second) = (Recent::default(), Instant::now(), Duration::from_secs(1));
         assert_eq!(
             [0, 1, 9, 10, 11].map(|n| recent.tick(start + n * second)),
@@ -175,7 +193,7 @@ mod tests {
         );
         recent.tick(start + 20 * second);
         recent.tick(start + 21 * second);
-        assert_eq!(recent.last_pause(start + 70 * second), Some((9 * second, 50 * second)));
-        assert_eq!(recent.last_pause(start + 80 * second), None);
+        assert_eq!(recent.last_pause(start + 64 * second), Some((9 * second, 44 * second)));
+        assert_eq!(recent.last_pause(start + 65 * second), None);
     }
 }

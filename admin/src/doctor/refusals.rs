@@ -66,9 +66,8 @@ fn describe(peer: &RefusedPeer, member: Option<&Member>) -> Finding {
     let addr = peer.port.map(|port| SocketAddr::new(peer.host, port));
     let place = addr.map_or_else(|| host.clone(), |addr| addr.to_string());
     let name = member.map(Member::name).or(peer.name.as_deref());
-    let is_name_taken = peer.name.is_some() && peer.why == Refusal::NameTaken.to_string();
     match name {
-        Some(name) if is_name_taken => {
+        Some(name) if peer.is_name_taken => {
             let holder = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();
             let text =
                 format!("{name} is the name of two nodes: the member{holder}, and a refused node at {place}");

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::{Answer, answer};
 use crate::access::Access;
+use crate::doctor::local;
 use crate::routes::control::DRAIN;
 use crate::state::AdminState;
 
@@ -41,7 +42,9 @@ pub(super) async fn readyz(
 }
 
 pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
-    HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(admin.exporter.render(&admin.node))
+    HttpResponse::Ok()
+        .content_type("text/plain; version=0.0.4")
+        .body(admin.exporter.render(&admin.node, &local::reach(&admin)))
 }
 
 /// Returns the findings and hints for the whole cluster.

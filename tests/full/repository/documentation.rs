@@ -372,7 +372,9 @@ fn names_settings_and_metrics_in_the_manual_exist() {
         let words = words.filter(|word| *word != "memberlist_register");
         for metric in words.filter(|word| word.starts_with("memberlist_") && !word.ends_with('_')) {
             let is_it = |known: &actix_memberlist::metrics::Described| metric.starts_with(known.name);
-            assert!(actix_memberlist::metrics::TABLE.iter().any(is_it), "{page}: {metric}");
+            let is_from_routes =
+                include_str!("../../../admin/src/exporter.rs").contains(&format!("gauge!({metric:?}"));
+            assert!(is_from_routes || actix_memberlist::metrics::TABLE.iter().any(is_it), "{page}: {metric}");
             count += 1;
         }
     }
