@@ -6,6 +6,7 @@ mod agents;
 mod application;
 mod commands;
 mod deploy;
+mod fault_pairs;
 mod flapping;
 mod networks;
 mod operators_week;

@@ -1,0 +1,136 @@
+//! A campaign of two faults or operator actions in a row, in virtual time.
+//!
+//! Each seed selects two causes. The campaign begins both, repairs one, and then repairs the other. It
+//! compares the findings of `doctor` and the shipped alerts with [the truth](truth): each cause is reported
+//! once, the report names the culprit, and the report is gone a minute after the repair.
+//!
+//! The nodes share a process, so `doctor` sees only the log lines that operators' commands write.
+
+use memberlist_tests::campaign::seeds;
+use memberlist_tests::{paused, secs};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use tokio::time::sleep;
+
+use self::causes::Cause;
+use self::prometheus::Prometheus;
+use self::site::Site;
+use self::truth::{Expected, Truth};
+
+mod causes;
+mod prometheus;
+mod recovery;
+mod site;
+mod truth;
+
+/// Seconds until every finding and alert must have appeared. The slowest alerts wait for two minutes.
+const REPORTED_AFTER: u64 = 240;
+
+/// Seconds after a repair until its findings and alerts must be gone.
+const GONE_AFTER: u64 = 60;
+
+#[test]
+fn each_cause_is_reported_once_with_its_culprit_until_it_is_repaired() {
+    let (seeds, is_printed) = seeds("PAIR", causes::KINDS);
+    let mut failed = Vec::new();
+    for seed in seeds {
+        let (mut story, prometheus) = paused(run(seed));
+        if let Err(difference) = prometheus.check_alerts() {
+            story.fail(format!("the alerts differ from the truth:\n{difference}"));
+        }
+        if is_printed || story.has_failed {
+            println!("PAIR_SEED={seed}\n{}\n", story.lines.join("\n"));
+        }
+        failed.extend(story.has_failed.then_some(seed));
+    }
+    assert!(failed.is_empty(), "these seeds failed; repeat one with PAIR_SEED: {failed:?}");
+}
+
+/// The steps of a run, and its differences from the truth.
+#[derive(Default)]
+struct Story {
+    lines: Vec<String>,
+    has_failed: bool,
+}
+
+impl Story {
+    fn tell(&mut self, site: &Site, what: &str) {
+        self.lines.push(format!("{:>5} s  {what}", site.age().as_secs()));
+    }
+
+    fn fail(&mut self, what: String) {
+        self.lines.push(format!("  WRONG  {what}"));
+        self.has_failed = true;
+    }
+}
+
+async fn run(seed: u64) -> (Story, Prometheus) {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let pair = causes::draw(seed, &mut rng);
+    let site = Site::start(seed).await;
+    let mut run = Run { prometheus: Prometheus::start(&site), site, story: Story::default() };
+    let mut active = Vec::new();
+    for cause in pair {
+        // Failures within 30 s of each other are deliberately reported as having one cause.
+        sleep(secs(rng.random_range(70..130))).await;
+        run.story.tell(&run.site, &format!("begin: {cause:?}"));
+        active.push(cause.begin(&run.site).await);
+    }
+    let pair: Vec<_> = active.iter().map(|begun| begun.cause.clone()).collect();
+    sleep(secs(REPORTED_AFTER)).await;
+    run.compare(&Truth::of(&remaining(&pair, &active))).await;
+
+    let mut repaired = Vec::new();
+    while !active.is_empty() {
+        let before = Truth::of(&remaining(&pair, &active));
+        let begun = active.remove(rng.random_range(0..active.len()));
+        run.story.tell(&run.site, &format!("repair: {:?}", begun.cause));
+        repaired.push(begun.repair(&run.site).await);
+        sleep(secs(GONE_AFTER)).await;
+        run.compare(&Truth::of(&remaining(&pair, &active)).soon_after(&before, &repaired)).await;
+        let is_flapping = |cause: &Cause| matches!(cause, Cause::Flapping(_));
+        if !active.is_empty() || repaired.iter().any(is_flapping) {
+            sleep(secs(truth::time_to_settle(&repaired) - GONE_AFTER)).await;
+            run.compare(&Truth::of(&remaining(&pair, &active))).await;
+            repaired.clear();
+        }
+    }
+    run.prometheus.stop();
+    run.site.stop().await;
+    (run.story, run.prometheus)
+}
+
+/// Returns the causes that still have an effect. A restart, a forced leave and a rotation cannot be undone.
+fn remaining(pair: &[Cause], active: &[causes::Begun]) -> Vec<Cause> {
+    let remains = |cause: &&Cause| {
+        matches!(
+            cause,
+            Cause::RollingRestart | Cause::ForceLeave { .. } | Cause::KeyRotation { is_done: true, .. }
+        ) || active.iter().any(|begun| begun.cause == **cause)
+    };
+    pair.iter().filter(remains).cloned().collect()
+}
+
+struct Run {
+    site: Site,
+    prometheus: Prometheus,
+    story: Story,
+}
+
+impl Run {
+    /// Compares the findings on every unaffected host with the truth, and records the alerts to expect.
+    async fn compare(&mut self, truth: &Truth) {
+        self.story.tell(&self.site, &format!("expect: {truth}"));
+        self.prometheus.expect(self.site.age(), &truth.alerts);
+        let asked = truth.observers.iter().map(async |host| (host, self.site.findings(*host).await));
+        let mut last_wrong = None;
+        for (host, findings) in futures_util::future::join_all(asked).await {
+            let found: Vec<_> = findings.iter().map(|finding| finding.identity()).collect();
+            if !Expected::are_met(&truth.findings, &found) && last_wrong.as_ref() != Some(&found) {
+                let lines = findings.iter().map(|finding| format!("\n           {finding}"));
+                self.story.fail(format!("doctor on n{host} finds:{}", lines.collect::<String>()));
+                last_wrong = Some(found);
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! The faults and operator actions of the campaign, and their repairs.
+
+use actix_memberlist::Key;
+use actix_memberlist::testing::memory::Link;
+use memberlist_tests::campaign::spawn;
+use memberlist_tests::secs;
+use rand::seq::SliceRandom;
+use rand::{Rng, RngExt};
+use serde_json::json;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use super::site::{HOSTS, SPARE, Site, addr, key};
+
+/// The number of variants of [`Cause`]. This many seeds use each variant once as the first cause and once as
+/// the second. The square of this number covers all pairs.
+pub(super) const KINDS: u64 = 19;
+
+const CLOCK_ERROR: u64 = 600;
+
+/// A fault or an operator's action. The numbers are hosts.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Cause {
+    Crash(usize),
+    Pause(usize),
+    Isolation(usize),
+    Partition([usize; 3]),
+    BlockedTcp(usize),
+    BlockedUdp(usize),
+    BlockedUdpEverywhere,
+    BlockedPair([usize; 2]),
+    /// The host loses a fifth of what it sends.
+    PacketLoss(usize),
+    /// The host is killed, and starts with a key that no other host has.
+    WrongKey(usize),
+    /// The spare host starts with this host's name.
+    DuplicateName(usize),
+    WrongClock(usize),
+    /// The host is unplugged for 30 s of every 45 s.
+    Flapping(usize),
+    /// A new key is installed on this host only.
+    StoppedRotation(usize),
+    RollingRestart,
+    /// The outcome is filled in afterwards. `missed` is the host at which a started rotation has stopped.
+    KeyRotation {
+        on: usize,
+        is_done: bool,
+        missed: Option<usize>,
+    },
+    ForceLeave {
+        on: usize,
+        of: usize,
+    },
+    MistypedForceLeave {
+        on: usize,
+    },
+    Drain(usize),
+}
+
+/// Selects the kinds of both causes by the seed, and their hosts at random.
+pub(super) fn draw(seed: u64, rng: &mut impl Rng) -> [Cause; 2] {
+    let mut free: Vec<_> = HOSTS.collect();
+    free.shuffle(rng);
+    let first = Cause::new(seed % KINDS, &mut free);
+    let mut second = Cause::new((seed / KINDS + 7 * seed + 5) % KINDS, &mut free);
+    match (&first, &mut second) {
+        // With seven hosts, a second partition or a second cut-off host is a different fault: a larger partition.
+        (Cause::Partition(_), Cause::Partition(_))
+        | (Cause::Isolation(_), Cause::Isolation(_))
+        // These causes would use the same spare host, or the same firewall rule.
+        | (Cause::BlockedUdp(_), Cause::BlockedUdpEverywhere)
+        | (Cause::BlockedUdpEverywhere, Cause::BlockedUdp(_))
+        | (Cause::DuplicateName(_), Cause::DuplicateName(_))
+        | (Cause::BlockedUdpEverywhere, Cause::BlockedUdpEverywhere) => second = Cause::Crash(free[0]),
+        (Cause::Crash(host) | Cause::Pause(host), Cause::ForceLeave { of, .. }) => *of = *host,
+        // Sometimes a host that already has a problem fails completely.
+        (
+            Cause::WrongClock(host) | Cause::BlockedTcp(host) | Cause::BlockedUdp(host) | Cause::PacketLoss(host),
+            Cause::Crash(same) | Cause::Pause(same),
+        ) if rng.random_bool(0.5) => *same = *host,
+        _ => {}
+    }
+    [first, second]
+}
+
+/// A cause that has not been repaired yet.
+pub(super) struct Begun {
+    pub cause: Cause,
+    flapping: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+}
+
+impl Cause {
+    fn new(kind: u64, free: &mut Vec<usize>) -> Self {
+        let mut host = || free.pop().unwrap();
+        match kind {
+            0 => Self::Crash(host()),
+            1 => Self::Pause(host()),
+            2 => Self::Isolation(host()),
+            3 => Self::Partition(sorted([host(), host(), host()])),
+            4 => Self::BlockedTcp(host()),
+            5 => Self::BlockedUdp(host()),
+            6 => Self::BlockedUdpEverywhere,
+            7 => Self::BlockedPair(sorted([host(), host()])),
+            8 => Self::PacketLoss(host()),
+            9 => Self::WrongKey(host()),
+            10 => Self::DuplicateName(host()),
+            11 => Self::WrongClock(host()),
+            12 => Self::Flapping(host()),
+            13 => Self::StoppedRotation(host()),
+            14 => Self::RollingRestart,
+            15 => Self::KeyRotation { on: host(), is_done: false, missed: None },
+            16 => Self::ForceLeave { on: host(), of: host() },
+            17 => Self::MistypedForceLeave { on: host() },
+            _ => Self::Drain(host()),
+        }
+    }
+
+    pub(super) async fn begin(mut self, site: &Site) -> Begun {
+        let mut flapping = None;
+        self.set_network(site, true);
+        match &mut self {
+            Self::Crash(host) => site.kill(*host).await,
+            Self::Pause(host) => site.set_paused(*host, true),
+            Self::WrongKey(host) => restart_with_key(site, *host, own_key(*host).parse().unwrap()).await,
+            Self::DuplicateName(host) => {
+                site.set_name(SPARE, format!("n{host}"));
+                restart_with_key(site, SPARE, site.common_key()).await;
+            }
+            Self::WrongClock(host) if *host % 2 == 0 => site.clock(*host).step_forwards(secs(CLOCK_ERROR)),
+            Self::WrongClock(host) => site.clock(*host).step_backwards(secs(CLOCK_ERROR)),
+            Self::Flapping(host) => {
+                let (stop, stopped) = oneshot::channel();
+                flapping = Some((stop, spawn(flap(site.clone(), *host, stopped))));
+            }
+            Self::StoppedRotation(host) => {
+                site.post(*host, "/v1/keys/install", json!({ "key": own_key(*host) })).await;
+            }
+            Self::RollingRestart => {
+                for host in HOSTS {
+                    site.restart(host).await;
+                    sleep(secs(15)).await;
+                }
+            }
+            Self::KeyRotation { on, is_done, missed } => {
+                let outcome = site.post(*on, "/v1/keys/rotate", json!({ "key": rotated_key(*on) })).await;
+                *is_done = outcome["done"] == true;
+                let has_failed = |host: &usize| outcome["failed"].get(format!("n{host}")).is_some();
+                *missed = HOSTS.into_iter().find(has_failed).filter(|_| !outcome["step"].is_null());
+            }
+            Self::ForceLeave { on, of } => {
+                site.post(*on, "/v1/force-leave", json!({ "name": format!("n{of}") })).await;
+            }
+            Self::MistypedForceLeave { on } => {
+                site.post(*on, "/v1/force-leave", json!({ "name": "m1" })).await;
+            }
+            Self::Drain(host) => drop(site.post(*host, "/v1/drain", json!({ "on": true })).await),
+            _ => {}
+        }
+        Begun { cause: self, flapping }
+    }
+
+    /// Begins or ends a fault of the network.
+    fn set_network(&self, site: &Site, is_on: bool) {
+        let network = &site.network;
+        let separate = |one: usize, other: usize| {
+            for (from, to) in [(addr(one), addr(other)), (addr(other), addr(one))] {
+                if is_on { network.cut(from, to) } else { network.mend(from, to) }
+            }
+        };
+        match *self {
+            Self::Isolation(host) if is_on => network.unplug(addr(host)),
+            Self::Isolation(host) => network.plug_in(addr(host)),
+            Self::Partition(side) => {
+                for other in HOSTS.chain([SPARE]).filter(|host| !side.contains(host)) {
+                    side.iter().for_each(|one| separate(*one, other));
+                }
+            }
+            Self::BlockedPair([one, other]) => separate(one, other),
+            // A connection needs both directions, so it is enough to drop what the host sends.
+            Self::BlockedTcp(host) => {
+                network.set_outward(addr(host), is_on.then(|| Link { segment_loss: 1.0, ..Link::default() }));
+            }
+            Self::BlockedUdp(host) => network.set_udp_blocked(addr(host), is_on),
+            Self::BlockedUdpEverywhere => {
+                HOSTS.chain([SPARE]).for_each(|host| network.set_udp_blocked(addr(host), is_on));
+            }
+            Self::PacketLoss(host) => network.set_outward(addr(host), is_on.then(|| Link::lossy(0.2))),
+            _ => {}
+        }
+    }
+}
+
+impl Begun {
+    /// Does what an operator would do to end the cause.
+    pub(super) async fn repair(self, site: &Site) -> Cause {
+        self.cause.set_network(site, false);
+        match self.cause {
+            Cause::Crash(host) => site.boot(host).await,
+            Cause::Pause(host) => site.set_paused(host, false),
+            Cause::WrongKey(host) => restart_with_key(site, host, site.common_key()).await,
+            Cause::DuplicateName(_) => site.kill(SPARE).await,
+            Cause::WrongClock(host) if host % 2 == 0 => site.clock(host).step_backwards(secs(CLOCK_ERROR)),
+            Cause::WrongClock(host) => site.clock(host).step_forwards(secs(CLOCK_ERROR)),
+            Cause::StoppedRotation(host) => {
+                site.post(host, "/v1/keys/remove", json!({ "id": own_key(host) })).await;
+            }
+            // The operator abandons the rotation.
+            Cause::KeyRotation { on, is_done: false, .. } => {
+                for host in HOSTS {
+                    site.post(host, "/v1/keys/use", json!({ "id": key(1) })).await;
+                }
+                for host in HOSTS {
+                    site.post(host, "/v1/keys/remove", json!({ "id": rotated_key(on) })).await;
+                }
+            }
+            Cause::Drain(host) => drop(site.post(host, "/v1/drain", json!({ "on": false })).await),
+            _ => {}
+        }
+        if let Some((stop, task)) = self.flapping {
+            drop(stop);
+            task.await.unwrap();
+        }
+        self.cause
+    }
+}
+
+fn sorted<const N: usize>(mut hosts: [usize; N]) -> [usize; N] {
+    hosts.sort_unstable();
+    hosts
+}
+
+fn own_key(host: usize) -> String {
+    key(10 + host as u8)
+}
+
+fn rotated_key(host: usize) -> String {
+    key(20 + host as u8)
+}
+
+async fn restart_with_key(site: &Site, host: usize, key: Key) {
+    site.kill(host).await;
+    site.set_key(host, key);
+    site.boot(host).await;
+}
+
+async fn flap(site: Site, host: usize, mut stopped: oneshot::Receiver<()>) {
+    loop {
+        site.network.unplug(addr(host));
+        let has_stopped = timeout(secs(30), &mut stopped).await.is_ok();
+        site.network.plug_in(addr(host));
+        if has_stopped || timeout(secs(15), &mut stopped).await.is_ok() {
+            return;
+        }
+    }
+}

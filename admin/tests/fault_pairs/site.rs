@@ -1,0 +1,238 @@
+//! Seven hosts on a simulated network. Each runs a node and its admin routes.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix::Arbiter;
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::testing::TaskSet;
+use actix_memberlist::testing::memory::MemoryNetwork;
+use actix_memberlist::{Cluster, Key};
+use actix_memberlist_admin::{Access, Admin, LogLines};
+use actix_web::App;
+use actix_web::http::header::AUTHORIZATION;
+use actix_web::test::{TestRequest, call_service, init_service, read_body};
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use memberlist_tests::secs;
+use memberlist_tests::wall_clock::WallClock;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use tracing::instrument::WithSubscriber;
+use tracing_subscriber::prelude::*;
+
+/// The hosts of the cluster. Host 3 is at 10.0.0.3, and its node is called `n3`.
+pub(super) const HOSTS: RangeInclusive<usize> = 1..=7;
+
+/// A further host, which is normally switched off.
+pub(super) const SPARE: usize = 8;
+
+const TOKEN: &str = "0123456789abcdef0123";
+
+pub(super) fn addr(host: usize) -> SocketAddr {
+    memberlist_tests::addr(host - 1)
+}
+
+/// Returns key number `n` in hexadecimal. The cluster starts with key 1.
+pub(super) fn key(n: u8) -> String {
+    format!("{n:02x}").repeat(32)
+}
+
+/// A finding of `GET /v1/doctor`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Finding {
+    pub about: String,
+    pub culprits: Vec<String>,
+    pub summary: String,
+    pub advice: String,
+    text: String,
+}
+
+impl Finding {
+    /// Returns the kind and the culprits, such as `reach n1 n3`.
+    pub(super) fn identity(&self) -> String {
+        let mut words = self.culprits.clone();
+        words.sort();
+        // Probation is one phase of flapping.
+        words.insert(0, self.about.replace("probation", "flapping"));
+        words.join(" ")
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} ({})", self.identity(), self.summary, self.text)
+    }
+}
+
+/// What a host keeps across restarts.
+struct Host {
+    name: String,
+    key: Key,
+    keyring: MemoryStore,
+    rejoin_file: MemoryStore,
+    clock: WallClock,
+    process: Option<Rc<Process>>,
+    is_paused: bool,
+    starts: u64,
+}
+
+struct Process {
+    node: Cluster,
+    tasks: TaskSet,
+    serve: Box<dyn Fn(TestRequest) -> LocalBoxFuture<'static, String>>,
+}
+
+/// The hosts and their network. Clones control the same hosts.
+#[derive(Clone)]
+pub(super) struct Site {
+    pub network: MemoryNetwork,
+    hosts: Rc<RefCell<BTreeMap<usize, Host>>>,
+    seed: u64,
+    started: Instant,
+}
+
+impl Site {
+    pub(super) async fn start(seed: u64) -> Self {
+        let network = MemoryNetwork::new(seed);
+        let host = |number| Host {
+            name: format!("n{number}"),
+            key: key(1).parse().unwrap(),
+            keyring: MemoryStore::new(),
+            rejoin_file: MemoryStore::new(),
+            clock: WallClock::new(&network),
+            process: None,
+            is_paused: false,
+            starts: 0,
+        };
+        let hosts = HOSTS.chain([SPARE]).map(|number| (number, host(number))).collect();
+        let site = Self { network, hosts: Rc::new(RefCell::new(hosts)), seed, started: Instant::now() };
+        for host in HOSTS {
+            site.boot(host).await;
+        }
+        site
+    }
+
+    pub(super) async fn stop(&self) {
+        for host in HOSTS.chain([SPARE]) {
+            self.kill(host).await;
+        }
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn with<T>(&self, host: usize, change: impl FnOnce(&mut Host) -> T) -> T {
+        change(self.hosts.borrow_mut().get_mut(&host).unwrap())
+    }
+
+    /// Starts the host's process, unless it is running.
+    pub(super) async fn boot(&self, number: usize) {
+        let builder = self.with(number, |host| {
+            // A process with the random seed of its predecessor would repeat that process's nonces.
+            host.starts += 1;
+            let builder = Cluster::builder(&host.name)
+                .bind(addr(number))
+                .network(host.clock.clone())
+                .key(host.key.clone())
+                .memory_keyring(&host.keyring)
+                .memory_store(&host.rejoin_file)
+                .seeds(HOSTS.map(|seed| addr(seed).to_string()).collect::<Vec<_>>())
+                .arbiter(Arbiter::current())
+                .rng_seed(self.seed * 10_000 + host.starts * 100 + number as u64);
+            host.process.is_none().then_some(builder)
+        });
+        let Some(builder) = builder else { return };
+        let (node, tasks, lines) = (builder.start().await.unwrap(), TaskSet::start(), LogLines::default());
+        let served = node.clone();
+        let admin = tasks.run(async move { Admin::new(&served) }).await.unwrap().unwrap().with_logs(&lines);
+        let log = tracing::Dispatch::new(tracing_subscriber::registry().with(lines.layer()));
+        let routes = App::new().service(admin.scope("", Access::Token(TOKEN.parse().unwrap())));
+        let routes = Rc::new(init_service(routes).await);
+        let serve = Box::new(move |request: TestRequest| {
+            let routes = routes.clone();
+            let request = request.insert_header((AUTHORIZATION, format!("Bearer {TOKEN}"))).to_request();
+            let body = async move { read_body(call_service(&*routes, request).await).await };
+            body.with_subscriber(log.clone())
+                .map(|body| String::from_utf8(body.to_vec()).unwrap())
+                .boxed_local()
+        });
+        self.with(number, |host| host.process = Some(Rc::new(Process { node, tasks, serve })));
+    }
+
+    /// Ends the host's process without notifying its peers.
+    pub(super) async fn kill(&self, host: usize) {
+        self.set_paused(host, false);
+        if let Some(process) = self.with(host, |host| host.process.take()) {
+            process.tasks.kill();
+            process.node.shutdown().await;
+        }
+    }
+
+    /// Restarts the host's process gracefully, if it is running.
+    pub(super) async fn restart(&self, host: usize) {
+        if let Some(process) = self.running(host) {
+            let _ = process.node.leave(secs(5)).await;
+            self.kill(host).await;
+            sleep(secs(2)).await;
+            self.boot(host).await;
+        }
+    }
+
+    pub(super) fn set_paused(&self, number: usize, is_paused: bool) {
+        self.with(number, |host| {
+            host.is_paused = is_paused;
+            host.process.iter().for_each(|process| process.tasks.set_paused(is_paused));
+        });
+        if is_paused { self.network.stop(addr(number)) } else { self.network.go_on(addr(number)) }
+    }
+
+    /// Sets the name that the host's next process uses.
+    pub(super) fn set_name(&self, host: usize, name: String) {
+        self.with(host, |host| host.name = name);
+    }
+
+    /// Replaces all keys of the host's next process.
+    pub(super) fn set_key(&self, host: usize, key: Key) {
+        self.with(host, |host| (host.key, host.keyring) = (key, MemoryStore::new()));
+    }
+
+    /// Returns the key with which most nodes encrypt.
+    pub(super) fn common_key(&self) -> Key {
+        let primary = |host| Some(self.running(host)?.node.keyring()?.list().remove(0));
+        let keys: Vec<_> = HOSTS.filter_map(primary).collect();
+        keys.iter().max_by_key(|key| keys.iter().filter(|other| other == key).count()).unwrap().clone()
+    }
+
+    pub(super) fn clock(&self, host: usize) -> WallClock {
+        self.with(host, |host| host.clock.clone())
+    }
+
+    fn running(&self, host: usize) -> Option<Rc<Process>> {
+        self.with(host, |host| host.process.clone().filter(|_| !host.is_paused))
+    }
+
+    /// Returns the body of the response, or `None` if the process is stopped or paused.
+    pub(super) async fn get(&self, host: usize, path: &str) -> Option<String> {
+        Some((self.running(host)?.serve)(TestRequest::get().uri(path)).await)
+    }
+
+    /// Returns the body of the response, or null if the process is stopped or paused.
+    pub(super) async fn post(&self, host: usize, path: &str, body: Value) -> Value {
+        let Some(process) = self.running(host) else { return Value::Null };
+        serde_json::from_str(&(process.serve)(TestRequest::post().uri(path).set_json(body)).await).unwrap()
+    }
+
+    pub(super) async fn findings(&self, host: usize) -> Vec<Finding> {
+        let mut diagnosis: Value =
+            serde_json::from_str(&self.get(host, "/v1/doctor").await.unwrap()).unwrap();
+        serde_json::from_value(diagnosis["findings"].take()).unwrap()
+    }
+}

@@ -1,0 +1,160 @@
+//! The findings and alerts that a set of causes should produce.
+//!
+//! Both are written as a kind followed by the culprits, such as `reach n1 n3` or `MemberDead n2`.
+
+use std::fmt;
+
+use super::REPORTED_AFTER;
+use super::causes::Cause;
+use super::site::HOSTS;
+
+/// Seconds for which a member must be stable before it no longer counts as flapping.
+const FLAPPING_GONE_AFTER: u64 = 300;
+
+/// A finding or an alert. It must not appear more than once.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Expected {
+    pub identity: String,
+    pub is_required: bool,
+}
+
+impl Expected {
+    pub(super) fn are_met(expected: &[Self], found: &[String]) -> bool {
+        let count = |identity| found.iter().filter(|other| *other == identity).count();
+        found.iter().all(|identity| count(identity) == 1 && expected.iter().any(|e| e.identity == *identity))
+            && expected.iter().all(|expected| !expected.is_required || count(&expected.identity) == 1)
+    }
+}
+
+pub(super) struct Truth {
+    pub findings: Vec<Expected>,
+    pub alerts: Vec<Expected>,
+    /// The hosts whose `doctor` must agree. A host that is cut off cannot know the whole truth.
+    pub observers: Vec<usize>,
+}
+
+impl Truth {
+    /// Returns the truth once the causes have lasted for some minutes. `causes` is in order of their beginning.
+    pub(super) fn of(causes: &[Cause]) -> Self {
+        let mut truth = Self { findings: Vec::new(), alerts: Vec::new(), observers: HOSTS.collect() };
+        for (at, cause) in causes.iter().enumerate() {
+            truth.observers.retain(|host| !cut_off_by(cause).contains(host));
+            let other = causes.get(1 - at);
+            if let (0, Cause::BlockedTcp(host), Some(Cause::RollingRestart)) = (at, cause, other) {
+                // The host has left, and cannot join again without TCP. Its peers do not miss a member that left.
+                truth.alerts.push(Expected { identity: format!("NodeAlone n{host}"), is_required: true });
+            } else if let Some(cause) = visible(cause, other, at == 0) {
+                truth.add(&cause, true);
+                // `doctor` learns a member's keys from its report, which travels over TCP.
+                if matches!((&cause, other), (Cause::StoppedRotation(a), Some(Cause::BlockedTcp(b))) if a == b)
+                {
+                    truth.findings.pop();
+                }
+            }
+        }
+        truth
+    }
+
+    /// Adjusts the truth to the moment one minute after a repair.
+    pub(super) fn soon_after(mut self, before: &Self, repaired: &[Cause]) -> Self {
+        // A cause that was hidden until the repair needs the usual time to be reported.
+        for (now, before) in [(&mut self.findings, &before.findings), (&mut self.alerts, &before.alerts)] {
+            now.iter_mut().for_each(|expected| expected.is_required &= before.contains(expected));
+        }
+        // A host that has just returned has not yet seen a member fail repeatedly.
+        if self.findings.iter().any(|expected| expected.identity.starts_with("flapping")) {
+            self.observers.retain(|host| before.observers.contains(host));
+        }
+        // A minute without a failure is a normal part of flapping, so it does not prove a repair.
+        for cause in repaired.iter().filter(|cause| matches!(cause, Cause::Flapping(_))) {
+            self.add(cause, false);
+        }
+        self
+    }
+
+    fn add(&mut self, cause: &Cause, is_required: bool) {
+        let (finding, alert, culprits) = match cause {
+            Cause::Crash(host) | Cause::Pause(host) => ("dead", "MemberDead", vec![*host]),
+            // Peers cannot tell an isolated host from a dead one. Prometheus can, because it reaches the host.
+            Cause::Isolation(host) => ("dead", "NodeAlone", vec![*host]),
+            Cause::Partition(side) => ("cut", "ViewsDiffer", side.to_vec()),
+            Cause::BlockedTcp(host) => ("reach", "TcpBlocked", vec![*host]),
+            Cause::BlockedUdp(host) => ("udp_fallback", "UdpBlocked", vec![*host]),
+            Cause::BlockedUdpEverywhere => ("udp_fallback", "UdpBlockedEverywhere", vec![]),
+            Cause::BlockedPair(pair) => ("reach", "PathBlocked", pair.to_vec()),
+            Cause::PacketLoss(host) => ("loss", "PacketLoss", vec![*host]),
+            Cause::WrongKey(host) => ("refused", "NodeRefused", vec![*host]),
+            Cause::DuplicateName(host) => ("duplicate_name", "DuplicateName", vec![*host]),
+            Cause::WrongClock(host) => ("clock", "ClockWrong", vec![*host]),
+            Cause::Flapping(host) => ("flapping", "Flapping", vec![*host]),
+            Cause::StoppedRotation(host) => ("keys", "KeysDiffer", vec![*host]),
+            Cause::RollingRestart
+            | Cause::KeyRotation { .. }
+            | Cause::ForceLeave { .. }
+            | Cause::MistypedForceLeave { .. }
+            | Cause::Drain(_) => return,
+        };
+        let names: String = culprits.iter().map(|host| format!(" n{host}")).collect();
+        self.findings.push(Expected { identity: format!("{finding}{names}"), is_required });
+        // Neither side of a partition is at fault, so this alert has no label for a culprit.
+        let names = if matches!(cause, Cause::Partition(_)) { "" } else { &names };
+        self.alerts.push(Expected { identity: format!("{alert}{names}"), is_required });
+    }
+}
+
+/// Returns what can be observed of `cause` while `other` lasts, or `None` if `other` hides it.
+fn visible(cause: &Cause, other: Option<&Cause>, is_first: bool) -> Option<Cause> {
+    match (cause, other) {
+        // A process that does not run has neither a clock nor traffic to observe.
+        (
+            Cause::WrongClock(host)
+            | Cause::BlockedTcp(host)
+            | Cause::BlockedUdp(host)
+            | Cause::PacketLoss(host),
+            Some(Cause::Crash(stopped) | Cause::Pause(stopped)),
+        ) if host == stopped => None,
+        // The operator has declared that the host is not expected back.
+        (Cause::Crash(host) | Cause::Pause(host), Some(Cause::ForceLeave { of, .. })) if host == of => None,
+        // A host with neither TCP nor UDP is isolated.
+        (Cause::BlockedTcp(host), Some(Cause::BlockedUdpEverywhere)) => Some(Cause::Isolation(*host)),
+        // Loss is measured with datagrams. Without UDP, TCP retransmits what is lost.
+        (Cause::PacketLoss(_), Some(Cause::BlockedUdpEverywhere)) => None,
+        (Cause::KeyRotation { missed: Some(host), .. }, _) => Some(Cause::StoppedRotation(*host)),
+        // A completed rotation leaves every node with only the new key.
+        (Cause::StoppedRotation(_), Some(Cause::KeyRotation { is_done: true, .. })) if is_first => None,
+        _ => Some(cause.clone()),
+    }
+}
+
+/// Returns the hosts that cannot collect the reports of all running members.
+fn cut_off_by(cause: &Cause) -> Vec<usize> {
+    match cause {
+        Cause::Crash(host)
+        | Cause::Pause(host)
+        | Cause::Isolation(host)
+        | Cause::BlockedTcp(host)
+        | Cause::PacketLoss(host)
+        | Cause::WrongKey(host)
+        | Cause::Flapping(host) => vec![*host],
+        Cause::Partition(side) => side.to_vec(),
+        Cause::BlockedPair(pair) => pair.to_vec(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the seconds after a repair until the findings and alerts must equal the truth.
+pub(super) fn time_to_settle(repaired: &[Cause]) -> u64 {
+    let has_flapped = repaired.iter().any(|cause| matches!(cause, Cause::Flapping(_)));
+    if has_flapped { FLAPPING_GONE_AFTER } else { REPORTED_AFTER }
+}
+
+impl fmt::Display for Truth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |all: &[Expected]| {
+            let show =
+                |e: &Expected| format!("{}{}", if e.is_required { "" } else { "perhaps " }, e.identity);
+            all.iter().map(show).collect::<Vec<_>>().join(", ")
+        };
+        write!(f, "findings [{}], alerts [{}]", list(&self.findings), list(&self.alerts))
+    }
+}
