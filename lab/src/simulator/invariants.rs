@@ -197,6 +197,9 @@ pub(super) struct EventLog {
     owed: Option<Name>,
     /// An instance that was just replaced. The next event must be the join of its successor.
     replaced: Option<Arc<Member>>,
+    /// The dead members that the node knows only from before its restart. Such a record yields to any report,
+    /// so it is not part of the member's history.
+    restored: BTreeSet<Name>,
     /// The name of the node.
     of: Option<Name>,
     /// The number of events of each kind.
@@ -259,6 +262,8 @@ impl EventLog {
             let suspects = view.all().filter(|member| member.state == MemberState::Suspect);
             self.suspects = suspects.map(|member| (member.id.clone(), Instant::now())).collect();
             self.unreachable = view.unreachable().cloned().collect();
+            let dead = view.all().filter(|member| member.state == MemberState::Dead);
+            self.restored = dead.map(|member| member.id.shared_name().clone()).collect();
             return view.all().try_for_each(|member| self.see(member, observations));
         }
         let follows = self.rev.is_none_or(|before| rev == before + 1);
@@ -318,6 +323,7 @@ impl EventLog {
                 self.owed = (!same).then(|| member.id.shared_name().clone());
                 was == Some(Suspect) && same_run
             }
+            MemberEvent::Left { .. } if self.restored.contains(member.name()) => was == Some(Dead),
             _ => was.is_some_and(|was| was != state && was != Left) && same_run && same,
         };
         ensure!(fits && member.state == state, Events, "{kind} of {member:?} after {told:?}");
@@ -353,6 +359,10 @@ impl EventLog {
     fn see(&mut self, member: &Arc<Member>, observations: &mut Observations) -> Result<(), Broken> {
         let id = &member.id;
         ensure!(!is_foreign(member.name()), Strangers, "{id} is a member");
+        if member.state == MemberState::Dead && self.restored.contains(id.name()) {
+            return Ok(());
+        }
+        self.restored.remove(id.name());
         if member.state == MemberState::Alive {
             // Only check alive members, because a suspicion's incarnation may be newer than the known
             // metadata.
