@@ -125,7 +125,8 @@ fn unreached(known: &BTreeMap<&str, &Report>) -> Vec<Located> {
         .values()
         .map(|report| {
             let is_explained = has_fallen_back(report);
-            report.reach.without_udp_to(|to| is_explained || without_udp.contains(to))
+            let rest = report.reach.without_udp_to(|to| is_explained || without_udp.contains(to));
+            reach::Reach { has_fallen_back: is_explained, ..rest }
         })
         .collect();
     let reach = known.keys().copied().zip(&reach).collect();

@@ -29,7 +29,7 @@ pub(crate) struct Finding {
     /// The age of the problem. An age is sent instead of a time, because the clocks may differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) seconds: Option<u64>,
-    /// What to do, if [`Kind::advice`] is too general.
+    /// The remedy, if [`Kind::advice`] is too general.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) advice: Option<String>,
     /// The details of a [`Kind::JobOverdue`] finding.

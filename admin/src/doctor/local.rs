@@ -95,7 +95,7 @@ fn count(admin: &AdminState) {
 pub(crate) fn reach(admin: &AdminState) -> Reach {
     let recent = admin.recent();
     let blocked = recent.paths.blocked(&admin.node.view(), now());
-    Reach { losses: recent.pings.losses(), blocked, tcp_only: admin.node.is_tcp_only() }
+    Reach { losses: recent.pings.losses(), blocked, tcp_only: admin.node.is_tcp_only(), ..Reach::default() }
 }
 
 /// Returns the findings about this node.

@@ -32,6 +32,10 @@ pub(crate) struct Reach {
     pub(crate) blocked: Vec<Blocked>,
     /// Whether the node is in TCP-only mode, in which its pings travel over TCP.
     pub(crate) tcp_only: bool,
+    /// Whether the node has fallen back to TCP, so that it cannot observe packet loss. The queried node sets
+    /// this from the node's findings.
+    #[serde(skip)]
+    pub(crate) has_fallen_back: bool,
 }
 
 impl Reach {
@@ -173,8 +177,9 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Located> {
     let answering = losses.filter(|(_, loss)| loss.missed < MIN_MISSED_PINGS).map(|(name, _)| name.as_str());
     let members: BTreeSet<_> = nodes.keys().copied().chain(answering).collect();
     let found = members.iter().filter_map(|member| {
-        let others = nodes.len() - usize::from(nodes.contains_key(member));
-        let peers = nodes.keys().filter(|by| *by != member).map(|by| (*by, loss(by, member)));
+        let observers = nodes.iter().filter(|(by, reach)| *by != member && !reach.has_fallen_back);
+        let others = observers.clone().count();
+        let peers = observers.map(|(by, _)| (*by, loss(by, member)));
         let (reporters, by): (Vec<_>, Vec<_>) = peers.filter(|(_, loss)| loss.share > 0.0).unzip();
         let share = by.iter().map(|loss| loss.share).sum::<f32>() / others as f32;
         let (kind, text) = if by.len() == others && by.iter().all(|loss| loss.missed > 0) && others > 2 {
@@ -219,7 +224,7 @@ mod tests {
             let blocked = blocked.iter().filter(|(from, _, _)| *from == by);
             let blocked =
                 blocked.map(|(_, to, over)| Blocked { to: format!("n{to}"), over: *over, seconds: 40 });
-            Reach { losses: losses.collect(), blocked: blocked.collect(), tcp_only: false }
+            Reach { losses: losses.collect(), blocked: blocked.collect(), ..Reach::default() }
         };
         let all: Vec<Reach> = (1..=nodes).map(reach).collect();
         let nodes = names.iter().map(String::as_str).zip(&all).collect();

@@ -71,7 +71,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What a host keeps across restarts.
+/// The state that a host keeps across restarts.
 struct Host {
     name: String,
     key: Key,
