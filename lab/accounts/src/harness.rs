@@ -138,7 +138,7 @@ impl Run {
             },
             accounts: self.options.accounts,
         };
-        let (process, addr) = Process::start(&Role::Node(settings), self.notes.clone()).await?;
+        let (process, addr) = Process::start(&Role::Node(Box::new(settings)), self.notes.clone()).await?;
         Ok(Node { name, addr, process })
     }
 

@@ -140,7 +140,7 @@ async fn main() -> ExitCode {
     common::exit_code(match Role::of_this_process() {
         Ok(None) => harness::run(options::Options::read()).await,
         Ok(Some(Role::Storage)) => storage::serve(),
-        Ok(Some(Role::Node(settings))) => node::run(settings).await,
+        Ok(Some(Role::Node(settings))) => node::run(*settings).await,
         Err(error) => Err(error),
     })
 }

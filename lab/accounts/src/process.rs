@@ -22,7 +22,7 @@ const ROLE: &str = "ACCOUNTS_ROLE";
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Role {
     Storage,
-    Node(Settings),
+    Node(Box<Settings>),
 }
 
 impl Role {
