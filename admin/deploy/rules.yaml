@@ -110,7 +110,10 @@ groups:
           summary: "{{ $labels.member }} of {{ $labels.job }} is dead; reporting nodes: {{ $value }}"
           runbook: "memberlist why {{ $labels.member }}; memberlist force-leave {{ $labels.member }} if it will not come back"
       - alert: MemberlistNodeRefused
-        expr: memberlist:member_state:nodes{state="refused"}
+        # A node that joined after the refused member was lost reports that member as "a stranger".
+        expr: |
+          memberlist:member_state:nodes{state="refused", member!="a stranger"}
+          or on (job) memberlist:member_state:nodes{state="refused"}
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -67,8 +67,12 @@ impl Story {
 async fn run(seed: u64) -> (Story, Prometheus) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let pair = causes::draw(seed, &mut rng);
+    let absent = match pair {
+        [Cause::Isolation(host), Cause::Partition(_)] => Some(host),
+        _ => None,
+    };
     let site = Site::start(seed).await;
-    let mut run = Run { prometheus: Prometheus::start(&site), site, story: Story::default() };
+    let mut run = Run { prometheus: Prometheus::start(&site), site, story: Story::default(), absent };
     let mut active = Vec::new();
     for cause in pair {
         // Failures within 30 s of each other are deliberately reported as having one cause.
@@ -115,6 +119,8 @@ struct Run {
     site: Site,
     prometheus: Prometheus,
     story: Story,
+    /// A host that was isolated when a partition began. It cannot know that the members were lost together.
+    absent: Option<usize>,
 }
 
 impl Run {
@@ -122,10 +128,12 @@ impl Run {
     async fn compare(&mut self, truth: &Truth) {
         self.story.tell(&self.site, &format!("expect: {truth}"));
         self.prometheus.expect(self.site.age(), &truth.alerts);
-        let asked = truth.observers.iter().map(async |host| (host, self.site.findings(*host).await));
+        let observers = truth.observers.iter().filter(|host| Some(**host) != self.absent);
+        let asked = observers.map(async |host| (host, self.site.findings(*host).await));
         let mut last_wrong = None;
         for (host, findings) in futures_util::future::join_all(asked).await {
-            let found: Vec<_> = findings.iter().map(|finding| finding.identity()).collect();
+            let found: Vec<_> =
+                findings.iter().map(|finding| truth.expected_identity(finding.identity())).collect();
             if !Expected::are_met(&truth.findings, &found) && last_wrong.as_ref() != Some(&found) {
                 let lines = findings.iter().map(|finding| format!("\n           {finding}"));
                 self.story.fail(format!("doctor on n{host} finds:{}", lines.collect::<String>()));

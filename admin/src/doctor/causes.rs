@@ -113,6 +113,8 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
     let disturbed = disturbed_members(found);
     let (paused, refused) = (blamed(found, &[Kind::Paused]), blamed(found, &[Kind::Refused]));
     let flapping = blamed(found, &[Kind::Probation, Kind::Flapping]);
+    let refusals = found.iter().filter(|(_, found)| found.about == Kind::Refused);
+    let named_hosts: BTreeSet<_> = refusals.flat_map(|(_, found)| found.involves.clone()).collect();
     let is_lossy =
         found.iter().any(|(_, found)| matches!(found.about, Kind::Reach | Kind::Loss | Kind::UdpFallback));
     found.retain(|located @ (_, finding)| {
@@ -125,6 +127,8 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
             // The tests of a network path fail whenever a flapping member is down.
             Kind::Reach | Kind::Loss if blames_only(&flapping) => false,
             Kind::Loss => !blames_only(&paused),
+            // A node that joined after the refused member was lost knows only that member's address.
+            Kind::Refused => !finding.involves.is_empty() || !blames_only(&named_hosts),
             // A member whose traffic is refused is running, but looks dead.
             Kind::Dead | Kind::Unreachable => !blames_only(&refused),
             about if about.can_be_side_effect() => {
@@ -234,6 +238,14 @@ pub(super) mod tests {
         let about = |kind, name| ("n1", finding(kind, "").blaming(&[name]));
         assert_eq!(remaining([about(Kind::Dead, "n4"), about(Kind::Refused, "n4")]), ["refused n1"]);
         assert_eq!(remaining([about(Kind::Dead, "n3"), about(Kind::Refused, "n4")]).len(), 2);
+    }
+
+    #[test]
+    fn refused_address_is_dropped_if_another_node_knows_its_name() {
+        let named = finding(Kind::Refused, "").blaming(&["n4"]).involving(&["10.0.0.4"]);
+        let address = |host| finding(Kind::Refused, "").blaming(&[host]);
+        let found = [("n1", named), ("n2", address("10.0.0.4")), ("n3", address("10.0.0.9"))];
+        assert_eq!(remaining(found), ["refused n1", "refused n3"]);
     }
 
     #[test]

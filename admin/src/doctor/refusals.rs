@@ -26,7 +26,11 @@ pub(super) fn findings(refused: &[RefusedPeer], state: &JoinState, view: &View) 
     let current = recent.iter().filter(|(peer, member)| {
         let has_returned = member
             .is_some_and(|member| matches!(member.state, MemberState::Alive) && member.since >= peer.last);
-        !has_returned && (peer.port.is_some() || !has_port(peer.host))
+        // Such a peer has its own name, but knows a second node under the name of another member.
+        let is_own_name = peer.is_name_taken
+            && member
+                .is_some_and(|member| (member.addr.ip(), Some(member.addr.port())) == (peer.host, peer.port));
+        !has_returned && !is_own_name && (peer.port.is_some() || !has_port(peer.host))
     });
     let mut seen = BTreeSet::new();
     let found = current.map(|(peer, member)| (peer, describe(peer, *member)));
@@ -75,7 +79,8 @@ fn describe(peer: &RefusedPeer, member: Option<&Member>) -> Finding {
             finding(Kind::DuplicateName, text).blaming(&[name]).with_advice(advice)
         }
         Some(name) => {
-            finding(Kind::Refused, format!("{name} at {place} is refused: {}", peer.why)).blaming(&[name])
+            let text = format!("{name} at {place} is refused: {}", peer.why);
+            finding(Kind::Refused, text).blaming(&[name]).involving(&[&host])
         }
         None => finding(Kind::Refused, format!("{place} is refused: {}", peer.why)).blaming(&[&host]),
     }

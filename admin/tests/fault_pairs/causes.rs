@@ -68,6 +68,9 @@ pub(super) fn draw(seed: u64, rng: &mut impl Rng) -> [Cause; 2] {
         // With seven hosts, a second partition or a second cut-off host is a different fault: a larger partition.
         (Cause::Partition(_), Cause::Partition(_))
         | (Cause::Isolation(_), Cause::Isolation(_))
+        // If the second node joins one side of a partition, the sides do not merge until that node is stopped.
+        | (Cause::Partition(_), Cause::DuplicateName(_))
+        | (Cause::DuplicateName(_), Cause::Partition(_))
         // These causes would use the same spare host, or the same firewall rule.
         | (Cause::BlockedUdp(_), Cause::BlockedUdpEverywhere)
         | (Cause::BlockedUdpEverywhere, Cause::BlockedUdp(_))

@@ -31,14 +31,24 @@ pub(super) struct Truth {
     pub alerts: Vec<Expected>,
     /// The hosts whose `doctor` must agree. A host that is cut off cannot know the whole truth.
     pub observers: Vec<usize>,
+    /// The hosts that are still flapping.
+    flapping: Vec<usize>,
 }
 
 impl Truth {
     /// Returns the truth once the causes have lasted for some minutes. `causes` is in order of their beginning.
     pub(super) fn of(causes: &[Cause]) -> Self {
-        let mut truth = Self { findings: Vec::new(), alerts: Vec::new(), observers: HOSTS.collect() };
+        let mut truth = Self {
+            findings: Vec::new(),
+            alerts: Vec::new(),
+            observers: HOSTS.collect(),
+            flapping: Vec::new(),
+        };
         for (at, cause) in causes.iter().enumerate() {
             truth.observers.retain(|host| !cut_off_by(cause).contains(host));
+            if let Cause::Flapping(host) = cause {
+                truth.flapping.push(*host);
+            }
             let other = causes.get(1 - at);
             if let (0, Cause::BlockedTcp(host), Some(Cause::RollingRestart)) = (at, cause, other) {
                 // The host has left, and cannot join again without TCP. Its peers do not miss a member that left.
@@ -53,6 +63,13 @@ impl Truth {
             }
         }
         truth
+    }
+
+    /// Returns the identity under which a finding is expected. A flapping host alternates between dead and
+    /// flapping, because it must be reported as dead while it is down.
+    pub(super) fn expected_identity(&self, found: String) -> String {
+        let host = self.flapping.iter().find(|host| found == format!("dead n{host}"));
+        host.map_or(found, |host| format!("flapping n{host}"))
     }
 
     /// Adjusts the truth to the moment one minute after a repair.
