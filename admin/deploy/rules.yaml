@@ -17,6 +17,14 @@ groups:
         expr: |
           memberlist:member_state:nodes{state=~"dead|dead_together"}
           unless on (job, member) memberlist_member_state{state=~"joined|cut_off"} == 1
+      # The members that died together. If only one of them is really dead, the others were just partitioned from the reporters.
+      - record: memberlist:dead_together:nodes
+        expr: |
+          memberlist:member_dead:nodes{state="dead_together"}
+          unless on (job, member) (
+            memberlist:member_dead:nodes{state="dead"}
+            and on (job) count by (job) (memberlist:member_dead:nodes{state="dead_together"}) == 1
+          )
       # The nodes that are isolated for no other reported reason.
       - record: memberlist:isolated
         expr: |
@@ -94,7 +102,7 @@ groups:
           summary: "{{ $labels.member }} is isolated: it cannot reach its peers, or they cannot reach it"
           runbook: "memberlist info, then memberlist doctor on that host"
       - alert: MemberlistManyDead
-        expr: count by (job) (memberlist:member_dead:nodes{state="dead_together"})
+        expr: count by (job) (memberlist:dead_together:nodes)
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -103,7 +111,7 @@ groups:
             {{- range printf "memberlist:member_dead:nodes{job=%q, state='dead_together'}" $labels.job | query | sortByLabel "member" }} {{ .Labels.member }}{{ end }}
           runbook: "check what the members share, such as a network, a switch or a power supply"
       - alert: MemberlistMemberDead
-        expr: memberlist:member_dead:nodes{state="dead"} unless on (job, member) memberlist:member_dead:nodes{state="dead_together"}
+        expr: memberlist:member_dead:nodes{state="dead"} unless on (job, member) memberlist:dead_together:nodes
         for: 1m
         labels: { severity: warning }
         annotations:

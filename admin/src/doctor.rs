@@ -36,7 +36,7 @@ use crate::state::AdminState;
 
 mod causes;
 mod compare;
-mod failed;
+pub(crate) mod failed;
 pub(crate) mod finding;
 mod jobs;
 mod kind;
@@ -76,6 +76,7 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
 
     let mut found: Vec<_> = failed::of(&admin.node).into_iter().map(here).collect();
     found.extend(failed::unreachable(&admin.node, &view).map(here));
+    found.extend(failed::unseen(reported(&known, |report| &report.failed), &view, &found));
     found.extend(unreached(&known));
     found.extend(compare::findings(&known));
     found.extend(views::findings(admin, &known).await);

@@ -16,7 +16,7 @@ use crate::doctor::finding::Finding;
 use crate::doctor::onsets::SettingAges;
 use crate::doctor::reach::Reach;
 use crate::doctor::recent::TICK_INTERVAL;
-use crate::doctor::{local, network};
+use crate::doctor::{failed, local, network};
 use crate::state::AdminState;
 use crate::{clock, round_trips};
 
@@ -88,6 +88,9 @@ pub(crate) struct Report {
     pub(crate) ages: Option<SettingAges>,
     pub(crate) findings: Vec<Finding>,
     pub(crate) hints: Vec<Finding>,
+    /// The findings about dead and flapping peers. They are not in `findings`, because version 0.1.2 would
+    /// repeat them for every reporter.
+    pub(crate) failed: Vec<Finding>,
     pub(crate) reach: Reach,
 }
 
@@ -102,6 +105,7 @@ impl Report {
             // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: metrics.rejoin_saves > 0,
             findings: local::findings(admin),
+            failed: failed::for_report(&admin.node),
             hints: network::hints(&metrics),
             reach: local::reach(admin),
             ..Self::of_settings(admin)

@@ -56,7 +56,11 @@ impl DeadFile {
         };
         if let Err(trouble) = &saved {
             let (node, file, trouble) = (logs::name(name), logs::text(store.place()), logs::text(trouble));
-            tracing::warn!(%node, %file, %trouble, "cannot read the list of dead members; starting without it");
+            tracing::warn!(
+                name: crate::LogCause::DeadMembersFile.event_name(),
+                %node, %file, %trouble,
+                "cannot read the list of dead members; starting without it"
+            );
         }
         Self { store, saved: RefCell::new(saved.ok()), times: RefCell::default() }
     }

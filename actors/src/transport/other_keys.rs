@@ -62,7 +62,7 @@ async fn use_key(node: &Rc<TransportNode>, addr: SocketAddr, key: Key) {
     let (line, id) = (LogLine::OtherKey.of(Subject::At(addr)), key.id());
     match ring.replace_all(key).await {
         Ok(()) => log!(
-            node, line, warn, %addr, key = %id,
+            node, line, warn[KeyInUse], %addr, key = %id,
             "peer refused the primary key but accepts another installed key; switched to that key \
                 permanently"
         ),

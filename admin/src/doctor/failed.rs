@@ -17,8 +17,11 @@ const PARTITION_WINDOW: Duration = Duration::from_secs(30);
 /// this many members were declared dead at about the same time.
 const MIN_PARTITION_DEATHS: usize = 3;
 
-/// Returns the findings about dead and flapping members. Members that died together share one finding, because the likely
-/// cause is a partition.
+/// Maximum number of findings about failed members in a report.
+const MAX_REPORTED: usize = 8;
+
+/// Returns the findings about dead and flapping members. Members that died together share one finding,
+/// because the likely cause is a partition.
 pub(super) fn of(node: &Cluster) -> Vec<Finding> {
     let view = node.view();
     let mut found = flapping_members(node, &view);
@@ -44,6 +47,32 @@ pub(super) fn of(node: &Cluster) -> Vec<Finding> {
         found.push(finding(Kind::Cut, text).blaming(&names).with_age(since(members[0].since)));
     }
     found
+}
+
+/// Returns the findings about failed members that this node shares with its peers.
+pub(crate) fn for_report(node: &Cluster) -> Vec<Finding> {
+    let is_shared = |finding: &Finding| matches!(finding.about, Kind::Dead | Kind::Flapping);
+    of(node).into_iter().filter(is_shared).take(MAX_REPORTED).collect()
+}
+
+/// Selects the findings of peers that this node cannot make itself: the death of a member that it has never
+/// seen, and its own crash loop. `own` has the findings from this node's view.
+pub(super) fn unseen(mut reported: Vec<Located>, view: &View, own: &[Located]) -> Vec<Located> {
+    let local = view.local().name();
+    let is_on_probation = own.iter().any(|(_, finding)| {
+        finding.about == Kind::Probation && finding.culprits.iter().flatten().any(|name| name == local)
+    });
+    reported.retain_mut(|(at, finding)| match (&finding.about, finding.culprits.as_deref()) {
+        (Kind::Flapping, Some([name])) => name == local && !is_on_probation,
+        (Kind::Dead, Some([name])) if view.get(name).is_none() => {
+            finding.advice = Some(format!(
+                "Restart {name}. If it will not return, run `memberlist force-leave` on {at}, which knows the member."
+            ));
+            true
+        }
+        _ => false,
+    });
+    reported
 }
 
 /// Returns a finding about unreachable members, which will soon be declared dead unless they respond.

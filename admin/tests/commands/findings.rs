@@ -62,6 +62,31 @@ fn dead_member_is_the_only_finding_also_after_a_refused_rotation() {
 }
 
 #[test]
+fn new_node_reports_a_member_that_died_before_it_joined() {
+    let dir = TestDir::new("unseen-death");
+    let [n1, mut n2] = pair(&dir);
+    n2.stop("-KILL");
+    dir.until("n1", |answer| count(answer, "dead") == 1);
+    let _n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
+    assert_eq!(only_finding(&dir, "n3", "dead", "n2")["reporters"], json!(["n1"]));
+    assert_eq!(run(&dir, "n1", &["force-leave", "n2"]).0, 0);
+    until_healthy(&dir, "n3");
+}
+
+#[test]
+fn restart_after_a_rotation_causes_no_warning_finding() {
+    let dir = TestDir::new("restart-after-rotation");
+    let [n1, mut n2] = pair(&dir);
+    assert_eq!(run(&dir, "n1", &["keys", "rotate", &dir.file("new.key")]).0, 0);
+    assert!(n2.stop("-TERM"));
+    let _n2 = Agent::start(&dir, "n2", &n2.addr, &["--join", &n1.addr]);
+    until_all_alive(&dir, &["n1", "n2"]);
+    assert!(dir.log("n2").contains("instead of the configured key"), "{}", dir.log("n2"));
+    let found = findings(&dir, "n2");
+    assert!(found.iter().all(|finding| finding["about"] != "log"), "{found:?}");
+}
+
+#[test]
 fn seed_with_an_old_key_is_blamed_on_both_sides_until_it_is_repaired() {
     let dir = TestDir::new("wrong-key");
     let mut odd = Agent::start(&dir, "n3", "127.0.0.1:0", &[]);

@@ -31,6 +31,10 @@ pub enum LogCause {
     JobRecord,
     /// The application lists Raft voters that are not in the group.
     RaftVoters,
+    /// The node uses another key than the configured one, which is normal after a rotation.
+    KeyInUse,
+    /// The list of dead members from before the restart is lost.
+    DeadMembersFile,
     /// The event reports how many log lines the rate limit has suppressed.
     Summary,
     /// A problem with seeds or the rejoin file. Every event of the `joining` module has this cause.
@@ -38,7 +42,7 @@ pub enum LogCause {
 }
 
 impl LogCause {
-    const NAMED: [Self; 11] = [
+    const NAMED: [Self; 13] = [
         Self::RefusedPeer,
         Self::UdpBlocked,
         Self::DatagramNotSent,
@@ -49,6 +53,8 @@ impl LogCause {
         Self::SharedMap,
         Self::JobRecord,
         Self::RaftVoters,
+        Self::KeyInUse,
+        Self::DeadMembersFile,
         Self::Summary,
     ];
 
@@ -65,6 +71,8 @@ impl LogCause {
             Self::SharedMap => "memberlist.shared_map",
             Self::JobRecord => "memberlist.job_record",
             Self::RaftVoters => "memberlist.raft_voters",
+            Self::KeyInUse => "memberlist.key_in_use",
+            Self::DeadMembersFile => "memberlist.dead_members_file",
             Self::Summary => "memberlist.summary",
             Self::Joining => "memberlist.joining",
         }

@@ -153,6 +153,7 @@ fn read(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Resul
             false => "which remains as a fallback",
         };
         tracing::warn!(
+            name: crate::LogCause::KeyInUse.event_name(),
             %node, file = %place, %in_use, %configured,
             "using the key from the keyring file instead of the configured key, {advice}"
         );
