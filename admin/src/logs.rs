@@ -96,7 +96,8 @@ impl LogLines {
         let set = move |level| drop(handle.reload(targets(level)));
         let _ = self.0.set_level.set(Box::new(set));
         let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(self.clone());
-        lines.with_filter(filter).and_then(self.0.warnings.clone().with_filter(LevelFilter::WARN))
+        // Directly on a registry, the last layer sets the maximum level, so it must be the more verbose one.
+        self.0.warnings.clone().with_filter(LevelFilter::WARN).and_then(lines.with_filter(filter))
     }
 
     /// Returns the buffered lines and a reader for new lines, both filtered by `level`.
@@ -205,6 +206,12 @@ mod tests {
     use tracing_subscriber::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn layer_enables_info_lines_on_a_plain_registry() {
+        let subscriber = tracing_subscriber::registry().with(LogLines::default().layer());
+        assert_eq!(Subscriber::max_level_hint(&subscriber), Some(LevelFilter::INFO));
+    }
 
     #[test]
     fn debug_lines_are_recorded_only_while_followed() {

@@ -251,7 +251,11 @@ pub(super) mod tests {
     #[test]
     fn kinds_are_sorted_as_in_0_1_2_with_unknown_kinds_in_the_middle() {
         let order = "alone cut dead unreachable join reach loss probation disk_slow health clock log";
-        let node = |about| if matches!(about, "health" | "log") { "n2" } else { "n1" };
+        let node = |about| match about {
+            "health" | "log" => "n2",
+            "probation" => "n3",
+            _ => "n1",
+        };
         let reversed = order.rsplit(' ').map(|about| (node(about), released(about, "")));
         let expected: Vec<_> = order.split(' ').map(|about| format!("{about} {}", node(about))).collect();
         assert_eq!(remaining(reversed), expected);
