@@ -93,7 +93,8 @@ fn sources(folders: &[&str]) -> String {
 
 /// Returns the names of all tests.
 fn tests(sources: &str) -> HashSet<&str> {
-    let marked = ["#[test]\n", "#[actix::test]\n", "#[tokio::test]\n", "\n#[cluster_test"];
+    let marked =
+        ["#[test]\n", "#[actix_rt::test]\n", "#[actix::test]\n", "#[tokio::test]\n", "\n#[cluster_test"];
     let after = marked.iter().flat_map(|mark| sources.split(mark).skip(1));
     after.filter_map(|rest| rest.split_once("fn ")?.1.split_once('(')).map(|(name, _)| name).collect()
 }
