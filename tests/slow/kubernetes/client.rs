@@ -54,6 +54,7 @@ impl Mock {
         let url = format!("https://{}", listener.local_addr().unwrap());
         let connections = Arc::<AtomicUsize>::default();
         let count = connections.clone();
+        #[expect(clippy::disallowed_methods, reason = "the simulated server is not part of a node")]
         actix_rt::spawn(async move {
             let mut unanswered = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {

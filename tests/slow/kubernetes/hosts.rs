@@ -135,7 +135,7 @@ impl Hosts {
 
     async fn token(&self, key: usize) -> Result<u64, String> {
         let (.., keyed) = &self.0[0];
-        let token = keyed.at(&*key.to_string()).ask(&GetToken, Duration::from_secs(2)).await;
+        let token = keyed.at(&key.to_string()).ask(&GetToken, Duration::from_secs(2)).await;
         token.map_err(|error| error.to_string())
     }
 
