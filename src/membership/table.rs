@@ -18,8 +18,7 @@
 //! A member becomes `Left` through its own leave message or an operator's command. A dead or left member
 //! becomes `Alive` again with a higher incarnation or as a new instance.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,6 +43,7 @@ mod full_state;
 mod local_node;
 mod name_conflicts;
 mod oldest;
+mod replaced;
 mod restored;
 mod suspect;
 mod suspicions;
@@ -82,8 +82,10 @@ pub struct Members {
     /// Timers that remove dead and left members from the table once their retention time has passed.
     reaping: TimerQueue<Name>,
     tombstones: Tombstones,
-    /// The addresses of the dead members that this node knows only from before its restart.
-    restored: Arc<BTreeMap<Name, SocketAddr>>,
+    /// The dead members that this node knows only from before its restart.
+    restored: Arc<BTreeSet<Name>>,
+    /// The time of the next scan for dead members whose address a live member has taken.
+    replacement_scan: Option<Instant>,
     unconfirmed_deaths: UnconfirmedDeaths,
     flaps: FlapDamping,
     conflict_reports: KeyedRateLimit<Name>,
@@ -122,6 +124,7 @@ impl Members {
             members,
             reaping: TimerQueue::default(),
             restored: Arc::default(),
+            replacement_scan: None,
             unconfirmed_deaths: UnconfirmedDeaths::default(),
             conflict_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
             answers,
@@ -180,7 +183,7 @@ impl Members {
     /// Returns the time at which [`Members::on_time`] should next be called.
     pub fn due(&self) -> Instant {
         let (suspicions, reaping) = (self.suspicions.next_due(), self.reaping.next_due());
-        [suspicions, reaping, self.unconfirmed_deaths.due(), self.flaps.due()]
+        [suspicions, reaping, self.unconfirmed_deaths.due(), self.flaps.due(), self.replacement_scan]
             .into_iter()
             .flatten()
             .fold(self.next_sweep, Instant::min)
@@ -233,6 +236,7 @@ impl Members {
                 return Some(self.accept_alive(record, alive, now));
             }
         }
+        self.scan_for_replacements(now);
         while let Some(name) = self.reaping.pop_due(now) {
             if let Some(old) = self.members.get(&name).filter(|m| m.state.is_gone()) {
                 return Some(Decision {

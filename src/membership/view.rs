@@ -1,7 +1,6 @@
 //! Immutable snapshots of cluster membership.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -23,7 +22,7 @@ pub struct View {
     probations: Arc<BTreeMap<Name, Instant>>,
     /// The flapping members that are not on probation, each with the time at which its report ends.
     flapping: Arc<BTreeMap<Name, Instant>>,
-    restored: Arc<BTreeMap<Name, SocketAddr>>,
+    restored: Arc<BTreeSet<Name>>,
     /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
     oldest: Option<Arc<Member>>,
@@ -58,12 +57,12 @@ impl View {
     }
 
     #[must_use]
-    pub(crate) fn with_restored(self, restored: Arc<BTreeMap<Name, SocketAddr>>) -> Self {
+    pub(crate) fn with_restored(self, restored: Arc<BTreeSet<Name>>) -> Self {
         Self { restored, ..self }
     }
 
     /// Returns the dead members that the node knows only from before its restart, with their addresses.
-    pub(crate) fn restored(&self) -> &BTreeMap<Name, SocketAddr> {
+    pub(crate) fn restored(&self) -> &BTreeSet<Name> {
         &self.restored
     }
 

@@ -211,7 +211,7 @@ impl Reconnect {
         let is_missing = |member: &&Arc<Member>| {
             member.state == MemberState::Dead
                 && !view.is_on_probation(member.name())
-                && !view.restored().contains_key(member.name())
+                && !view.restored().contains(member.name())
         };
         let dead = |name: &Name| view.get(name).filter(is_missing);
         while self.attempts.is_multiple_of(2) && !self.latest.is_empty() {

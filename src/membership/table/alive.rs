@@ -31,7 +31,7 @@ impl Members {
         }
         self.check_peer(&m)?;
         let tombstoned = self.tombstones.covers(&m.id, m.incarnation);
-        let is_restored = self.restored.contains_key(m.id.name());
+        let is_restored = self.restored.contains(m.id.name());
         let Some(record) = self.members.get(m.id.name()).filter(|_| !is_restored) else {
             return if tombstoned {
                 self.answer_tombstoned(&m, now)
@@ -120,7 +120,7 @@ impl Members {
         }
         let member = Arc::new(m.into_owned().into_member(now));
         self.members.put(member.clone());
-        self.supersede_restored(&member, now);
+        self.schedule_replacement_scan(&member, now);
         self.oldest.changed(member.name(), Some(&member), &self.members);
         self.settled = now + self.config.settling_time(self.members.present());
         self.version += 1;

@@ -264,11 +264,11 @@ impl Members {
     fn put(&mut self, member: Arc<Member>, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
         let name = member.id.shared_name().clone();
         // A restored member that stays dead keeps the time of its removal.
-        let is_restored = member.state == MemberState::Dead && self.restored.contains_key(&name);
+        let is_restored = member.state == MemberState::Dead && self.restored.contains(&name);
         if !is_restored {
             self.reaping.cancel(&name);
+            self.forget_restored(&name);
         }
-        self.supersede_restored(&member, now);
         // The local node is never reaped, even after it has left.
         if name == *self.local.id.shared_name() {
             self.local = member.clone();
@@ -281,6 +281,7 @@ impl Members {
         if let Some(old) = self.members.put(member.clone()).filter(|_| member.id != self.local.id) {
             self.flaps.report(&old, &member, self.members.present(), now);
         }
+        self.schedule_replacement_scan(&member, now);
         self.oldest.changed(&name, Some(&member), &self.members);
         self.version += 1;
     }
@@ -293,7 +294,7 @@ impl Members {
         self.flaps.forget(name);
         self.reaping.cancel(name);
         // A restored record may be wrong, so it must not leave a tombstone that blocks the member.
-        if !self.restored.contains_key(name) {
+        if !self.restored.contains(name) {
             self.tombstones.bury(old.id.clone(), old.incarnation, now);
         }
         self.forget_restored(name);

@@ -5,7 +5,6 @@
 //!
 //! - Any alive message admits the member, as if the member were unknown.
 //! - A leave of any instance with that name marks the member as left.
-//! - A live member at the same address replaces the member.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,7 +38,7 @@ impl Members {
         let mut member = member.turned(MemberState::Dead, member.incarnation, since);
         member.versions = self.local.versions;
         let name = member.id.shared_name().clone();
-        Arc::make_mut(&mut self.restored).insert(name.clone(), member.addr);
+        Arc::make_mut(&mut self.restored).insert(name.clone());
         self.reaping.set(name, now + remaining);
         self.members.put(Arc::new(member));
         self.version += 1;
@@ -48,7 +47,7 @@ impl Members {
     /// Returns the decision for a leave message about a restored member, or `None` for any other message.
     pub(super) fn restored_left(&self, m: &Dead, now: Instant) -> Option<Decision> {
         let name = m.id.shared_name();
-        let record = self.members.get(name).filter(|_| m.is_left() && self.restored.contains_key(name))?;
+        let record = self.members.get(name).filter(|_| m.is_left() && self.restored.contains(name))?;
         // The stored incarnation cannot bound this one, so apply the limit for an unknown member.
         let mut member = record.turned(MemberState::Left, m.incarnation.min(MAX_FIRST_INCARNATION), now);
         member.id = m.id.clone();
@@ -63,20 +62,8 @@ impl Members {
         })
     }
 
-    /// Updates the restored records after the record of `member` has changed.
-    pub(super) fn supersede_restored(&mut self, member: &Member, now: Instant) {
-        if member.state != MemberState::Dead {
-            self.forget_restored(member.id.shared_name());
-        }
-        if member.state.is_present() {
-            for (name, _) in self.restored.iter().filter(|(_, addr)| **addr == member.addr) {
-                self.reaping.set(name.clone(), now);
-            }
-        }
-    }
-
     pub(super) fn forget_restored(&mut self, name: &Name) {
-        if self.restored.contains_key(name) {
+        if self.restored.contains(name) {
             Arc::make_mut(&mut self.restored).remove(name);
         }
     }

@@ -87,7 +87,7 @@ impl Seeds {
         let is_missing = |(addr, meant): &&(SocketAddr, SeedIdentity)| match meant {
             // A known member is tried by name, at its current address.
             SeedIdentity::Member(name) => {
-                (view.get(name).is_none() || view.restored().contains_key(name)) && view.local().addr != *addr
+                (view.get(name).is_none() || view.restored().contains(name)) && view.local().addr != *addr
             }
             SeedIdentity::Anybody | SeedIdentity::Host(..) => view.local().addr != *addr,
         };
