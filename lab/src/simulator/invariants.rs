@@ -258,12 +258,14 @@ impl EventLog {
         if let MemberEvent::Snapshot(view) = event {
             self.all = view.all().map(|member| (member.id.shared_name().clone(), member.clone())).collect();
             self.of = Some(view.local().id.shared_name().clone());
-            self.rev = Some(rev);
+            let is_first = self.rev.replace(rev).is_none();
             let suspects = view.all().filter(|member| member.state == MemberState::Suspect);
             self.suspects = suspects.map(|member| (member.id.clone(), Instant::now())).collect();
             self.unreachable = view.unreachable().cloned().collect();
-            let dead = view.all().filter(|member| member.state == MemberState::Dead);
-            self.restored = dead.map(|member| member.id.shared_name().clone()).collect();
+            if is_first {
+                let dead = view.all().filter(|member| member.state == MemberState::Dead);
+                self.restored = dead.map(|member| member.id.shared_name().clone()).collect();
+            }
             return view.all().try_for_each(|member| self.see(member, observations));
         }
         let follows = self.rev.is_none_or(|before| rev == before + 1);
