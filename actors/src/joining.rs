@@ -1,12 +1,13 @@
 //! Joining a cluster: seeds, discovery, DNS, on-demand push/pull, the advertised address, and the rejoin file
 //! that a node reads after a restart.
 
+pub(crate) mod absent;
 pub(crate) mod advertise;
 pub(crate) mod attempts;
-mod dead_members;
 pub mod discover;
 pub(crate) mod join;
 pub(crate) mod lookup;
+mod peer_file;
 pub(crate) mod push_pull_now;
 pub(crate) mod resolve;
 pub(crate) mod seed;

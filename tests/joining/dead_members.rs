@@ -1,4 +1,4 @@
-//! Dead members are remembered across restarts, and a renamed node starts a new rejoin file.
+//! Dead and absent members are remembered across restarts, and a renamed node starts a new rejoin file.
 
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{ClusterBuilder, Config, MemberState};
@@ -60,6 +60,22 @@ impl Fleet {
             self.start(i, self.builder(i)).await;
         }
     }
+
+    /// Kills all nodes, and starts all except node 3.
+    async fn power_cut(&mut self) {
+        sleep(secs(10)).await;
+        for i in 0..4 {
+            self.world.kill(i).await;
+        }
+        for i in 0..3 {
+            self.start(i, self.builder(i)).await;
+        }
+    }
+
+    /// Returns the names that each of the first three nodes expects back.
+    fn expected_back(&self) -> [String; 3] {
+        [0, 1, 2].map(|i| self.world.nodes[i].expected_back().iter().map(|member| member.name()).collect())
+    }
 }
 
 #[test]
@@ -80,6 +96,79 @@ fn dead_member_is_remembered_across_restarts_until_its_retention_ends() {
         sleep_until(died + secs(RETENTION + 2)).await;
         assert!((0..3).all(|i| fleet.world.state(i, 3).is_none()));
     });
+}
+
+#[test]
+fn member_that_went_down_with_all_others_is_expected_back_until_the_retention_ends() {
+    paused(async {
+        let mut fleet = Fleet::new().await;
+        fleet.power_cut().await;
+        let restarted = Instant::now();
+        assert_eq!(fleet.expected_back(), ["n003"; 3]);
+        fleet.rolling_restart().await;
+        fleet.power_cut().await;
+        sleep_until(restarted + secs(RETENTION - 15)).await;
+        assert_eq!(fleet.expected_back(), ["n003"; 3]);
+        sleep_until(restarted + secs(RETENTION)).await;
+        assert_eq!(fleet.expected_back(), [""; 3]);
+    });
+}
+
+#[test]
+fn missing_member_is_forgotten_when_it_returns_or_is_replaced() {
+    for name in ["n003", "other"] {
+        paused(async {
+            let mut fleet = Fleet::new().await;
+            fleet.power_cut().await;
+            fleet.start(3, fleet.world.renamed(3, name).seeds([seed(0)])).await;
+            assert_eq!(fleet.expected_back(), [""; 3], "{name}");
+        });
+    }
+}
+
+#[test]
+fn member_that_left_is_expected_back_for_five_minutes_despite_restarts() {
+    paused(async {
+        let mut fleet = Fleet::new().await;
+        fleet.stop(3).await;
+        let left = Instant::now();
+        for _ in 0..2 {
+            sleep(secs(60)).await;
+            fleet.rolling_restart().await;
+        }
+        sleep_until(left + secs(295)).await;
+        assert_eq!(fleet.expected_back(), ["n003"; 3]);
+        sleep_until(left + secs(302)).await;
+        assert_eq!(fleet.expected_back(), [""; 3]);
+    });
+}
+
+#[test]
+fn crashed_node_relies_on_peers_that_kept_running() {
+    paused(async {
+        let mut fleet = Fleet::new().await;
+        sleep(secs(10)).await;
+        fleet.world.kill(2).await;
+        fleet.stop(3).await;
+        fleet.start(2, fleet.builder(2)).await;
+        assert_eq!(fleet.expected_back()[2], "");
+    });
+}
+
+#[test]
+fn dead_member_is_replaced_by_a_live_member_at_its_address() {
+    for is_dead_first in [true, false] {
+        paused(async {
+            let mut fleet = if is_dead_first { Fleet::with_a_death().await } else { Fleet::new().await };
+            fleet.world.kill(3).await;
+            fleet.start(3, fleet.world.renamed(3, "other").seeds([seed(0)])).await;
+            sleep(secs(60)).await;
+            for node in &fleet.world.nodes {
+                assert_eq!(names(node), ["n000", "n001", "n002", "other"], "{is_dead_first}");
+                assert!(node.view().get("n003").is_none() && node.expected_back().is_empty());
+            }
+        });
+    }
 }
 
 #[test]

@@ -559,8 +559,9 @@ impl Cluster {
     ///
     /// - a member that has already left, which is then removed from
     ///   [`expected_back`](Cluster::expected_back);
-    /// - a member that this node knows only from its rejoin file or from a [cluster-wide
-    ///   change](crate::Rollout).
+    /// - a member that this node knows only from before its restart;
+    /// - a member that died before this node joined. The node asks its peers about an unknown name, and waits
+    ///   up to two seconds for them.
     ///
     /// This does not ban the member, which can join again after a restart. If the member is still running
     /// behind a partition, it refutes the leave when the partition heals, and returns with a higher

@@ -4,18 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use memberlist_protocol::keyring::Key;
-use memberlist_protocol::membership::{Member, MemberState};
+use memberlist_protocol::membership::Member;
 use memberlist_protocol::wire::key_rotation::RotationCommand;
 
 use crate::api::cluster::Cluster;
 use crate::api::rotation;
 use crate::api::rotation::Rollout;
-use crate::runtime::now;
+use crate::joining::absent;
 use crate::security::Keyring;
-
-/// How long this node expects a member to rejoin after that member has left the cluster. Most members leave
-/// in order to restart, and five minutes is enough even for a host reboot.
-const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 impl Keyring {
     /// Rotates the encryption key of a running cluster without downtime.
@@ -58,20 +54,14 @@ impl Cluster {
     /// Returns the absent members that may rejoin. The list contains all dead members. It also contains the
     /// members that left in the last five minutes, because they may be restarting.
     ///
+    /// A [rejoin file](crate::ClusterBuilder::rejoin_file) preserves the list across restarts. If all members
+    /// went down together, those that have not returned are listed as dead, although they are not in the
+    /// [view](Cluster::view).
+    ///
     /// Changing the key, the label or the encryption mode would lock these members out. Use
     /// [`force_leave`](Cluster::force_leave) to declare that a member will not return.
     pub fn expected_back(&self) -> Vec<Arc<Member>> {
-        let (view, now) = (self.view(), now());
-        let is_expected = |member: &&Arc<Member>| match member.state {
-            MemberState::Alive | MemberState::Suspect => false,
-            MemberState::Dead => true,
-            MemberState::Left => {
-                now.saturating_duration_since(member.since) < RESTART_GRACE_PERIOD
-                    && member.id != view.local().id
-                    && !self.node().is_declared_gone(member.name())
-            }
-        };
-        view.all().filter(is_expected).cloned().collect()
+        absent::expected_back(self.node(), &self.view())
     }
 
     /// Enables encryption in a running, unencrypted cluster.

@@ -122,8 +122,7 @@ impl HandleNode {
     }
 
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
-        let is_remembered = self.view().get(&name).is_none() && self.remembered().contains(&*name);
-        if is_remembered {
+        if self.view().get(&name).is_none() {
             // This node has not seen the member since startup, but peers may list it as dead.
             let _ = self.work(dead::ask_once(self.joining.node.clone())).await;
         }

@@ -5,7 +5,7 @@
 //! any member, the rotation ends, and the report names that member.
 //!
 //! A member that is dead during the change would be unable to rejoin afterwards. So if any member knows of a
-//! dead member, the change fails at its first step. Nothing has been removed at that point.
+//! dead member, the change fails before or at its first step. Nothing has been removed at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -44,7 +44,7 @@ pub struct Rollout {
     ///   labels).
     /// - Enabling encryption: `"use"`, `"seal"` (encrypt outgoing traffic), `"require seals"` (reject
     ///   plaintext).
-    /// - `"nothing"` if the change could not be started.
+    /// - `"nothing"` if the change could not be started. No node has changed.
     pub step: &'static str,
     /// The number of nodes that must apply the reported step. This includes this node and all members that
     /// have not left.
@@ -60,9 +60,16 @@ pub struct Rollout {
 }
 
 impl Rollout {
+    const NOT_STARTED: &str = "nothing";
+
     /// Returns the report for a cluster-wide change that this node could not start. `why` is the reason.
     pub(crate) fn impossible(local: NodeId, why: &str) -> Self {
-        Self { step: "nothing", members: 1, acknowledged: 0, failed: [(local, why.to_owned())].into() }
+        Self {
+            step: Self::NOT_STARTED,
+            members: 1,
+            acknowledged: 0,
+            failed: [(local, why.to_owned())].into(),
+        }
     }
 }
 
@@ -106,13 +113,15 @@ pub(crate) async fn rotate(
 ) -> Result<Rollout, Rollout> {
     let deadline = Instant::from_std(after(within));
     let mut report = Rollout::default();
+    let mut search = dead::Search::new(&node);
+    search.before_first_step(deadline).await?;
     for (i, command) in steps.iter().enumerate() {
         report = Step::new(&node, command, deadline).run().await;
-        if report.acknowledged == report.members && i == 0 {
-            report = dead::check(&node, report, deadline).await;
-        }
         if report.acknowledged < report.members {
             return Err(report);
+        }
+        if i == 0 {
+            search.complete(report.step, deadline).await?;
         }
     }
     Ok(report)

@@ -89,7 +89,7 @@ impl ClusterBuilder {
             resolver: resolve::default_resolver(),
             sources: Vec::new(),
             store: None,
-            dead_store: None,
+            peer_store: None,
             seed: None,
             watchdog: true,
             max_wire_version: None,
@@ -442,25 +442,25 @@ impl ClusterBuilder {
     /// Persists the known members and this node's incarnation in a file; see
     /// [`store`](crate::runtime::store). After a restart, the node can then rejoin without seeds.
     ///
-    /// The directory must exist. The file contains member addresses, but no secrets. Dead members are saved
-    /// in a second file, whose name ends in `.dead`.
+    /// The directory must exist. The file contains member addresses, but no secrets. A second file, whose
+    /// name ends in `.peers`, keeps dead and absent members known across a restart.
     ///
     /// A damaged or missing file does not prevent startup. An unresponsive disk only causes delays: one
     /// second at startup, and half a second at shutdown.
     #[doc(alias = "snapshot")]
     pub fn rejoin_file(self, p: impl Into<PathBuf>) -> Self {
         let file = FileStore::new(p);
-        let dead = StorePlace::new(file.with_suffix(".dead"));
+        let peers = StorePlace::new(file.with_suffix(".peers"));
         let mut builder = self.store(file);
-        builder.plan.dead_store = Some(dead);
+        builder.plan.peer_store = Some(peers);
         builder
     }
 
     /// Saves the node's rejoin state in a custom store instead of in a [`rejoin_file`](Self::rejoin_file).
-    /// With a custom store, the node forgets dead members when it restarts.
+    /// With a custom store, the node forgets dead and absent members when it restarts.
     pub fn store<S: Store>(mut self, s: S) -> Self {
         self.plan.store = Some(StorePlace::new(s));
-        self.plan.dead_store = None;
+        self.plan.peer_store = None;
         self
     }
 
@@ -469,7 +469,7 @@ impl ClusterBuilder {
     #[cfg(feature = "testing")]
     pub fn memory_store(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.store = Some(StorePlace::Memory(s.clone()));
-        self.plan.dead_store = Some(StorePlace::Memory(s.second()));
+        self.plan.peer_store = Some(StorePlace::Memory(s.second()));
         self
     }
 

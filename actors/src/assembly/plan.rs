@@ -52,8 +52,8 @@ pub(crate) struct StartPlan {
     pub(crate) resolver: Arc<dyn Resolver>,
     pub(crate) sources: Vec<SeedSource>,
     pub(crate) store: Option<StorePlace>,
-    /// The file of dead members, next to the rejoin file.
-    pub(crate) dead_store: Option<StorePlace>,
+    /// The peer file, next to the rejoin file.
+    pub(crate) peer_store: Option<StorePlace>,
     pub(crate) seed: Option<u64>,
     pub(crate) watchdog: bool,
     /// Overrides the highest wire protocol version that the node advertises. Used only in tests.

@@ -89,10 +89,10 @@ pub(crate) async fn start(
     if let Some(file) = plan.keyring_file.take() {
         plan.keyring = Some(keyring::open(file, plan.keyring.take(), &plan.name).await?);
     }
-    let [store, dead_store] = [plan.store.take(), plan.dead_store.take()]
+    let [store, peer_store] = [plan.store.take(), plan.peer_store.take()]
         .map(|place| place.map(store::RunningStore::start).transpose().map_err(StartError::Thread));
-    let restored = match store? {
-        Some(store) => Some(snapshot::read(store, dead_store?, &plan.name, &plan.labels, &plan.config).await),
+    let mut restored = match store? {
+        Some(store) => Some(snapshot::read(store, peer_store?, &plan.name, &plan.labels, &plan.config).await),
         None => None,
     };
     #[cfg(feature = "testing")]
@@ -113,8 +113,8 @@ pub(crate) async fn start(
 
     let local = local_member(&mut plan, addr, restored.as_ref(), &mut rng, start);
     let mut members = Members::new(plan.config.clone(), local, rng.random());
-    if let Some(restored) = &restored {
-        restored.restore_dead(&mut members, start);
+    if let Some(restored) = &mut restored {
+        restored.restore_members(&mut members, start);
     }
     let view = members.view();
     // Callers on other threads use a separate generator, so that they do not disturb the node's random

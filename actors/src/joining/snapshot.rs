@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::membership::table::Members;
-use memberlist_protocol::membership::{Name, NodeId, View};
+use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::snapshot::{LabelChange, Peer, Snapshot, SnapshotError};
 use memberlist_protocol::wire::packet::Labels;
 use rand::SeedableRng;
@@ -19,12 +19,13 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{sleep, timeout};
 
 use crate::joining::attempts::JoinRequester;
-use crate::joining::dead_members::{self, DeadFile};
+use crate::joining::peer_file::{self, PeerFile};
 use crate::joining::{JoiningNode, discover};
 use crate::metrics::up;
 use crate::node_context::NodeLocal;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, logs};
+use crate::supervisor::lock;
 
 /// How long a starting node waits for the rejoin file to be read. The node needs the file's contents before
 /// it sends its first message.
@@ -55,7 +56,9 @@ pub(crate) struct RestoredSnapshot {
     store: RunningStore,
     last: Option<SnapshotRecord>,
     file: FileOwner,
-    dead: Option<DeadFile>,
+    peer_file: Option<PeerFile>,
+    /// The members in the peer file that were not dead.
+    missing: Vec<Arc<Member>>,
 }
 
 /// Identifies whether the rejoin file belongs to this node or to another node.
@@ -116,21 +119,22 @@ enum SnapshotProblem {
 /// unusable, logs the problem and returns the initial state of a new node.
 pub(crate) async fn read(
     store: RunningStore,
-    dead_store: Option<RunningStore>,
+    peer_store: Option<RunningStore>,
     name: &str,
     labels: &Labels,
     config: &Config,
 ) -> RestoredSnapshot {
     let wall = store.wall();
-    let dead = async { Some(DeadFile::read(dead_store?, name, READ_TIMEOUT).await) };
-    let (found, dead) = tokio::join!(load(&store, name, labels), dead);
+    let peer_file = async { Some(PeerFile::read(peer_store?, name, READ_TIMEOUT).await) };
+    let (found, peer_file) = tokio::join!(load(&store, name, labels), peer_file);
     let mut restored = RestoredSnapshot {
         incarnation: 1,
         run: None,
         labels: labels.clone(),
         peers: Vec::new(),
         failed: !matches!(found, Ok(_) | Err(SnapshotProblem::Renamed(..))),
-        dead,
+        peer_file,
+        missing: Vec::new(),
         last: None,
         file: FileOwner::of(&found),
         store,
@@ -248,10 +252,11 @@ impl RestoredSnapshot {
         self.last = Some((Snapshot { peers: self.peers.clone(), ..record }, label_change));
     }
 
-    /// Adds the members that were dead before the restart to the table, if the rejoin file is this node's.
-    pub(crate) fn restore_dead(&self, members: &mut Members, now: Instant) {
-        if let Some(dead) = self.dead.as_ref().filter(|_| self.last.is_some()) {
-            dead.restore(members, self.store.wall(), now);
+    /// Restores the contents of the peer file, if the rejoin file is this node's.
+    pub(crate) fn restore_members(&mut self, members: &mut Members, now: Instant) {
+        // An outdated rejoin file counts as failed. Its members may have moved to another cluster.
+        if let Some(file) = self.peer_file.as_ref().filter(|_| self.last.is_some() && !self.failed) {
+            self.missing = file.restore(members, self.store.wall(), now);
         }
     }
 
@@ -276,6 +281,7 @@ impl RestoredSnapshot {
             joining.attempts.add_source(requester);
             discover::spawn_search(node, joining.clone(), source, requester, rng);
         }
+        *lock(&joining.missing) = self.missing;
         *joining.remembered() = self.last.iter().flat_map(|(last, _)| names(&last.peers)).collect();
         let (last, rng) = (RefCell::new(self.last), RefCell::new(shared_rng));
         if self.file != FileOwner::This {
@@ -284,8 +290,8 @@ impl RestoredSnapshot {
         if self.file == FileOwner::Other {
             return None;
         }
-        let (owner, dead) = (RefCell::new(self.file), self.dead);
-        let snapshots = Rc::new(SnapshotWriter { store: self.store, owner, dead, last, rng });
+        let (owner, peer_file) = (RefCell::new(self.file), self.peer_file);
+        let snapshots = Rc::new(SnapshotWriter { store: self.store, owner, peer_file, last, rng });
         if !node.config.rejoin_interval.is_zero() {
             let (joining, snapshots) = (joining.clone(), snapshots.clone());
             node.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
@@ -301,7 +307,7 @@ fn names(peers: &[Peer]) -> BTreeSet<Name> {
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
     owner: RefCell<FileOwner>,
-    dead: Option<DeadFile>,
+    peer_file: Option<PeerFile>,
     /// The most recent snapshot that is known to have been written to the rejoin file.
     last: RefCell<Option<SnapshotRecord>>,
     rng: RefCell<Xoshiro256PlusPlus>,
@@ -335,7 +341,7 @@ impl SnapshotWriter {
         Some((record, label_change))
     }
 
-    /// Writes the rejoin file and the list of dead members, if they are outdated. Returns false if a write
+    /// Writes the rejoin file and the peer file, if they are outdated. Returns false if a write
     /// failed.
     async fn save(&self, node: &JoiningNode, view: &View) -> bool {
         if !self.owner.borrow().yields(view) {
@@ -349,13 +355,13 @@ impl SnapshotWriter {
             up(&node.counters.rejoin_saves);
             self.last.replace(Some((record, label_change)));
         }
-        if let Some(file) = &self.dead
-            && let Some(deaths) = file.due(view, self.store.wall())
+        if let Some(file) = &self.peer_file
+            && let Some(entries) = file.due(node, view, self.store.wall())
         {
-            if !Self::write(node, &file.store, dead_members::encode(&deaths).into()).await {
+            if !Self::write(node, &file.store, peer_file::encode(&entries).into()).await {
                 return false;
             }
-            file.note_saved(deaths);
+            file.note_saved(entries);
         }
         node.counters.rejoin_failing.store(0, Relaxed);
         true

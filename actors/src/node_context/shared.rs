@@ -35,6 +35,9 @@ pub(crate) struct NodeShared {
     /// Dead members that are known to peers but missing from this node's membership table. The list is
     /// refreshed whenever this node asks its peers for their dead members.
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
+    /// The members that this node knew before its restart. Read the list with
+    /// [`absent::missing`](crate::joining::absent::missing), which removes those that have been seen since.
+    pub(crate) missing: Mutex<Vec<Arc<Member>>>,
     /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
     /// The peer that most recently reported that this node is on probation, and the time of that report.
@@ -65,6 +68,7 @@ impl NodeShared {
             broadcasts: Arc::default(),
             credentials,
             unmet: Mutex::default(),
+            missing: Mutex::default(),
             history: Mutex::default(),
             probation: Mutex::default(),
             ping_payload: Mutex::default(),

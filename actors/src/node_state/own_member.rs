@@ -3,7 +3,6 @@
 //!
 //! Each command publishes the resulting view before it replies.
 
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use memberlist_protocol::membership::{Accusation, Evidence, MemberState, NodeId}
 use super::NodeState;
 use crate::actor_messages::{OwnUpdate, ToTransport};
 use crate::public_types::UpdateError;
+use crate::supervisor::lock;
 
 impl NodeState {
     /// Changes this node's own record.
@@ -58,14 +58,20 @@ impl NodeState {
     fn forced_leave(&self, name: &str, now: Instant) -> Result<Decision, ForceLeaveError> {
         let members = &self.state.borrow().members;
         members.force_leave(name, now).or_else(|why| {
-            let unmet = self.node.unmet.lock().unwrap_or_else(PoisonError::into_inner);
+            let unmet = lock(&self.node.unmet);
             match unmet.iter().find(|unmet| unmet.name() == name) {
                 _ if why != ForceLeaveError::Unknown => Err(why),
                 Some(unmet) => Ok(members.force_leave_unmet(unmet)),
-                None if self.node.joining.remembered().contains(name) => Ok(Decision::default()),
+                None if self.is_remembered(name) => Ok(Decision::default()),
                 None => Err(why),
             }
         })
+    }
+
+    /// Returns whether this node knew the member before its restart.
+    fn is_remembered(&self, name: &str) -> bool {
+        let is_missing = lock(&self.node.missing).iter().any(|member| member.name() == name);
+        is_missing || self.node.joining.remembered().contains(name)
     }
 
     /// Records that the member `name` was forced to leave. Used when the membership table does not change,

@@ -53,8 +53,9 @@
 //! If the file has another node's name, the node assumes that it was renamed. It logs one warning, ignores the
 //! file, and replaces it after joining peers, unless the file's writer is still running on the same host.
 //!
-//! With [`rejoin_file`](crate::ClusterBuilder::rejoin_file), the node also saves up to 256 dead members in
-//! `<file>.dead`. After a restart, it lists them as dead until `dead_retention` has passed since their deaths.
+//! With [`rejoin_file`](crate::ClusterBuilder::rejoin_file), the node also saves the states of up to 256
+//! members in `<file>.peers`. After a restart, it lists the dead ones until `dead_retention` has passed since
+//! their deaths. The others are [expected back](crate::Cluster::expected_back) until the node sees them.
 //!
 //! After a [leave](crate::Cluster::leave), the file holds the incarnation but no members, so the node rejoins
 //! only when the application asks it to.

@@ -62,14 +62,9 @@ pub(super) fn unseen(mut reported: Vec<Located>, view: &View, own: &[Located]) -
     let is_on_probation = own.iter().any(|(_, finding)| {
         finding.about == Kind::Probation && finding.culprits.iter().flatten().any(|name| name == local)
     });
-    reported.retain_mut(|(at, finding)| match (&finding.about, finding.culprits.as_deref()) {
+    reported.retain(|(_, finding)| match (&finding.about, finding.culprits.as_deref()) {
         (Kind::Flapping, Some([name])) => name == local && !is_on_probation,
-        (Kind::Dead, Some([name])) if view.get(name).is_none() => {
-            finding.advice = Some(format!(
-                "Restart {name}. If it will not return, run `memberlist force-leave` on {at}, which knows the member."
-            ));
-            true
-        }
+        (Kind::Dead, Some([name])) => view.get(name).is_none(),
         _ => false,
     });
     reported

@@ -36,7 +36,7 @@ pub(super) fn findings(warnings: &[Warning], state: NodeState, view: &View) -> V
 
 fn is_relevant(cause: Option<LogCause>, state: NodeState) -> bool {
     match cause {
-        None | Some(LogCause::DeadMembersFile) => true,
+        None | Some(LogCause::PeerFile) => true,
         // If the keys of the members differ, the comparison of their reports shows that.
         Some(LogCause::KeyInUse) => false,
         // Unreachable seeds do not matter once the node has joined.

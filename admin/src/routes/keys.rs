@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use actix_memberlist::{Key, KeyError, Keyring, Rollout};
+use actix_memberlist::{Key, KeyError, Keyring, Member, Rollout};
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json};
 use serde::Deserialize;
@@ -134,15 +134,18 @@ fn rollout() -> u64 {
     DEFAULT_ROLLOUT_SECS
 }
 
-/// Returns a failure response if any member is dead or has recently left.
+/// Returns a failure response if any absent member is expected back.
 ///
 /// A cluster-wide key or label change would lock such a member out. The change would also time out while
 /// waiting for the member. The route therefore returns this response instead of starting the change.
 fn locked_out(admin: &AdminState) -> Option<Value> {
-    let absent = admin.node.expected_back();
-    let failed: BTreeMap<_, _> =
-        absent.iter().map(|member| (member.name().to_owned(), member.to_string())).collect();
-    let nodes = admin.node.view().alive_count() + failed.len();
+    let (absent, view) = (admin.node.expected_back(), admin.node.view());
+    let describe = |member: &Member| match view.get(member.name()) {
+        Some(_) => member.to_string(),
+        None => format!("{} at {}, not seen since this node restarted", member.name(), member.addr),
+    };
+    let failed: BTreeMap<_, _> = absent.iter().map(|member| (member.name(), describe(member))).collect();
+    let nodes = view.alive_count() + failed.len();
     let refused = json!({ "done": false, "step": null, "nodes": nodes, "acknowledged": 0, "failed": failed });
     (!failed.is_empty()).then_some(refused)
 }
@@ -221,8 +224,10 @@ fn rollout_json(result: Result<Rollout, Rollout>, was_current: bool) -> Value {
     let is_done = result.is_ok();
     let (Ok(rollout) | Err(rollout)) = result;
     let failed: BTreeMap<_, _> = rollout.failed.iter().map(|(id, why)| (id.name().to_owned(), why)).collect();
+    // If only peers know of a dead member, the response is the same as that of `locked_out`.
+    let step = Some(rollout.step).filter(|step| *step != "nothing" || rollout.members == 1);
     json!({
-        "done": is_done, "step": rollout.step, "nodes": rollout.members, "acknowledged": rollout.acknowledged,
+        "done": is_done, "step": step, "nodes": rollout.members, "acknowledged": rollout.acknowledged,
         "failed": failed, "changed": is_done.then_some(!was_current),
     })
 }

@@ -69,8 +69,21 @@ fn new_node_reports_a_member_that_died_before_it_joined() {
     dir.until("n1", |answer| count(answer, "dead") == 1);
     let _n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     assert_eq!(only_finding(&dir, "n3", "dead", "n2")["reporters"], json!(["n1"]));
-    assert_eq!(run(&dir, "n1", &["force-leave", "n2"]).0, 0);
+    assert_eq!(run(&dir, "n3", &["force-leave", "n2"]).0, 0);
+    until_healthy(&dir, "n1");
     until_healthy(&dir, "n3");
+}
+
+#[test]
+fn damaged_peer_file_is_reported_and_replaced() {
+    let dir = TestDir::new("damaged-peer-file");
+    std::fs::write(dir.file("n1.members.peers"), "actix-memberlist peers 1\ndead 17").unwrap();
+    let _n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
+    let found = findings(&dir, "n1");
+    let names_file = |finding: &Value| finding["text"].as_str().unwrap().contains("n1.members.peers");
+    assert!(found.iter().any(names_file), "{found:?}");
+    let read = || std::fs::read_to_string(dir.file("n1.members.peers")).unwrap();
+    wait_until(|| Some(read()).filter(|text| !text.ends_with("end\n")));
 }
 
 #[test]

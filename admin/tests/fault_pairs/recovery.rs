@@ -55,6 +55,25 @@ fn network_findings_end_within_two_checks_of_the_repair() {
 }
 
 #[test]
+fn crash_loop_is_reported_between_crashes_by_peers_and_by_the_node_itself() {
+    paused(async {
+        let site = Site::start(4).await;
+        for _ in 0..4 {
+            sleep(secs(30)).await;
+            site.kill(3).await;
+            sleep(secs(10)).await;
+            site.boot(3).await;
+        }
+        sleep(secs(20)).await;
+        for host in [1, 3] {
+            let found: Vec<_> = site.findings(host).await.iter().map(|found| found.identity()).collect();
+            assert_eq!(found, ["flapping n3"], "on n{host}");
+        }
+        site.stop().await;
+    });
+}
+
+#[test]
 fn advice_for_a_duplicate_name_does_not_blame_the_key() {
     paused(async {
         let site = Site::start(3).await;

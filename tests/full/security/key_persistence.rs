@@ -258,14 +258,12 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
             late.seal_cluster(within).await,
         ] {
             let report = report.expect_err("a dead member may return");
-            assert!(["install", "hear", "use"].contains(&report.step), "{report}");
-            assert_eq!((report.members, report.acknowledged), (5, 4), "{report}");
+            assert_eq!((report.step, report.members, report.acknowledged), ("nothing", 5, 0), "{report}");
             assert_eq!(report.failed.keys().collect::<Vec<_>>(), [&id], "{report}");
         }
-        assert!(
-            kept.world.nodes[..3].iter().all(|node| keys(node)[0] == key(1)),
-            "the old key should remain primary"
-        );
+        for node in kept.world.nodes[..3].iter().chain([&late]) {
+            assert_eq!((keys(node), node.labels().1), (vec![key(1)], vec![]), "nothing should have changed");
+        }
 
         // The dead member returns with its old key.
         kept.start(3, |builder| builder).await;
@@ -277,7 +275,7 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
 }
 
 #[test]
-fn force_leave_works_for_a_reported_member_that_the_node_never_met() {
+fn force_leave_works_for_a_member_that_the_node_never_met() {
     paused(async {
         let kept = PersistentCluster::cluster(5, 4).await;
         kept.dies(3, 3).await;
@@ -285,15 +283,35 @@ fn force_leave_works_for_a_reported_member_that_the_node_never_met() {
             kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
         late.join(&["10.0.0.1"]).await.expect("the join should succeed");
         assert_eq!(late.ready(Until::Members(4), WAIT_LIMIT).await, Ok(true));
-        assert_eq!(late.force_leave("n003").await, Err(UpdateError::Unknown));
+        assert_eq!(late.force_leave("n009").await, Err(UpdateError::Unknown));
         let ring = late.keyring().expect("the node should have a keyring");
-        ring.rotate_cluster(&late, key(2), secs(2)).await.expect_err("a dead member may return");
-        late.force_leave("n003").await.expect("a reported member should be removable");
+        late.force_leave("n003").await.expect("the peers know the member");
         ring.rotate_cluster(&late, key(2), WAIT_LIMIT)
             .await
             .expect("the rotation should succeed after the forced leave");
         assert!(kept.world.all_hold(0..3, 3, MemberState::Left));
         assert!(kept.world.nodes[..3].iter().all(|node| keys(node) == [key(2)]));
+    });
+}
+
+#[test]
+fn rotation_stops_at_a_member_that_did_not_return_from_a_power_cut() {
+    paused(async {
+        let mut kept = PersistentCluster::cluster(6, 4).await;
+        sleep(secs(10)).await;
+        let id = kept.world.id(3);
+        for i in 0..4 {
+            kept.world.kill(i).await;
+        }
+        for i in 0..3 {
+            kept.start(i, |builder| builder).await;
+        }
+        let leader = kept.world.nodes[0].clone();
+        assert_eq!(leader.ready(Until::Members(3), WAIT_LIMIT).await, Ok(true));
+        let report = kept.rotate(0, 2, secs(3)).await.expect_err("a member may return");
+        assert_eq!((report.step, report.failed.keys().collect()), ("nothing", vec![&id]), "{report}");
+        leader.force_leave("n003").await.expect("the node remembers the member");
+        kept.rotate(0, 2, WAIT_LIMIT).await.expect("no member is expected back");
     });
 }
 

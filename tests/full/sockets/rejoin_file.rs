@@ -23,7 +23,10 @@ const FILE: &str = "n000.rejoin";
 /// Lists the files in a directory.
 fn files(dir: &Directory) -> Vec<String> {
     let entries = fs::read_dir(dir.path()).expect("a directory");
-    entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect()
+    let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("an entry").file_name();
+    let mut names: Vec<_> = entries.map(|entry| name(entry).to_string_lossy().into_owned()).collect();
+    names.sort();
+    names
 }
 
 fn kept(store: &MemoryStore) -> Snapshot {
@@ -68,7 +71,8 @@ fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
         })
         .await;
         node.shutdown().await;
-        wait_until("nothing is being written any more", || files(&dir) == [FILE]).await;
+        let is_written = || files(&dir) == [FILE, &format!("{FILE}.peers")];
+        wait_until("nothing is being written any more", is_written).await;
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt;
@@ -174,7 +178,7 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
         world.kill(2).await;
         dies(&world, 2, 1).await;
         world.kill(0).await;
-        // Without its list of dead members, as after an upgrade, the node has only the rejoin file.
+        // Without its peer file, as after an upgrade, the node has only the rejoin file.
         let rejoin_file_only = |old: &MemoryStore| {
             let store = MemoryStore::new();
             store.put(old.record());

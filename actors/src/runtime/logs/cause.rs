@@ -33,8 +33,8 @@ pub enum LogCause {
     RaftVoters,
     /// The node uses another key than the configured one, which is normal after a rotation.
     KeyInUse,
-    /// The list of dead members from before the restart is lost.
-    DeadMembersFile,
+    /// The peer file is unusable, so the members that failed before the restart are forgotten.
+    PeerFile,
     /// The event reports how many log lines the rate limit has suppressed.
     Summary,
     /// A problem with seeds or the rejoin file. Every event of the `joining` module has this cause.
@@ -54,7 +54,7 @@ impl LogCause {
         Self::JobRecord,
         Self::RaftVoters,
         Self::KeyInUse,
-        Self::DeadMembersFile,
+        Self::PeerFile,
         Self::Summary,
     ];
 
@@ -72,7 +72,7 @@ impl LogCause {
             Self::JobRecord => "memberlist.job_record",
             Self::RaftVoters => "memberlist.raft_voters",
             Self::KeyInUse => "memberlist.key_in_use",
-            Self::DeadMembersFile => "memberlist.dead_members_file",
+            Self::PeerFile => "memberlist.peer_file",
             Self::Summary => "memberlist.summary",
             Self::Joining => "memberlist.joining",
         }

@@ -1,0 +1,57 @@
+//! The absent members that may return. A change of the key or the label would lock them out.
+//!
+//! Most of them are in the membership table. The rest are *missing*: this node knew them before its restart,
+//! and has not seen them since. A missing member that had left has the state `Left`. A missing member that
+//! was alive has the state `Dead`, but is not reported as dead, because it may have left in the meantime.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use memberlist_protocol::membership::{Member, MemberState, View};
+
+use crate::node_context::NodeShared;
+use crate::runtime::now;
+use crate::supervisor::lock;
+
+/// How long this node expects a member to rejoin after that member has left the cluster. Most members leave
+/// in order to restart, and five minutes is enough even for a host reboot.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
+
+/// Returns the dead members, the members that left recently, and the missing members.
+pub(crate) fn expected_back(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
+    let is_expected = |member: &&Arc<Member>| match member.state {
+        MemberState::Left => member.id != view.local().id && may_return(node, member),
+        state => state == MemberState::Dead,
+    };
+    let gone = view.all().filter(|member| member.state.is_gone());
+    let gone = gone.take(view.count(MemberState::Dead) + view.count(MemberState::Left));
+    gone.filter(is_expected).cloned().chain(missing(node, view)).collect()
+}
+
+/// Returns the missing members, and forgets those that no longer count as missing.
+pub(crate) fn missing(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
+    let mut missing = lock(&node.missing);
+    if missing.is_empty() {
+        return Vec::new();
+    }
+    // A member that kept running through a restart of this node has seen what happened to the other members.
+    let has_survived = |member: &&Arc<Member>| {
+        member.state == MemberState::Dead && view.get(member.name()).is_some_and(|now| now.id == member.id)
+    };
+    let witnessed: BTreeSet<_> = missing.iter().filter(has_survived).map(|member| member.since).collect();
+    let taken: BTreeSet<_> = view.alive().map(|member| member.addr).collect();
+    missing.retain(|member| {
+        view.get(member.name()).is_none()
+            && !taken.contains(&member.addr)
+            && !(member.state == MemberState::Dead && witnessed.contains(&member.since))
+            && may_return(node, member)
+    });
+    missing.clone()
+}
+
+fn may_return(node: &NodeShared, member: &Member) -> bool {
+    let has_left = member.state == MemberState::Left;
+    let limit = if has_left { RESTART_GRACE_PERIOD } else { node.config.dead_retention };
+    now().saturating_duration_since(member.since) < limit && !node.is_declared_gone(member.name())
+}
