@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use actix::{Actor, Context, StreamHandler};
 use bytes::Bytes;
 use memberlist_protocol::detector::probe::{Action, Detector, PingFailure, ProbeDropReason, TooManyPings};
-use memberlist_protocol::membership::{Evidence, Member, NodeId};
+use memberlist_protocol::membership::{Evidence, Member, MemberState, NodeId};
 use memberlist_protocol::wire::message::Ack;
 
 use crate::actor_messages::{
@@ -103,7 +103,13 @@ impl FailureDetector {
                     Err(reason) => node.counters.drop(reason),
                 }
             }
-            ToDetector::Ping { target, then } => self.ping(target.0, target.1, *then),
+            ToDetector::Ping { target, then } => {
+                let is_dead = |member: &Arc<Member>| member.state == MemberState::Dead;
+                if node.view.borrow().get(target.0.name()).is_some_and(is_dead) {
+                    self.test_udp_after_failure(target.0.name());
+                }
+                self.ping(target.0, target.1, *then);
+            }
             ToDetector::StreamOnly(member) => self.check_datagrams(&member),
             ToDetector::SendFailed { seq } => {
                 let failed = detector.borrow_mut().send_failed(seq, now);
@@ -149,7 +155,10 @@ impl FailureDetector {
                 let deadline = deadline.into();
                 node.command(ToTransport::StreamPing { seq, target, addr, deadline });
             }
-            Action::Accuse { id, incarnation, evidence } => self.accuse(id, incarnation, evidence),
+            Action::Accuse { id, incarnation, evidence } => {
+                self.accuse(id.clone(), incarnation, evidence);
+                self.test_udp_after_failure(id.name());
+            }
             Action::Measured { id, rtt, payload, differs } => {
                 node.counters.probe_rtt.observe(rtt);
                 if differs {
@@ -209,7 +218,8 @@ impl FailureDetector {
         drop(rng);
         match asked {
             Ok((seq, ping)) => {
-                let via = if matches!(then, AfterPing::ReportBlockedUdp(_)) { Via::Udp } else { Via::Route };
+                let tests_udp = matches!(then, AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp);
+                let via = if tests_udp { Via::Udp } else { Via::Route };
                 node.pings.borrow_mut().insert(seq, then);
                 if let Action::Send { to, run, messages, piggyback, report } = ping {
                     node.send_messages_via(via, (to, run), &messages, piggyback, report);
@@ -249,7 +259,7 @@ impl FailureDetector {
                 self.node.note_udp(false);
                 self.report_udp_loss(&member);
             }
-            AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) => {}
+            AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp => {}
         }
     }
 

@@ -1,6 +1,7 @@
 //! Nodes with default settings that switch to packet streams while UDP is blocked.
 
 use actix_memberlist::MemberState::Dead;
+use actix_memberlist::testing::memory::Link;
 use memberlist_tests::networks::Environment::{Plain, UdpBlocked};
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::time::sleep;
@@ -36,6 +37,21 @@ fn cluster_without_udp_falls_back_and_returns_to_udp() {
             let streams: Vec<_> = world.nodes.iter().map(|node| node.metrics().packet_streams).collect();
             assert!(streams.iter().all(|count| (1..=2).contains(count)), "{case}: {streams:?}");
             assert!(!events.has_suspicion(), "{case}");
+        });
+    }
+}
+
+#[test]
+fn host_that_has_lost_tcp_as_well_returns_when_udp_is_reopened() {
+    for seed in SEEDS {
+        paused(async {
+            let world = cluster(UdpBlocked, 5, seed).await;
+            world.network.set_outward(addr(2), Some(Link { segment_loss: 1.0, ..Link::default() }));
+            sleep(secs(120)).await;
+            assert_eq!(world.state(0, 2), Some(Dead), "seed {seed}");
+            (0..5).for_each(|i| world.network.set_udp_blocked(addr(i), false));
+            world.all_see(5, secs(120)).await;
+            assert!(in_fallback(&world).is_empty(), "seed {seed}");
         });
     }
 }

@@ -30,6 +30,8 @@ pub(crate) enum AfterPing {
     FallBackToStreams(NodeId),
     /// Reports that UDP to this member is still blocked if the ping is not answered.
     ReportBlockedUdp(NodeId),
+    /// Does nothing. The ping is a datagram, so an answer ends a fallback to streams.
+    TestUdp,
 }
 
 /// A packet stream that has ended unexpectedly.
@@ -92,7 +94,10 @@ impl Item for ToDetector {
             Self::Ack { payload, .. } => payload.len(),
             Self::Ping { then, .. } => match &**then {
                 AfterPing::Send(cast) => cast.bytes.len(),
-                AfterPing::Report(_) | AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) => 0,
+                AfterPing::Report(_)
+                | AfterPing::FallBackToStreams(_)
+                | AfterPing::ReportBlockedUdp(_)
+                | AfterPing::TestUdp => 0,
             },
             _ => 0,
         }

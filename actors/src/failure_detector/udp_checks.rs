@@ -31,6 +31,17 @@ impl FailureDetector {
         }
     }
 
+    /// Pings a suspect or dead member over UDP, if this node has fallen back to streams. Otherwise, a node
+    /// whose TCP has failed too would never notice that UDP works again.
+    pub(super) fn test_udp_after_failure(&self, name: &str) {
+        if self.node.packet_streams.borrow().has_fallen_back() {
+            let addr = self.node.view.borrow().get(name).map(|member| member.addr);
+            if let Some(addr) = addr {
+                self.ping(NodeId::new(name, NodeId::ANY_RUN), addr, AfterPing::TestUdp);
+            }
+        }
+    }
+
     /// Reports a member that answers pings over a stream but not by datagram.
     pub(super) fn report_udp_loss(&self, id: &NodeId) {
         let node = &self.node;
