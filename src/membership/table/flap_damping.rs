@@ -17,8 +17,9 @@
 //! them is put on probation. A member that does not refute a suspicion during its probation is simply dead
 //! again.
 //!
-//! Two kinds of flapping members are readmitted immediately, and only reported: a member of a cluster that is
-//! too small for probation, and a process in a crash loop, whose restart may have fixed the problem.
+//! Some flapping members are readmitted immediately, and only reported: a member of a cluster that is too
+//! small for probation, one of two flapping members, and a process in a crash loop, whose restart may have
+//! fixed the problem.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -221,15 +222,18 @@ impl FlapDamping {
     /// Returns `true` if flap damping should put a returning dead member on probation instead of readmitting
     /// it immediately. `present` is the number of alive and suspect members.
     pub(super) fn is_relapse(&self, id: &NodeId, present: usize, now: Instant) -> bool {
+        self.is_relapse_among((present / RELAPSE_DIVISOR).max(1), id, now)
+    }
+
+    /// Returns `true` if the member has relapsed, and at most `limit` members have.
+    fn is_relapse_among(&self, limit: usize, id: &NodeId, now: Instant) -> bool {
         let fresh = |flap: &FlapRecord| {
             let died = flap.died.filter(|_| flap.relapsed);
             died.is_some_and(|at| now.saturating_duration_since(at) <= self.probation * RELAPSE_PERIODS)
         };
         let Some(flap) = self.of(id) else { return false };
         flap.probation.is_some()
-            || (fresh(flap)
-                && self.known.values().filter(|flap| fresh(flap)).count()
-                    <= (present / RELAPSE_DIVISOR).max(1))
+            || (fresh(flap) && self.known.values().filter(|flap| fresh(flap)).count() <= limit)
     }
 
     /// Returns the most recent alive message of a member on probation.
@@ -317,7 +321,9 @@ impl FlapDamping {
         } else if old.state == MemberState::Dead {
             let has_served =
                 self.known.get_mut(name).is_some_and(|flap| std::mem::take(&mut flap.has_served));
-            !has_served && self.is_relapse(&new.id, present, now)
+            // Two faulty hosts suspend flap damping in a small cluster, but must still be reported.
+            let limit = (present / RELAPSE_DIVISOR).max(if present > 3 { 2 } else { 1 });
+            !has_served && self.is_relapse_among(limit, &new.id, now)
         } else {
             false
         };
