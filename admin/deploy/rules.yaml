@@ -5,13 +5,26 @@
 groups:
   - name: memberlist
     rules:
-      # The number of nodes that see a member in a state. Isolated nodes are excluded, because their view is unreliable.
+      # The number of nodes that see a member in a state. Isolated nodes are excluded, because their view is unreliable,
+      # except for their report that they are refused themselves.
       - record: memberlist:member_state:nodes
         expr: |
           count by (job, member, state) (
             memberlist_member_state{state!~"joined|cut_off"} == 1
             and ignoring (member, state) memberlist_member_state{state="joined"} == 1
           )
+          or count by (job, member, state) (
+            memberlist_member_state{state="refused"} == 1 and ignoring (state) memberlist_member_state{state="cut_off"} == 1
+          )
+      - record: memberlist:joined:nodes
+        expr: count by (job) (memberlist_member_state{state="joined"} == 1)
+      # The members that have flapped in the last three minutes. A flapping or paused node can see its healthy peers as
+      # flapping, so a member with few reporters is ignored.
+      - record: memberlist:flapped:nodes
+        expr: |
+          max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+          > on (job) group_left () max by (job) (max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])) / 2
+          >= on (job) group_left () clamp_max(memberlist:joined:nodes - 1, 2)
       # The number of nodes that see a member as dead. A member that still exports its own state is partitioned, not dead.
       - record: memberlist:member_dead:nodes
         expr: |
@@ -53,7 +66,7 @@ groups:
             unless memberlist_udp_fallback
           )
       - record: memberlist:udp_blocked_everywhere
-        expr: count by (job) (memberlist:udp_blocked) > 1 > count by (job) (memberlist_member_state{state="joined"} == 1) / 2
+        expr: count by (job) (memberlist:udp_blocked) > 1 > memberlist:joined:nodes / 2
       # The network paths with a problem. Each path is listed once for each of its ends, in the label `member`.
       - record: memberlist:path_ends
         expr: |
@@ -71,16 +84,21 @@ groups:
         expr: |
           count by (job, member) (
             memberlist:path_culprit
-            or max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+            or memberlist:flapped:nodes
             or memberlist_member_state{state="joined"} and on (job, instance) memberlist:udp_blocked
               unless on (job) memberlist:udp_blocked_everywhere
           )
 
       - alert: MemberlistViewsDiffer
-        # Fires if some node sees fewer members than are running, ignoring flapping members, or if several nodes are isolated.
+        # Fires if some node sees fewer members than are running, or if several nodes are isolated. Flapping members and
+        # duplicate names have alerts of their own.
         expr: |
-          count by (job) (memberlist:members_seen:max2m unless on (job, member) memberlist:member_state:nodes{state="flapping"})
-          > min by (job) (memberlist:members_seen:max2m)
+          count by (job) (group by (job, member) (memberlist:members_seen:max2m) unless on (job, member) memberlist:flapped:nodes)
+          > min by (job) (
+            memberlist:members_seen:max2m unless on (job, member) (
+              memberlist:flapped:nodes or memberlist:member_state:nodes{state="duplicate_name"}
+            )
+          )
           or sum by (job) (memberlist:isolated) > 1
         for: 1m
         labels: { severity: critical }
@@ -135,10 +153,12 @@ groups:
           summary: "{{ $labels.member }} is the name of two nodes of {{ $labels.job }}, so one of them is refused"
           runbook: "memberlist doctor shows both addresses; stop or rename the refused node"
       - alert: MemberlistFlapping
-        # A flapping node can see its healthy peers as flapping, so a member with few reporters is ignored.
+        # A flapping member is dead between its returns.
         expr: |
-          max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
-          > on (job) group_left () max by (job) (max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])) / 2
+          memberlist:flapped:nodes and on (job, member) (
+            sum by (job, member) (memberlist:member_state:nodes{state=~"flapping|dead|dead_together"})
+            >= on (job) group_left () memberlist:joined:nodes / 2
+          )
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.member }} of {{ $labels.job }} is flapping; reporting nodes: {{ $value }}"
@@ -171,7 +191,7 @@ groups:
           and on (job, member) memberlist:path_culprit{problem!="tcp_blocked"}
           unless on (job, member) memberlist:path_culprit{problem="tcp_blocked"}
           unless on (job, member) (memberlist_member_state{state="joined"} and on (job, instance) memberlist:udp_blocked)
-          unless on (job, member) max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+          unless on (job, member) memberlist:flapped:nodes
         for: 1m
         labels: { severity: warning }
         annotations:

@@ -82,7 +82,10 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
     found.extend(views::findings(admin, &known).await);
     found.extend(reported(&known, |report| &report.findings));
     network::blame_network_for_udp(&mut found, known.len());
-    found.extend(silent(&reports, &causes::disturbed_members(&found)).map(here));
+    // A member that has admitted another node under this node's name refuses this node's requests.
+    if !causes::blamed(&found, &[Kind::DuplicateName]).contains(view.local().name()) {
+        found.extend(silent(&reports, &causes::disturbed_members(&found)).map(here));
+    }
 
     drop_unreliable(&mut found, known.len() > 1);
     causes::drop_side_effects(&mut found);

@@ -67,12 +67,8 @@ impl Story {
 async fn run(seed: u64) -> (Story, Prometheus) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let pair = causes::draw(seed, &mut rng);
-    let absent = match pair {
-        [Cause::Isolation(host), Cause::Partition(_)] => Some(host),
-        _ => None,
-    };
     let site = Site::start(seed).await;
-    let mut run = Run { prometheus: Prometheus::start(&site), site, story: Story::default(), absent };
+    let mut run = Run { prometheus: Prometheus::start(&site), site, story: Story::default() };
     let mut active = Vec::new();
     for cause in pair {
         // Failures within 30 s of each other are deliberately reported as having one cause.
@@ -84,19 +80,16 @@ async fn run(seed: u64) -> (Story, Prometheus) {
     sleep(secs(REPORTED_AFTER)).await;
     run.compare(&Truth::of(&remaining(&pair, &active))).await;
 
-    let mut repaired = Vec::new();
     while !active.is_empty() {
         let before = Truth::of(&remaining(&pair, &active));
         let begun = active.remove(rng.random_range(0..active.len()));
         run.story.tell(&run.site, &format!("repair: {:?}", begun.cause));
-        repaired.push(begun.repair(&run.site).await);
+        begun.repair(&run.site).await;
         sleep(secs(GONE_AFTER)).await;
-        run.compare(&Truth::of(&remaining(&pair, &active)).soon_after(&before, &repaired)).await;
-        let is_flapping = |cause: &Cause| matches!(cause, Cause::Flapping(_));
-        if !active.is_empty() || repaired.iter().any(is_flapping) {
-            sleep(secs(truth::time_to_settle(&repaired) - GONE_AFTER)).await;
+        run.compare(&Truth::of(&remaining(&pair, &active)).soon_after(&before)).await;
+        if !active.is_empty() {
+            sleep(secs(REPORTED_AFTER - GONE_AFTER)).await;
             run.compare(&Truth::of(&remaining(&pair, &active))).await;
-            repaired.clear();
         }
     }
     run.prometheus.stop();
@@ -119,8 +112,6 @@ struct Run {
     site: Site,
     prometheus: Prometheus,
     story: Story,
-    /// A host that was isolated when a partition began. It cannot know that the members were lost together.
-    absent: Option<usize>,
 }
 
 impl Run {
@@ -128,8 +119,7 @@ impl Run {
     async fn compare(&mut self, truth: &Truth) {
         self.story.tell(&self.site, &format!("expect: {truth}"));
         self.prometheus.expect(self.site.age(), &truth.alerts);
-        let observers = truth.observers.iter().filter(|host| Some(**host) != self.absent);
-        let asked = observers.map(async |host| (host, self.site.findings(*host).await));
+        let asked = truth.observers.iter().map(async |host| (host, self.site.findings(*host).await));
         let mut last_wrong = None;
         for (host, findings) in futures_util::future::join_all(asked).await {
             let found: Vec<_> =

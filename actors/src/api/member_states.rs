@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use memberlist_protocol::membership::{MemberState, Name, View};
+use memberlist_protocol::wire::state::Refusal;
 
 use crate::api::handle::HandleNode;
-use crate::public_types::JoinState;
+use crate::public_types::{JoinError, JoinState};
+use crate::runtime::Subject;
 use crate::supervisor::lock;
 
 /// Maximum number of members that the metrics list per member state, such as dead or flapping. Beyond this
@@ -55,10 +57,15 @@ impl HandleNode {
             states.entry(state).or_default().insert(name.clone(), is_active.into());
         };
 
-        let (joined, cut_off) = self.own_state(view);
+        let state = self.attempts.state(view);
+        let (joined, cut_off) = own_state(&state, view);
         let local = view.local().id.shared_name();
         note("joined", local, joined);
         note("cut_off", local, cut_off);
+        // Peers can report a refused node that was never a member only as a stranger.
+        if is_mismatched(&state) {
+            note("refused", local, true);
+        }
 
         view.flapping().take(MAX_REPORTED_NAMES).for_each(|name| note("flapping", name, true));
         if view.count(MemberState::Dead) > 0 {
@@ -76,6 +83,10 @@ impl HandleNode {
         }
         for (who, is_name_taken) in self.refused.lately(REFUSAL_WINDOW) {
             match who.member(view) {
+                // Such a peer has its own name, but knows a second node under this node's name.
+                Some(member) if is_name_taken && matches!(who, Subject::Node(_, at) if at == member.addr) => {
+                    note("duplicate_name", local, true);
+                }
                 Some(member) if is_name_taken => note("duplicate_name", member.id.shared_name(), true),
                 Some(member) => note("refused", member.id.shared_name(), true),
                 None => note("refused", &NON_MEMBER_LABEL.into(), true),
@@ -83,20 +94,31 @@ impl HandleNode {
         }
         states.clone()
     }
+}
 
-    /// Returns two flags: whether this node has joined a cluster, and whether this node is isolated. Both
-    /// flags are false if the node has left or is still trying to reach its seeds.
-    fn own_state(&self, view: &View) -> (bool, bool) {
-        match self.attempts.state(view) {
-            JoinState::Joined => (true, false),
-            // The first node of a cluster is not isolated. Neither is the last node after all peers have
-            // left.
-            JoinState::Alone { failed, was_joined } => {
-                let is_isolated = !failed.is_empty() || was_joined && view.count(MemberState::Dead) > 0;
-                (!is_isolated, is_isolated)
-            }
-            JoinState::Unreachable { .. } => (false, true),
-            JoinState::Joining | JoinState::Left => (false, false),
+/// Returns two flags: whether this node has joined a cluster, and whether this node is isolated. Both flags
+/// are false if the node has left or is still trying to reach its seeds.
+fn own_state(state: &JoinState, view: &View) -> (bool, bool) {
+    match state {
+        JoinState::Joined => (true, false),
+        // The first node of a cluster is not isolated. Neither is the last node after all peers have left.
+        JoinState::Alone { failed, was_joined } => {
+            let is_isolated = !failed.is_empty() || *was_joined && view.count(MemberState::Dead) > 0;
+            (!is_isolated, is_isolated)
         }
+        JoinState::Unreachable { .. } => (false, true),
+        JoinState::Joining | JoinState::Left => (false, false),
     }
+}
+
+/// Returns whether this node has never joined, because a seed refuses its key, label or version.
+fn is_mismatched(state: &JoinState) -> bool {
+    let JoinState::Alone { failed, was_joined: false } = state else { return false };
+    let is_refused = |refusal| failed.iter().any(|(_, error)| *error == refusal);
+    // A seed that objects to the name has accepted the rest, so the other seeds are the odd ones.
+    [Refusal::Key, Refusal::Label, Refusal::Version, Refusal::Wire]
+        .map(JoinError::Refused)
+        .into_iter()
+        .any(is_refused)
+        && !is_refused(JoinError::Refused(Refusal::NameTaken))
 }

@@ -104,7 +104,7 @@ impl RefusedPeers {
 
     /// Records whether the latest refusal of a listed peer was due to its name.
     pub(crate) fn set_name_taken(&self, who: &Subject, is_name_taken: bool) {
-        if let Some(entry) = lock(&self.0).iter_mut().find(|entry| entry.who == *who) {
+        if let Some(entry) = lock(&self.0).iter_mut().find(|entry| entry.who.is(who)) {
             entry.peer.is_name_taken = is_name_taken;
         }
     }

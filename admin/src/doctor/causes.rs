@@ -86,9 +86,26 @@ pub(super) fn merge(found: &[Located], now: SystemTime) -> Vec<Cause> {
             }
         }
     }
+    for (first, others) in &mut groups {
+        prefer_common_advice(first, others);
+    }
     let mut causes: Vec<_> = groups.iter().map(|(first, others)| Cause::new(first, others, now)).collect();
     causes.sort_by_key(|cause| cause.about.rank());
     causes
+}
+
+/// Lets a finding with the most common advice represent its group. For example, a member that has admitted
+/// the second node with a name advises stopping the first.
+fn prefer_common_advice<'a>(first: &mut &'a Located, others: &mut [&'a Located]) {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for (_, finding) in others.iter().chain([&*first]) {
+        *counts.entry(&finding.advice).or_default() += 1;
+    }
+    for other in others {
+        if counts.get(&other.1.advice) > counts.get(&first.1.advice) {
+            std::mem::swap(first, other);
+        }
+    }
 }
 
 /// Returns the members that a finding blames.
@@ -97,7 +114,7 @@ fn culprits((at, finding): &Located) -> &[String] {
 }
 
 /// Returns the members that are blamed by a finding of one of these kinds.
-fn blamed(found: &[Located], kinds: &[Kind]) -> BTreeSet<String> {
+pub(super) fn blamed(found: &[Located], kinds: &[Kind]) -> BTreeSet<String> {
     let matching = found.iter().filter(|(_, finding)| kinds.contains(&finding.about));
     matching.flat_map(culprits).cloned().collect()
 }
@@ -113,6 +130,7 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
     let disturbed = disturbed_members(found);
     let (paused, refused) = (blamed(found, &[Kind::Paused]), blamed(found, &[Kind::Refused]));
     let flapping = blamed(found, &[Kind::Probation, Kind::Flapping]);
+    let partitioned = blamed(found, &[Kind::Cut]);
     let refusals = found.iter().filter(|(_, found)| found.about == Kind::Refused);
     let named_hosts: BTreeSet<_> = refusals.flat_map(|(_, found)| found.involves.clone()).collect();
     let is_lossy =
@@ -129,8 +147,8 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
             Kind::Loss => !blames_only(&paused),
             // A node that joined after the refused member was lost knows only that member's address.
             Kind::Refused => !finding.involves.is_empty() || !blames_only(&named_hosts),
-            // A member whose traffic is refused is running, but looks dead.
-            Kind::Dead | Kind::Unreachable => !blames_only(&refused),
+            // A member whose traffic is refused is running, but looks dead. So may a partitioned member.
+            Kind::Dead | Kind::Unreachable => !blames_only(&refused) && !blames_only(&partitioned),
             about if about.can_be_side_effect() => {
                 !blames_only(&disturbed) && !finding.involves.iter().any(|name| disturbed.contains(name))
             }
@@ -185,6 +203,16 @@ pub(super) mod tests {
         let [one, other] = ["from 10.0.0.1", "from 10.0.0.2"].map(|text| finding(Kind::Unverified, text));
         let [cause] = &merged(&[("n1", &one), ("n2", &other)])[..] else { panic!("not merged") };
         assert_eq!(cause.text, "from 10.0.0.1 (also at n2)");
+    }
+
+    #[test]
+    fn advice_of_the_majority_is_given() {
+        let advise = |advice| finding(Kind::DuplicateName, "").blaming(&["n4"]).with_advice(advice);
+        let (odd, usual) = (advise("Stop the first node."), advise("Stop the second node."));
+        assert_eq!(
+            merged(&[("n1", &odd), ("n2", &usual), ("n3", &usual)])[0].advice,
+            "Stop the second node."
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Findings about members that are dead, unreachable, or flapping.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
@@ -19,6 +20,9 @@ const MIN_PARTITION_DEATHS: usize = 3;
 
 /// Maximum number of findings about failed members in a report.
 const MAX_REPORTED: usize = 8;
+
+/// Maximum number of members of a partition in a report.
+const MAX_REPORTED_PARTITION: usize = 64;
 
 /// Returns the findings about dead and flapping members. Members that died together share one finding,
 /// because the likely cause is a partition.
@@ -51,23 +55,43 @@ pub(super) fn of(node: &Cluster) -> Vec<Finding> {
 
 /// Returns the findings about failed members that this node shares with its peers.
 pub(crate) fn for_report(node: &Cluster) -> Vec<Finding> {
-    let is_shared = |finding: &Finding| matches!(finding.about, Kind::Dead | Kind::Flapping);
+    let is_shared = |finding: &Finding| match finding.about {
+        Kind::Cut => finding.culprits.iter().flatten().count() <= MAX_REPORTED_PARTITION,
+        _ => matches!(finding.about, Kind::Dead | Kind::Flapping),
+    };
     of(node).into_iter().filter(is_shared).take(MAX_REPORTED).collect()
 }
 
 /// Selects the findings of peers that this node cannot make itself: the death of a member that it has never
-/// seen, and its own crash loop. `own` has the findings from this node's view.
+/// seen, a partition that began in its absence, and its own crash loop. `own` has the findings from this
+/// node's view.
 pub(super) fn unseen(mut reported: Vec<Located>, view: &View, own: &[Located]) -> Vec<Located> {
     let local = view.local().name();
     let is_on_probation = own.iter().any(|(_, finding)| {
         finding.about == Kind::Probation && finding.culprits.iter().flatten().any(|name| name == local)
     });
+    let has_partition = own.iter().any(|(_, finding)| finding.about == Kind::Cut);
+    let partition = reported_partition(&reported, view).filter(|_| !has_partition);
     reported.retain(|(_, finding)| match (&finding.about, finding.culprits.as_deref()) {
         (Kind::Flapping, Some([name])) => name == local && !is_on_probation,
         (Kind::Dead, Some([name])) => view.get(name).is_none(),
+        (Kind::Cut, culprits) => culprits == partition.as_deref(),
         _ => false,
     });
     reported
+}
+
+/// Returns the members that most peers have lost together, ignoring any report that this node's view
+/// contradicts.
+fn reported_partition(reported: &[Located], view: &View) -> Option<Vec<String>> {
+    let is_lost = |name: &String| view.get(name).is_none_or(|member| member.state == MemberState::Dead);
+    let mut counts = BTreeMap::<_, usize>::new();
+    for (_, finding) in reported.iter().filter(|(_, finding)| finding.about == Kind::Cut) {
+        if let Some(names) = finding.culprits.as_ref().filter(|names| names.iter().all(is_lost)) {
+            *counts.entry(names).or_default() += 1;
+        }
+    }
+    counts.into_iter().max_by_key(|(_, count)| *count).map(|(names, _)| names.clone())
 }
 
 /// Returns a finding about unreachable members, which will soon be declared dead unless they respond.

@@ -26,14 +26,10 @@ pub(super) fn findings(refused: &[RefusedPeer], state: &JoinState, view: &View) 
     let current = recent.iter().filter(|(peer, member)| {
         let has_returned = member
             .is_some_and(|member| matches!(member.state, MemberState::Alive) && member.since >= peer.last);
-        // Such a peer has its own name, but knows a second node under the name of another member.
-        let is_own_name = peer.is_name_taken
-            && member
-                .is_some_and(|member| (member.addr.ip(), Some(member.addr.port())) == (peer.host, peer.port));
-        !has_returned && !is_own_name && (peer.port.is_some() || !has_port(peer.host))
+        !has_returned && (peer.port.is_some() || !has_port(peer.host))
     });
     let mut seen = BTreeSet::new();
-    let found = current.map(|(peer, member)| (peer, describe(peer, *member)));
+    let found = current.map(|(peer, member)| (peer, describe(peer, *member, view.local())));
     let found: Vec<_> = found.filter(|(_, finding)| seen.insert(finding.cause())).take(MAX_REFUSED).collect();
     // A node without peers is the odd one if it cannot join, or if several nodes agree against it.
     let is_odd = view.alive_count() == 1 && (!state.is_ready() || found.len() > 1);
@@ -65,12 +61,18 @@ fn mismatch_advice(own: &str) -> String {
     format!("Correct the key, label or version of {own}. Do not change the other members.")
 }
 
-fn describe(peer: &RefusedPeer, member: Option<&Member>) -> Finding {
+fn describe(peer: &RefusedPeer, member: Option<&Member>, local: &Member) -> Finding {
     let host = peer.host.to_string();
     let addr = peer.port.map(|port| SocketAddr::new(peer.host, port));
     let place = addr.map_or_else(|| host.clone(), |addr| addr.to_string());
     let name = member.map(Member::name).or(peer.name.as_deref());
     match name {
+        // Such a peer has its own name, but knows a second node under this node's name.
+        Some(name) if peer.is_name_taken && member.is_some_and(|member| Some(member.addr) == addr) => {
+            let (own, at) = (local.name(), local.addr);
+            let text = format!("{own} is the name of two nodes: one at {at}, and another that {name} knows");
+            finding(Kind::DuplicateName, text).blaming(&[own])
+        }
         Some(name) if peer.is_name_taken => {
             let holder = member.map(|member| format!(", at {}", member.addr)).unwrap_or_default();
             let text =

@@ -68,9 +68,6 @@ pub(super) fn draw(seed: u64, rng: &mut impl Rng) -> [Cause; 2] {
         // With seven hosts, a second partition or a second cut-off host is a different fault: a larger partition.
         (Cause::Partition(_), Cause::Partition(_))
         | (Cause::Isolation(_), Cause::Isolation(_))
-        // If the second node joins one side of a partition, the sides do not merge until that node is stopped.
-        | (Cause::Partition(_), Cause::DuplicateName(_))
-        | (Cause::DuplicateName(_), Cause::Partition(_))
         // These causes would use the same spare host, or the same firewall rule.
         | (Cause::BlockedUdp(_), Cause::BlockedUdpEverywhere)
         | (Cause::BlockedUdpEverywhere, Cause::BlockedUdp(_))
@@ -196,7 +193,7 @@ impl Cause {
 
 impl Begun {
     /// Does what an operator would do to end the cause.
-    pub(super) async fn repair(self, site: &Site) -> Cause {
+    pub(super) async fn repair(self, site: &Site) {
         self.cause.set_network(site, false);
         match self.cause {
             Cause::Crash(host) => site.boot(host).await,
@@ -224,7 +221,6 @@ impl Begun {
             drop(stop);
             task.await.unwrap();
         }
-        self.cause
     }
 }
 

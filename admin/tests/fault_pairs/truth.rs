@@ -4,12 +4,8 @@
 
 use std::fmt;
 
-use super::REPORTED_AFTER;
 use super::causes::Cause;
-use super::site::HOSTS;
-
-/// Seconds for which a member must be stable before it no longer counts as flapping.
-const FLAPPING_GONE_AFTER: u64 = 300;
+use super::site::{HOSTS, SPARE, addr};
 
 /// A finding or an alert. It must not appear more than once.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,8 +49,18 @@ impl Truth {
             if let (0, Cause::BlockedTcp(host), Some(Cause::RollingRestart)) = (at, cause, other) {
                 // The host has left, and cannot join again without TCP. Its peers do not miss a member that left.
                 truth.alerts.push(Expected { identity: format!("NodeAlone n{host}"), is_required: true });
+            } else if let (0, Cause::DuplicateName(host), Some(Cause::KeyRotation { is_done: true, .. })) =
+                (at, cause, other)
+            {
+                // The second node has missed the rotation. Its peers can no longer read its name.
+                let address = addr(SPARE).ip();
+                truth.findings.push(Expected { identity: format!("refused {address}"), is_required: true });
+                truth.alerts.push(Expected { identity: format!("NodeRefused n{host}"), is_required: true });
+            } else if let (Cause::PacketLoss(host), Some(Cause::BlockedUdpEverywhere)) = (cause, other) {
+                // Loss is measured with datagrams. TCP retransmits what is lost, which can make a report late.
+                truth.findings.push(Expected { identity: format!("silent n{host}"), is_required: false });
             } else if let Some(cause) = visible(cause, other, at == 0) {
-                truth.add(&cause, true);
+                truth.add(&cause);
                 // `doctor` learns a member's keys from its report, which travels over TCP.
                 if matches!((&cause, other), (Cause::StoppedRotation(a), Some(Cause::BlockedTcp(b))) if a == b)
                 {
@@ -73,7 +79,7 @@ impl Truth {
     }
 
     /// Adjusts the truth to the moment one minute after a repair.
-    pub(super) fn soon_after(mut self, before: &Self, repaired: &[Cause]) -> Self {
+    pub(super) fn soon_after(mut self, before: &Self) -> Self {
         // A cause that was hidden until the repair needs the usual time to be reported.
         for (now, before) in [(&mut self.findings, &before.findings), (&mut self.alerts, &before.alerts)] {
             now.iter_mut().for_each(|expected| expected.is_required &= before.contains(expected));
@@ -82,14 +88,10 @@ impl Truth {
         if self.findings.iter().any(|expected| expected.identity.starts_with("flapping")) {
             self.observers.retain(|host| before.observers.contains(host));
         }
-        // A minute without a failure is a normal part of flapping, so it does not prove a repair.
-        for cause in repaired.iter().filter(|cause| matches!(cause, Cause::Flapping(_))) {
-            self.add(cause, false);
-        }
         self
     }
 
-    fn add(&mut self, cause: &Cause, is_required: bool) {
+    fn add(&mut self, cause: &Cause) {
         let (finding, alert, culprits) = match cause {
             Cause::Crash(host) | Cause::Pause(host) => ("dead", "MemberDead", vec![*host]),
             // Peers cannot tell an isolated host from a dead one. Prometheus can, because it reaches the host.
@@ -112,10 +114,10 @@ impl Truth {
             | Cause::Drain(_) => return,
         };
         let names: String = culprits.iter().map(|host| format!(" n{host}")).collect();
-        self.findings.push(Expected { identity: format!("{finding}{names}"), is_required });
+        self.findings.push(Expected { identity: format!("{finding}{names}"), is_required: true });
         // Neither side of a partition is at fault, so this alert has no label for a culprit.
         let names = if matches!(cause, Cause::Partition(_)) { "" } else { &names };
-        self.alerts.push(Expected { identity: format!("{alert}{names}"), is_required });
+        self.alerts.push(Expected { identity: format!("{alert}{names}"), is_required: true });
     }
 }
 
@@ -134,8 +136,6 @@ fn visible(cause: &Cause, other: Option<&Cause>, is_first: bool) -> Option<Cause
         (Cause::Crash(host) | Cause::Pause(host), Some(Cause::ForceLeave { of, .. })) if host == of => None,
         // A host with neither TCP nor UDP is isolated.
         (Cause::BlockedTcp(host), Some(Cause::BlockedUdpEverywhere)) => Some(Cause::Isolation(*host)),
-        // Loss is measured with datagrams. Without UDP, TCP retransmits what is lost.
-        (Cause::PacketLoss(_), Some(Cause::BlockedUdpEverywhere)) => None,
         (Cause::KeyRotation { missed: Some(host), .. }, _) => Some(Cause::StoppedRotation(*host)),
         // A completed rotation leaves every node with only the new key.
         (Cause::StoppedRotation(_), Some(Cause::KeyRotation { is_done: true, .. })) if is_first => None,
@@ -157,12 +157,6 @@ fn cut_off_by(cause: &Cause) -> Vec<usize> {
         Cause::BlockedPair(pair) => pair.to_vec(),
         _ => Vec::new(),
     }
-}
-
-/// Returns the seconds after a repair until the findings and alerts must equal the truth.
-pub(super) fn time_to_settle(repaired: &[Cause]) -> u64 {
-    let has_flapped = repaired.iter().any(|cause| matches!(cause, Cause::Flapping(_)));
-    if has_flapped { FLAPPING_GONE_AFTER } else { REPORTED_AFTER }
 }
 
 impl fmt::Display for Truth {
