@@ -56,6 +56,15 @@ struct AskStates {
     of: Option<String>,
 }
 
+/// Asks a node for the instance of each live member. Releases up to 0.1.2 do not answer.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Instances")]
+#[peer_message(kind = "memberlist.instances/1", lane = Urgent)]
+struct AskInstances;
+
+/// The instance number and the address of each member, by name.
+pub(crate) type Instances = BTreeMap<String, (u64, String)>;
+
 /// Asks a node to measure its round-trip time to a member. The reply is JSON.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
@@ -185,6 +194,13 @@ impl Handler<AskStates> for Reporter {
     }
 }
 
+impl Handler<AskInstances> for Reporter {
+    type Result = actix::MessageResult<AskInstances>;
+    fn handle(&mut self, _: AskInstances, _: &mut Context<Self>) -> Self::Result {
+        actix::MessageResult(self.0.upgrade().map(|admin| instances(&admin.node.view())).unwrap_or_default())
+    }
+}
+
 impl Handler<AskRoundTrip> for Reporter {
     type Result = actix::ResponseFuture<String>;
     fn handle(&mut self, asked: AskRoundTrip, _: &mut Context<Self>) -> Self::Result {
@@ -211,12 +227,20 @@ pub(crate) fn states(view: &View) -> BTreeMap<String, String> {
     view.all().map(|member| (member.name().to_owned(), member.state.to_string())).collect()
 }
 
+/// Returns the instance of each live member in a view.
+pub(crate) fn instances(view: &View) -> Instances {
+    view.alive()
+        .map(|member| (member.name().to_owned(), (member.id.run(), member.addr.to_string())))
+        .collect()
+}
+
 /// Starts the actor that answers the admin queries of peers.
 pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     let reporter = Reporter(Arc::downgrade(admin)).start();
     admin.node.serve::<AskReport>(reporter.clone().recipient())?.detach();
     admin.node.serve::<AskReports>(reporter.clone().recipient())?.detach();
     admin.node.serve::<AskStates>(reporter.clone().recipient())?.detach();
+    admin.node.serve::<AskInstances>(reporter.clone().recipient())?.detach();
     admin.node.subscribe_pings(reporter.clone().recipient())?.detach();
     admin.node.serve::<AskRoundTrip>(reporter.recipient())?.detach();
     Ok(())
@@ -315,6 +339,12 @@ pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String
 pub(crate) async fn states_of(admin: &AdminState, member: &str) -> Option<BTreeMap<String, String>> {
     let peer = admin.node.peer(&admin.node.view().get(member)?.id)?;
     peer.ask(&AskStates { of: None }, REPORT_TIMEOUT).await.ok()
+}
+
+/// Returns the instance of each live member in the view of `member`.
+pub(crate) async fn instances_of(admin: &AdminState, member: &str) -> Option<Instances> {
+    let peer = admin.node.peer(&admin.node.view().get(member)?.id)?;
+    peer.ask(&AskInstances, REPORT_TIMEOUT).await.ok()
 }
 
 #[cfg(test)]

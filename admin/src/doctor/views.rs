@@ -28,16 +28,37 @@ pub(super) async fn findings(admin: &AdminState, reports: &BTreeMap<&str, &Repor
     let largest = holders.values().max_by_key(|names| names.len());
     if let Some(majority) = largest.filter(|names| names.len() > agreeing.len()) {
         let theirs = reports::states_of(admin, majority[0]).await;
-        let found = theirs.and_then(|theirs| differences(&ours, &theirs, majority[0]));
+        let mut found = theirs.and_then(|theirs| differences(&ours, &theirs, majority[0]));
+        if found.is_none() {
+            found = duplicate_name(admin, majority[0]).await;
+        }
         return found.map(|found| (own.to_owned(), found.reported_by(majority))).into_iter().collect();
     }
     let mut found = Vec::new();
     for name in holders.values().flatten().take(MAX_COMPARED_VIEWS) {
         let theirs = reports::states_of(admin, name).await;
-        let finding = theirs.and_then(|theirs| differences(&theirs, &ours, own));
+        let mut finding = theirs.and_then(|theirs| differences(&theirs, &ours, own));
+        if finding.is_none() {
+            finding = duplicate_name(admin, name).await;
+        }
         found.extend(finding.map(|finding| ((*name).to_owned(), finding.reported_by(&[own]))));
     }
     found
+}
+
+/// Looks for a name under which this node and `peer` know different nodes. Both sides of a partition can admit
+/// a node with the same name, and they rarely refuse each other afterwards.
+async fn duplicate_name(admin: &AdminState, peer: &str) -> Option<Finding> {
+    let theirs = reports::instances_of(admin, peer).await?;
+    let view = admin.node.view();
+    reports::instances(&view).into_iter().find_map(|(name, (run, addr))| {
+        let (_, other) =
+            theirs.get(&name).filter(|(other_run, other)| *other_run != run && *other != addr)?;
+        let own = view.local().name();
+        let text =
+            format!("{name} is the name of two nodes: {own} knows it at {addr}, and {peer} at {other}");
+        Some(finding(Kind::DuplicateName, text).blaming(&[&name]))
+    })
 }
 
 /// Describes how the view `odd` differs from the view `usual`, which belongs to the member `other`.
