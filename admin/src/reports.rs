@@ -12,6 +12,7 @@ use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::absent::{self, AskForceLeave};
 use crate::doctor::finding::Finding;
 use crate::doctor::onsets::SettingAges;
 use crate::doctor::reach::Reach;
@@ -100,6 +101,8 @@ pub(crate) struct Report {
     /// The findings about dead and flapping peers. They are not in `findings`, because version 0.1.2 would
     /// repeat them for every reporter.
     pub(crate) failed: Vec<Finding>,
+    /// The names of some [absent members](crate::absent) that the node expects back.
+    pub(crate) expected_back: Vec<String>,
     pub(crate) reach: Reach,
 }
 
@@ -115,6 +118,7 @@ impl Report {
             keeps_label: metrics.rejoin_saves > 0,
             findings: local::findings(admin),
             failed: failed::for_report(&admin.node),
+            expected_back: absent::for_report(&admin.node),
             hints: network::hints(&metrics),
             reach: local::reach(admin),
             ..Self::of_settings(admin)
@@ -201,6 +205,17 @@ impl Handler<AskInstances> for Reporter {
     }
 }
 
+impl Handler<AskForceLeave> for Reporter {
+    type Result = actix::ResponseFuture<bool>;
+    fn handle(&mut self, asked: AskForceLeave, _: &mut Context<Self>) -> Self::Result {
+        let admin = self.0.upgrade();
+        Box::pin(async move {
+            let Some(admin) = admin else { return false };
+            asked.run(admin.node.clone()).await
+        })
+    }
+}
+
 impl Handler<AskRoundTrip> for Reporter {
     type Result = actix::ResponseFuture<String>;
     fn handle(&mut self, asked: AskRoundTrip, _: &mut Context<Self>) -> Self::Result {
@@ -241,6 +256,7 @@ pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     admin.node.serve::<AskReports>(reporter.clone().recipient())?.detach();
     admin.node.serve::<AskStates>(reporter.clone().recipient())?.detach();
     admin.node.serve::<AskInstances>(reporter.clone().recipient())?.detach();
+    admin.node.serve::<AskForceLeave>(reporter.clone().recipient())?.detach();
     admin.node.subscribe_pings(reporter.clone().recipient())?.detach();
     admin.node.serve::<AskRoundTrip>(reporter.recipient())?.detach();
     Ok(())

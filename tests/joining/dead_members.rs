@@ -144,6 +144,18 @@ fn member_that_left_is_expected_back_for_five_minutes_despite_restarts() {
 }
 
 #[test]
+fn member_that_left_is_not_expected_back_once_its_address_is_taken() {
+    paused(async {
+        let mut fleet = Fleet::new().await;
+        fleet.stop(3).await;
+        sleep(secs(1)).await;
+        assert_eq!(fleet.expected_back(), ["n003"; 3]);
+        fleet.start(3, fleet.world.renamed(3, "other").seeds([seed(0)])).await;
+        assert_eq!(fleet.expected_back(), [""; 3]);
+    });
+}
+
+#[test]
 fn crashed_node_relies_on_peers_that_kept_running() {
     paused(async {
         let mut fleet = Fleet::new().await;

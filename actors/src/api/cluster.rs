@@ -557,9 +557,9 @@ impl Cluster {
     /// All nodes then list the member as left, with [`Evidence::ForceLeave`](crate::Evidence::ForceLeave),
     /// and its name may be reused at any address. The call also succeeds for:
     ///
-    /// - a member that has already left, which is then removed from
+    /// - a member that has already left, which is then removed from this node's
     ///   [`expected_back`](Cluster::expected_back);
-    /// - a member that this node knows only from before its restart;
+    /// - a member that this node knows only from before its restart, with the same local effect;
     /// - a member that died before this node joined. The node asks its peers about an unknown name, and waits
     ///   up to two seconds for them.
     ///

@@ -58,6 +58,8 @@ impl Cluster {
     /// went down together, those that have not returned are listed as dead, although they are not in the
     /// [view](Cluster::view).
     ///
+    /// The list is this node's own. It lacks the members that left or went down before this node joined.
+    ///
     /// Changing the key, the label or the encryption mode would lock these members out. Use
     /// [`force_leave`](Cluster::force_leave) to declare that a member will not return.
     pub fn expected_back(&self) -> Vec<Arc<Member>> {

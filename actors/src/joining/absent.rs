@@ -26,7 +26,10 @@ pub(crate) fn expected_back(node: &NodeShared, view: &View) -> Vec<Arc<Member>> 
     };
     let gone = view.all().filter(|member| member.state.is_gone());
     let gone = gone.take(view.count(MemberState::Dead) + view.count(MemberState::Left));
-    gone.filter(is_expected).cloned().chain(missing(node, view)).collect()
+    let mut expected: Vec<_> = gone.filter(is_expected).cloned().collect();
+    remove_replaced(&mut expected, view);
+    expected.extend(missing(node, view));
+    expected
 }
 
 /// Returns the missing members, and forgets those that no longer count as missing.
@@ -40,14 +43,21 @@ pub(crate) fn missing(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
         member.state == MemberState::Dead && view.get(member.name()).is_some_and(|now| now.id == member.id)
     };
     let witnessed: BTreeSet<_> = missing.iter().filter(has_survived).map(|member| member.since).collect();
-    let taken: BTreeSet<_> = view.alive().map(|member| member.addr).collect();
+    remove_replaced(&mut missing, view);
     missing.retain(|member| {
         view.get(member.name()).is_none()
-            && !taken.contains(&member.addr)
             && !(member.state == MemberState::Dead && witnessed.contains(&member.since))
             && may_return(node, member)
     });
     missing.clone()
+}
+
+/// Removes the members whose address a live member has taken.
+fn remove_replaced(members: &mut Vec<Arc<Member>>, view: &View) {
+    if !members.is_empty() {
+        let taken: BTreeSet<_> = view.alive().map(|member| member.addr).collect();
+        members.retain(|member| !taken.contains(&member.addr));
+    }
 }
 
 fn may_return(node: &NodeShared, member: &Member) -> bool {

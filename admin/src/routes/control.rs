@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{Answer, answer};
+use crate::absent;
 use crate::refused::Refused;
 use crate::state::AdminState;
 
@@ -72,7 +73,7 @@ pub(super) struct Named {
 }
 
 pub(super) async fn force_leave(admin: Data<AdminState>, asked: Json<Named>) -> Answer {
-    let left = admin.node.force_leave(&asked.name).await.map_err(Refused::from);
+    let left = absent::force_leave(&admin, &asked.name).await.map_err(Refused::from);
     logged(format_args!("force-leave {}", asked.name), left)?;
     answer(&admin, json!({ "left": asked.name }))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use actix_memberlist::{Key, KeyError, Keyring, Member, Rollout};
+use actix_memberlist::{Key, KeyError, Keyring, Rollout};
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json};
 use serde::Deserialize;
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::control::logged;
 use super::{Answer, answer};
+use crate::absent;
 use crate::refused::Refused;
 use crate::reports;
 use crate::state::AdminState;
@@ -138,14 +139,9 @@ fn rollout() -> u64 {
 ///
 /// A cluster-wide key or label change would lock such a member out. The change would also time out while
 /// waiting for the member. The route therefore returns this response instead of starting the change.
-fn locked_out(admin: &AdminState) -> Option<Value> {
-    let (absent, view) = (admin.node.expected_back(), admin.node.view());
-    let describe = |member: &Member| match view.get(member.name()) {
-        Some(_) => member.to_string(),
-        None => format!("{} at {}, not seen since this node restarted", member.name(), member.addr),
-    };
-    let failed: BTreeMap<_, _> = absent.iter().map(|member| (member.name(), describe(member))).collect();
-    let nodes = view.alive_count() + failed.len();
+async fn locked_out(admin: &AdminState) -> Option<Value> {
+    let failed = absent::all(admin).await;
+    let nodes = admin.node.view().alive_count() + failed.len();
     let refused = json!({ "done": false, "step": null, "nodes": nodes, "acknowledged": 0, "failed": failed });
     (!failed.is_empty()).then_some(refused)
 }
@@ -156,7 +152,7 @@ pub(super) async fn rotate(admin: Data<AdminState>, asked: Json<Rotation>) -> An
     let given = read(&asked.key).and_then(|key| Ok((key, keyring(&admin)?)));
     let (key, ring) = given.or_else(|refused| logged("keys rotate", Err(refused)))?;
     let (id, within) = (key.id().to_string(), Duration::from_secs(asked.within_seconds));
-    let mut object = match locked_out(&admin) {
+    let mut object = match locked_out(&admin).await {
         Some(refused) => refused,
         None => {
             let is_current = ring.list() == std::slice::from_ref(&key)
@@ -186,7 +182,7 @@ pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Ans
         return logged(format_args!("label {}", asked.label), Err(Refused::conflict(why)));
     }
     let within = Duration::from_secs(asked.within_seconds);
-    let mut object = match locked_out(&admin) {
+    let mut object = match locked_out(&admin).await {
         Some(refused) => refused,
         None => {
             let (own, accepted) = admin.node.labels();
