@@ -3,8 +3,6 @@
 //! Each seed selects two causes. The campaign begins both, repairs one, and then repairs the other. It
 //! compares the findings of `doctor` and the shipped alerts with [the truth](truth): each cause is reported
 //! once, the report names the culprit, and the report is gone a minute after the repair.
-//!
-//! The nodes share a process, so `doctor` sees only the log lines that operators' commands write.
 
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::{paused, secs};
@@ -18,6 +16,7 @@ use self::site::Site;
 use self::truth::{Expected, Truth};
 
 mod causes;
+mod logs;
 mod prometheus;
 mod recovery;
 mod site;

@@ -74,6 +74,21 @@ fn crash_loop_is_reported_between_crashes_by_peers_and_by_the_node_itself() {
 }
 
 #[test]
+fn warning_of_a_node_becomes_a_finding_for_a_minute() {
+    paused(async {
+        let site = Site::start(5).await;
+        let findings =
+            async || site.findings(1).await.iter().map(|found| found.identity()).collect::<Vec<_>>();
+        sleep(secs(30)).await;
+        tracing::warn!(node = %"n3", "the disk is full");
+        assert_eq!(findings().await, ["log n3"]);
+        sleep(secs(61)).await;
+        assert_eq!(findings().await, [""; 0]);
+        site.stop().await;
+    });
+}
+
+#[test]
 fn advice_for_a_duplicate_name_does_not_blame_the_key() {
     paused(async {
         let site = Site::start(3).await;

@@ -25,7 +25,10 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tracing::instrument::WithSubscriber;
+use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::prelude::*;
+
+use super::logs::Logs;
 
 /// The hosts of the cluster. Host 3 is at 10.0.0.3, and its node is called `n3`.
 pub(super) const HOSTS: RangeInclusive<usize> = 1..=7;
@@ -94,6 +97,8 @@ struct Process {
 pub(super) struct Site {
     pub network: MemoryNetwork,
     hosts: Rc<RefCell<BTreeMap<usize, Host>>>,
+    logs: Logs,
+    _capture: Rc<DefaultGuard>,
     seed: u64,
     started: Instant,
 }
@@ -112,7 +117,9 @@ impl Site {
             starts: 0,
         };
         let hosts = HOSTS.chain([SPARE]).map(|number| (number, host(number))).collect();
-        let site = Self { network, hosts: Rc::new(RefCell::new(hosts)), seed, started: Instant::now() };
+        let logs = Logs::default();
+        let (hosts, _capture) = (Rc::new(RefCell::new(hosts)), Rc::new(logs.capture()));
+        let site = Self { network, hosts, logs, _capture, seed, started: Instant::now() };
         for host in HOSTS {
             site.boot(host).await;
         }
@@ -154,6 +161,9 @@ impl Site {
         let served = node.clone();
         let admin = tasks.run(async move { Admin::new(&served) }).await.unwrap().unwrap().with_logs(&lines);
         let log = tracing::Dispatch::new(tracing_subscriber::registry().with(lines.layer()));
+        // The log lines of two nodes with the same name cannot be told apart.
+        let own_log = if number == SPARE { tracing::Dispatch::none() } else { log.clone() };
+        self.logs.add(node.view().local().name(), own_log);
         let routes = App::new().service(admin.scope("", Access::Token(TOKEN.parse().unwrap())));
         let routes = Rc::new(init_service(routes).await);
         let serve = Box::new(move |request: TestRequest| {
