@@ -43,7 +43,7 @@ groups:
         expr: |
           memberlist_member_state{state="cut_off"} == 1
           unless on (job, member) memberlist:member_state:nodes{state=~"refused|duplicate_name"}
-          unless on (job, member) max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
+          unless on (job, member) memberlist:flapped:nodes
       # The maximum number of live members that a node saw in two minutes. Nodes that just joined are excluded, because not
       # all peers know them yet.
       - record: memberlist:members_seen:max2m
@@ -164,7 +164,10 @@ groups:
           summary: "{{ $labels.member }} of {{ $labels.job }} is flapping; reporting nodes: {{ $value }}"
           runbook: "memberlist why {{ $labels.member }}"
       - alert: MemberlistUdpBlocked
-        expr: memberlist:udp_blocked unless on (job) memberlist:udp_blocked_everywhere
+        # An isolated node cannot find out that UDP works again.
+        expr: |
+          memberlist:udp_blocked unless on (job) memberlist:udp_blocked_everywhere
+          unless on (job, instance) memberlist:isolated
         for: 1m
         labels: { severity: warning }
         annotations:

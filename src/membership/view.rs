@@ -61,7 +61,7 @@ impl View {
         Self { restored, ..self }
     }
 
-    /// Returns the dead members that the node knows only from before its restart, with their addresses.
+    /// Returns the dead members that the node knows only from before its restart.
     pub(crate) fn restored(&self) -> &BTreeSet<Name> {
         &self.restored
     }

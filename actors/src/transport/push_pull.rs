@@ -312,7 +312,7 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
     log!(
         node,
         LogLine::RefusedBy.of(who.clone()),
-        warn,
+        warn[RefusedPeer],
         %addr,
         member = node.logs.member(&who),
         why = %refusal,

@@ -144,6 +144,7 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
             Kind::Udp => !is_lossy,
             // The tests of a network path fail whenever a flapping member is down.
             Kind::Reach | Kind::Loss if blames_only(&flapping) => false,
+            Kind::Unreachable if blames_only(&flapping) => false,
             Kind::Loss => !blames_only(&paused),
             // A node that joined after the refused member was lost knows only that member's address.
             Kind::Refused => !finding.involves.is_empty() || !blames_only(&named_hosts),

@@ -72,9 +72,14 @@ pub(super) fn unseen(mut reported: Vec<Located>, view: &View, own: &[Located]) -
     });
     let has_partition = own.iter().any(|(_, finding)| finding.about == Kind::Cut);
     let partition = reported_partition(&reported, view).filter(|_| !has_partition);
-    reported.retain(|(_, finding)| match (&finding.about, finding.culprits.as_deref()) {
+    reported.retain_mut(|(_, finding)| match (&finding.about, finding.culprits.as_deref()) {
         (Kind::Flapping, Some([name])) => name == local && !is_on_probation,
-        (Kind::Dead, Some([name])) => view.get(name).is_none(),
+        (Kind::Dead, Some([name])) if view.get(name).is_none() => {
+            // The usual advice is `memberlist why`, which knows nothing about the member on this node.
+            finding.advice =
+                Some(format!("Restart {name}. If it will not return, run `memberlist force-leave`."));
+            true
+        }
         (Kind::Cut, culprits) => culprits == partition.as_deref(),
         _ => false,
     });

@@ -102,8 +102,11 @@ fn member<'a>(view: &'a View, peer: &RefusedPeer) -> Option<&'a Member> {
     // A member that has been alive since before the refusal is the least likely sender.
     let is_likely = |member: &&Member| member.state != MemberState::Alive || member.since >= peer.last;
     let likely: Vec<_> = on_host.iter().copied().filter(is_likely).collect();
+    // This node's own host runs several nodes, so the sender may be a further one.
+    let is_shared = peer.port.is_none() && peer.host == view.local().addr.ip();
     match (&on_host[..], &likely[..]) {
-        ([only], _) | (_, [only]) => Some(only),
+        ([only], _) if !is_shared => Some(only),
+        (_, [only]) => Some(only),
         _ => None,
     }
 }

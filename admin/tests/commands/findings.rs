@@ -75,6 +75,29 @@ fn new_node_reports_a_member_that_died_before_it_joined() {
 }
 
 #[test]
+fn new_node_does_not_lock_out_a_member_that_only_its_peers_expect_back() {
+    let dir = TestDir::new("expected-by-peers");
+    let [n1, mut n2] = pair(&dir);
+    assert!(n2.stop("-TERM"));
+    dir.until("n1", |answer| count(answer, "left") == 1);
+    let _n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
+    dir.until("n3", |answer| count(answer, "alive") == 2);
+    let rotate = |node| dir.ask(&["--node", node, "keys", "rotate", &dir.file("new.key")]);
+    let refusal = String::from_utf8(rotate("n3").stderr).unwrap();
+    assert!(refusal.contains("n2 is absent, and n1 expects it back"), "{refusal}");
+    assert_eq!(run(&dir, "n3", &["force-leave", "n2"]).0, 0);
+    assert!(rotate("n1").status.success());
+}
+
+#[test]
+fn healthy_pair_is_not_blamed_for_a_wrong_key_on_its_host() {
+    let (dir, other) = (TestDir::new("shared-host"), TestDir::new("shared-host-stranger"));
+    let [n1, _n2] = pair(&dir);
+    let _stranger = Agent::start(&other, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
+    only_finding(&dir, "n2", "refused", "127.0.0.1");
+}
+
+#[test]
 fn damaged_peer_file_is_reported_and_replaced() {
     let dir = TestDir::new("damaged-peer-file");
     std::fs::write(dir.file("n1.members.peers"), "actix-memberlist peers 1\ndead 17").unwrap();

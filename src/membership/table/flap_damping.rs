@@ -60,8 +60,8 @@ const RELAPSE_DIVISOR: usize = 10;
 /// Number of restarts without a leave that count as a crash loop, within `RELAPSE_PERIODS` probation periods.
 const CRASH_LOOP_RESTARTS: usize = 3;
 
-/// How long a flapping member that was readmitted without probation is reported after its return.
-const REPORT_PERIOD: Duration = Duration::from_secs(50);
+/// How long a process in a crash loop is reported after each restart.
+const CRASH_LOOP_REPORT: Duration = Duration::from_secs(50);
 
 /// Number of times that a member on probation is reminded of a suspicion before it counts as dead again.
 const REMINDERS: u32 = 3;
@@ -328,7 +328,8 @@ impl FlapDamping {
             false
         };
         if is_flapping && (self.reported.len() < MAX_RECORDS || self.reported.contains_key(name)) {
-            Arc::make_mut(&mut self.reported).insert(name.clone(), now + REPORT_PERIOD);
+            let period = if old.id == new.id { self.probation } else { CRASH_LOOP_REPORT };
+            Arc::make_mut(&mut self.reported).insert(name.clone(), now + period);
         }
     }
 

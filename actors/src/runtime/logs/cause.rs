@@ -10,7 +10,7 @@ use tracing::Metadata;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogCause {
-    /// This node refused a packet, a stream or a joining peer.
+    /// This node refused a packet, a stream or a joining peer, or a peer refused this node.
     RefusedPeer,
     /// A peer answers pings only over TCP.
     UdpBlocked,

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use memberlist_protocol::membership::{Member, Name, NodeId, View};
+use memberlist_protocol::membership::{Member, MemberState, Name, NodeId, View};
 use memberlist_protocol::util::text::name;
 
 /// Maximum number of log lines per category that are written in one rate-limit interval. Each of these lines
@@ -49,11 +49,13 @@ impl Subject {
     pub(crate) fn member<'a>(&self, view: &'a View) -> Option<&'a Arc<Member>> {
         match self {
             Self::At(addr) => view.all().find(|member| member.addr == *addr),
-            // A host identifies a member only if exactly one peer runs on it.
+            // A host identifies a member only if exactly one peer runs on it. On this node's own host, a further
+            // node is a likelier sender than a healthy peer.
             Self::Host(ip) => {
                 let mut there =
                     view.all().filter(|member| member.addr.ip() == *ip && member.id != view.local().id);
-                there.next().filter(|_| there.next().is_none())
+                let only = there.next().filter(|_| there.next().is_none());
+                only.filter(|member| *ip != view.local().addr.ip() || member.state != MemberState::Alive)
             }
             Self::Node(name, _) | Self::Messages(_, name) | Self::Map(_, Some(name)) => view.get(name),
             Self::Source(_) | Self::Kind(_) | Self::Map(_, None) => None,
