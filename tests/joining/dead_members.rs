@@ -152,6 +152,9 @@ fn member_that_left_is_not_expected_back_once_its_address_is_taken() {
         assert_eq!(fleet.expected_back(), ["n003"; 3]);
         fleet.start(3, fleet.world.renamed(3, "other").seeds([seed(0)])).await;
         assert_eq!(fleet.expected_back(), [""; 3]);
+        fleet.stop(3).await;
+        sleep(secs(1)).await;
+        assert_eq!(fleet.expected_back(), ["other"; 3]);
     });
 }
 

@@ -4,7 +4,7 @@
 //! and has not seen them since. A missing member that had left has the state `Left`. A missing member that
 //! was alive has the state `Dead`, but is not reported as dead, because it may have left in the meantime.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,12 +52,17 @@ pub(crate) fn missing(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
     missing.clone()
 }
 
-/// Removes the members whose address a live member has taken.
+/// Removes the members whose address another member has taken, even if that member has gone since.
 fn remove_replaced(members: &mut Vec<Arc<Member>>, view: &View) {
-    if !members.is_empty() {
-        let taken: BTreeSet<_> = view.alive().map(|member| member.addr).collect();
-        members.retain(|member| !taken.contains(&member.addr));
+    if members.is_empty() {
+        return;
     }
+    let recency = |member: &Member| (member.state.is_present(), member.since);
+    let mut latest: BTreeMap<_, _> = members.iter().map(|member| (member.addr, None)).collect();
+    for member in view.all() {
+        latest.entry(member.addr).and_modify(|latest| *latest = Some(recency(member)).max(*latest));
+    }
+    members.retain(|member| latest.get(&member.addr).is_none_or(|latest| *latest <= Some(recency(member))));
 }
 
 fn may_return(node: &NodeShared, member: &Member) -> bool {
