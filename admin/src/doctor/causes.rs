@@ -283,6 +283,7 @@ pub(super) mod tests {
         let node = |about| match about {
             "health" | "log" => "n2",
             "probation" => "n3",
+            "dead" | "unreachable" => "n4",
             _ => "n1",
         };
         let reversed = order.rsplit(' ').map(|about| (node(about), released(about, "")));

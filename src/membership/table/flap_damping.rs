@@ -321,8 +321,8 @@ impl FlapDamping {
         } else if old.state == MemberState::Dead {
             let has_served =
                 self.known.get_mut(name).is_some_and(|flap| std::mem::take(&mut flap.has_served));
-            // Two faulty hosts suspend flap damping in a small cluster, but must still be reported.
-            let limit = (present / RELAPSE_DIVISOR).max(if present > 3 { 2 } else { 1 });
+            // Two faulty hosts suspend flap damping in a small cluster, but are still reported if they are a minority.
+            let limit = (present / RELAPSE_DIVISOR).max(if present > 4 { 2 } else { 1 });
             !has_served && self.is_relapse_among(limit, &new.id, now)
         } else {
             false
