@@ -70,7 +70,7 @@ fn refused_former_members_are_named_and_unknown_senders_share_a_label() {
         }
         let are_named = |w: &World| named(w, 0, "refused", 1) == ["a stranger", "n002"];
         world.wait_until(secs(5), are_named).await.expect("both are named");
-        assert_eq!(named(&world, 3, "refused", 1), ["n003"], "the stranger names itself");
+        assert_eq!(named(&world, 3, "refused", 1), ["n003"], "the refused node names itself");
         tokio::time::sleep(secs(61)).await;
         assert_eq!((named(&world, 0, "refused", 1), named(&world, 0, "refused", 0).len()), (vec![], 2));
     });

@@ -62,7 +62,7 @@ impl HandleNode {
         let local = view.local().id.shared_name();
         note("joined", local, joined);
         note("cut_off", local, cut_off);
-        // Peers can report a refused node that was never a member only as a stranger.
+        // Peers do not know the name of a refused node that was never a member.
         if is_mismatched(&state) {
             note("refused", local, true);
         }

@@ -1,7 +1,7 @@
 //! The absent members that may return. A change of the key or the label would lock them out.
 //!
-//! Most of them are in the membership table. The rest are *missing*: this node knew them before its restart,
-//! and has not seen them since. A missing member that had left has the state `Left`. A missing member that
+//! An absent member is in the membership table, or is *missing*: this node knew it before restarting,
+//! and has not seen it since. A missing member that had left has the state `Left`. A missing member that
 //! was alive has the state `Dead`, but is not reported as dead, because it may have left in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
