@@ -14,10 +14,10 @@
 //! The queue belongs to the link, so it outlives both the connections and the actor. The protocol rules are
 //! in [`memberlist_protocol::link`].
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use actix::{Actor, Context, StreamHandler};
@@ -42,6 +42,7 @@ mod connection;
 mod hashicorp;
 mod inbound;
 mod large_messages;
+mod lending;
 mod loopback;
 mod outbound;
 mod serving;
@@ -66,11 +67,16 @@ pub(crate) struct LinkNode {
     senders: Rc<Senders>,
     /// The receive-side state of the links from peers to this node.
     inbounds: Inbounds,
-    /// The last time that this node rejected a peer's connection because it had too many links. For a short
-    /// time afterwards, the node closes idle connections to make room for new connections.
-    last_refused_at_limit: Cell<Option<Instant>>,
     /// Permits for concurrent dials.
     dials: Semaphore,
+    capacity: Arc<LinkCapacity>,
+}
+
+/// The state from which connections learn that the node has reached its limit on links.
+struct LinkCapacity {
+    /// The last time that this node rejected a peer's connection because it had too many links. For a short
+    /// time afterwards, the node closes idle connections to make room for new connections.
+    last_refused: Mutex<Option<Instant>>,
     /// Limits the number of outbound connections to `max_links`.
     room: Semaphore,
 }
@@ -81,15 +87,8 @@ impl LinkNode {
     pub(crate) fn new(node: Rc<NodeLocal>, handlers: Rc<Handlers>, senders: Rc<Senders>) -> Self {
         let room = Semaphore::new(node.config.max_links);
         let dials = Semaphore::new(MAX_CONCURRENT_DIALS);
-        Self {
-            node,
-            handlers,
-            senders,
-            inbounds: Inbounds::default(),
-            last_refused_at_limit: Cell::default(),
-            dials,
-            room,
-        }
+        let capacity = Arc::new(LinkCapacity { last_refused: Mutex::default(), room });
+        Self { node, handlers, senders, inbounds: Inbounds::default(), dials, capacity }
     }
 }
 

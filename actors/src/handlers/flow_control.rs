@@ -8,7 +8,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::FlowControl;
 use memberlist_protocol::wire::message::MAX_KIND;
 
-use crate::handlers::Handlers;
+use crate::handlers::HandlerTable;
 use crate::runtime::inbox::keep_waker;
 
 /// The message kinds that one peer must stop sending until the local handlers have caught up.
@@ -52,7 +52,7 @@ impl PausedKinds {
     /// handler of a paused message kind has capacity again.
     pub(crate) fn send_changes(
         &self,
-        handlers: &Handlers,
+        handlers: &HandlerTable,
         waker: &Waker,
         mut send: impl FnMut(FlowControl<'_>),
     ) {

@@ -4,22 +4,20 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::mem::needs_drop;
-use std::ops::Deref;
 use std::pin::pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::thread::ThreadId;
 use std::time::Instant;
 
-use actix::{MailboxError, Recipient};
+use actix::MailboxError;
 use actix_rt::ArbiterHandle;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::unconstrained;
 
 use super::blocked;
-use super::pump_channel::{Feeder, PumpChannel};
-use super::queue::{Handled, HandlerItem, HandlerQueue, PumpSource, drop_all};
+use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue, drop_all};
 use super::window::{RequestWindow, is_late};
 use crate::metrics::DropReason;
 use crate::public_types::handler_span::HandlerSpan;
@@ -56,10 +54,9 @@ struct Request {
 }
 
 /// The state of a pump, the task that moves messages from a handler's queue into its mailbox.
-struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
+struct HandlerPump<T: Handled> {
     about: HandlerLabel,
-    to: Recipient<T>,
-    source: S,
+    queue: Arc<HandlerQueue<T>>,
     core: Arc<Core>,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
     taken: VecDeque<HandlerItem<T>>,
@@ -76,45 +73,59 @@ struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
 /// The pump starts on the node's thread, and moves to the handler's thread once that thread is known. This is
 /// faster, because a request to an actor on the same thread costs about a third as much as a request across
 /// threads.
-pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Rc<HandlerQueue<T>>, core: Arc<Core>) {
-    let mut pump = HandlerPump::new(about.clone(), &queue.to, queue.clone(), core.clone());
-    let mut expiry_task = pin!(pump.expiry_task());
-    let arbiter = poll_fn(|cx| {
-        let polled = pump.poll(cx);
-        if pump.window.has_deadlines() {
-            let _ = expiry_task.as_mut().poll(cx);
-        }
-        polled
-    });
-    // Disable tokio's cooperative budget, which would make completed requests appear to be pending.
-    let Some(arbiter) = unconstrained(arbiter).await else { return };
-    let channel = PumpChannel::new();
-    let mut elsewhere = HandlerPump::new(about.clone(), &queue.to, channel.clone(), core.clone());
+pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Arc<HandlerQueue<T>>, core: Arc<Core>) {
+    let mut pump = HandlerPump::new(about.clone(), queue.clone(), core.clone());
+    let Some((thread, arbiter)) = pump.run_until_it_moves().await else { return };
+    let _ = queue.thread.set((thread, arbiter.clone()));
     // Expire requests on the timer thread, because the handler may block the thread that it shares with the
     // pump.
-    let expiry_task = report_panic(core.clone(), "deadlines", elsewhere.expiry_task());
+    let expiry_task = report_panic(core.clone(), "deadlines", pump.expiry_task());
     let expiry_task = core.timers.spawn(Box::pin(expiry_task));
-    let is_busy = Box::new(elsewhere.window.is_busy());
+    let is_busy = Box::new(pump.window.is_busy());
     let warn_if_blocked = blocked::warn(about, core.clone(), arbiter.clone(), is_busy);
     let warn_if_blocked = core.timers.spawn(Box::pin(report_panic(core.clone(), "blocked", warn_if_blocked)));
     let task: SendTask = Box::pin(report_panic(core, "pump", async move {
         let _watchdogs = (expiry_task, warn_if_blocked);
-        unconstrained(poll_fn(|cx| elsewhere.poll(cx))).await;
+        unconstrained(poll_fn(|cx| pump.poll(cx))).await;
     }));
     // If the arbiter has stopped, the task is dropped, which ends the pump.
     arbiter.spawn(task);
-    let feeder = Feeder { queue, channel };
-    poll_fn(|cx| feeder.poll(cx)).await;
+    let relay = Relay(queue);
+    poll_fn(|cx| relay.0.poll_relay(cx)).await;
 }
 
-impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
-    fn new(about: HandlerLabel, to: &Recipient<T>, source: S, core: Arc<Core>) -> Self {
+/// The part of a moved pump that stays on the node's thread. Dropping it closes the queue.
+struct Relay<T: Handled>(Arc<HandlerQueue<T>>);
+
+impl<T: Handled> Drop for Relay<T> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl<T: Handled> HandlerPump<T> {
+    fn new(about: HandlerLabel, queue: Arc<HandlerQueue<T>>, core: Arc<Core>) -> Self {
         let (taken, window) = (VecDeque::new(), RequestWindow::new());
-        Self { about, to: to.clone(), source, core, taken, window, bytes: 0, panicked: false }
+        Self { about, queue, core, taken, window, bytes: 0, panicked: false }
+    }
+
+    /// Runs the pump on the node's thread. Returns the handler's thread if that turns out to be another
+    /// thread, or `None` when the pump has finished.
+    async fn run_until_it_moves(&mut self) -> Option<(ThreadId, ArbiterHandle)> {
+        let mut expiry_task = pin!(self.expiry_task());
+        let moved = poll_fn(|cx| {
+            let polled = self.poll(cx);
+            if self.window.has_deadlines() {
+                let _ = expiry_task.as_mut().poll(cx);
+            }
+            polled
+        });
+        // Disable tokio's cooperative budget, which would make completed requests appear to be pending.
+        unconstrained(moved).await
     }
 
     /// Returns the task that cancels requests whose deadline has passed.
-    fn expiry_task(&self) -> impl Future<Output = ()> + Send + use<T, S> {
+    fn expiry_task(&self) -> impl Future<Output = ()> + Send + use<T> {
         let core = self.core.clone();
         self.window.expiry_task(move |request| {
             core.counters.drop(DropReason::Expired);
@@ -128,7 +139,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
     fn next(&mut self) -> Option<HandlerItem<T>> {
         let free = self.window.free();
         if self.taken.is_empty() && free > 0 {
-            self.bytes = self.source.take(&mut self.taken, free, self.bytes);
+            self.bytes = self.queue.take(&mut self.taken, free, self.bytes);
         }
         self.taken.pop_front()
     }
@@ -136,15 +147,15 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
     /// Drops the queued messages. Senders of requests get an error.
     fn abandon(&mut self) {
         self.bytes -= self.taken.iter().map(|item| item.len).sum::<usize>();
-        let lost = self.source.abandon() + drop_all(self.taken.drain(..));
+        let lost = self.queue.abandon() + drop_all(self.taken.drain(..));
         self.core.counters.drop_many(DropReason::HandlerGone, lost);
     }
 
     /// Forwards queued messages to the handler, and sends the handler's results back to the requesters.
     ///
     /// Returns `Ready(None)` once the queue is closed and all its messages have been handled. Returns
-    /// `Ready(Some(arbiter))` if the pump must move to another thread.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ArbiterHandle>> {
+    /// `Ready(Some(..))` if the pump must move to another thread.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<(ThreadId, ArbiterHandle)>> {
         let Self { core, window, bytes, .. } = self;
         let (mut failed, mut handled) = (false, false);
         window.poll_woken(cx, |(request, result)| {
@@ -158,7 +169,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
             let warning = "message handler panicked; some messages were lost";
             self.about.warn(core, LogLine::HandlerPanicked, warning);
         }
-        let (elsewhere, shared) = (window.elsewhere().cloned(), window.shared());
+        let (elsewhere, shared) = (window.elsewhere(), window.shared());
         // Release this lock before application code runs, so that the application cannot block the expiry
         // task.
         let mut slots = None;
@@ -179,10 +190,11 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
                 continue;
             }
             let HandlerItem { msg, len, answer, until, span } = item;
-            let Self { to, core, window, bytes, .. } = self;
+            let Self { queue, core, window, bytes, .. } = self;
             let places = slots.get_or_insert_with(|| shared.lock());
             let offer = span.offer();
-            let ended = window.push(places, to, msg, until, Request { len, answer, until, _span: span });
+            let ended =
+                window.push(places, &queue.to, msg, until, Request { len, answer, until, _span: span });
             drop(offer);
             if let Some((request, result)) = ended {
                 slots = None;
@@ -193,19 +205,19 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         }
         drop(slots);
         // A supervised handler may restart after a panic, but a stopped handler never runs again.
-        if failed && !self.to.connected() {
+        if failed && !self.queue.to.connected() {
             self.abandon();
         }
         // A request in flight wakes the pump when it completes.
-        let goes_on =
-            elsewhere.is_none() && (self.window.free() == 0 || !self.source.is_done(self.bytes, cx));
+        let goes_on = elsewhere.is_none() && (self.window.free() == 0 || !self.queue.is_done(self.bytes, cx));
         if goes_on || !self.window.is_idle() { Poll::Pending } else { Poll::Ready(elsewhere) }
     }
 }
 
-impl<T: Handled, S: Deref<Target: PumpSource<T>>> Drop for HandlerPump<T, S> {
+impl<T: Handled> Drop for HandlerPump<T> {
     /// Fails the queued messages, regardless of why the pump ended.
     fn drop(&mut self) {
+        self.queue.end_pump();
         self.abandon();
     }
 }

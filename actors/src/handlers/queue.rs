@@ -1,20 +1,25 @@
-//! The per-handler message queue, with backpressure. The queue lives on the node's thread.
+//! The per-handler message queue, with backpressure. The thread that reads a message fills the queue, and the
+//! handler's thread drains it.
 
-use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::rc::Rc;
-use std::task::{Context, Waker};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::thread::ThreadId;
 use std::time::Instant;
 
 use actix::{Message, Recipient};
+use actix_rt::ArbiterHandle;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::inbox::keep_waker;
+use crate::runtime::thread;
 use crate::send_queues::answers::Answer;
-use crate::supervisor::catch;
+use crate::supervisor::{catch, lock};
 
 /// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
 /// support flow control, its messages are rejected once the queue reaches this length.
@@ -31,25 +36,27 @@ const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
 /// Tracks the excess bytes in all of a node's handler queues, and limits their total. A queue's excess is the
 /// number of bytes that it holds beyond [`PAUSE_BYTES`].
 pub(super) struct ExcessBytes {
-    used: Cell<usize>,
+    used: AtomicUsize,
     max: usize,
 }
 
 impl ExcessBytes {
     pub(super) fn new(max: usize) -> Self {
-        Self { used: Cell::new(0), max }
+        Self { used: AtomicUsize::new(0), max }
     }
 
     /// Updates the total of excess bytes after one queue's size has changed from `before` to `after` bytes.
     fn note(&self, before: usize, after: usize) {
         let (before, after) = (before.saturating_sub(PAUSE_BYTES), after.saturating_sub(PAUSE_BYTES));
-        self.used.set(self.used.get() + after - before);
+        if after != before {
+            self.used.fetch_add(after.wrapping_sub(before), Relaxed);
+        }
     }
 
     /// Returns whether a queue that holds `bytes` may grow by `more` bytes.
     fn has_room(&self, bytes: usize, more: usize) -> bool {
         let excess = (bytes + more).saturating_sub(PAUSE_BYTES) - bytes.saturating_sub(PAUSE_BYTES);
-        self.used.get() + excess <= self.max
+        self.used.load(Relaxed) + excess <= self.max
     }
 }
 
@@ -62,9 +69,12 @@ pub(super) trait Handled:
 impl<T: Message<Result: Serialize + DeserializeOwned + Send> + Send + 'static> Handled for T {}
 
 /// A handler's queue, with the message type erased.
-pub(super) trait MessageQueue {
+pub(super) trait MessageQueue: Send + Sync {
     /// Returns whether the handler appears to be running.
     fn is_open(&self) -> bool;
+
+    /// Returns the handler's thread and its arbiter, if they are known and the thread is not the node's.
+    fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)>;
 
     /// Returns true if the queue is closed or at most half full. Otherwise, returns false and wakes `waker`
     /// once either condition holds.
@@ -91,27 +101,6 @@ pub(super) trait MessageQueue {
     fn cancel(&self);
 }
 
-/// A queue of messages for a handler. The pump task takes messages from this queue and sends them to the
-/// handler's mailbox.
-pub(super) trait PumpSource<T: Handled> {
-    /// Moves up to `max` messages to `taken`, stopping before the bytes in flight would exceed
-    /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size.
-    ///
-    /// `bytes` is the number of bytes already in flight. Returns the updated number of bytes in flight.
-    fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, bytes: usize) -> usize;
-
-    /// Returns whether the queue is closed and empty. If not, the calling task is woken when a message is
-    /// available.
-    ///
-    /// Call this only when the pump has capacity for another request. `bytes` is the number of bytes in
-    /// flight.
-    fn is_done(&self, bytes: usize, cx: &Context<'_>) -> bool;
-
-    /// Closes the queue immediately, and returns the number of dropped messages. Senders of requests get an
-    /// error.
-    fn abandon(&self) -> usize;
-}
-
 /// A message that is queued for its handler.
 pub(super) struct HandlerItem<T> {
     pub(super) msg: T,
@@ -125,8 +114,14 @@ pub(super) struct HandlerItem<T> {
 
 struct HandlerQueueState<T> {
     items: BoundedQueue<HandlerItem<T>>,
-    closed: bool,
+    /// Whether the pump has ended, so that nothing takes messages from the queue any more.
+    has_pump_ended: bool,
+    /// The waker of the pump, while the pump waits for a message.
     pump: Option<Waker>,
+    /// The waker of the task that calls [`HandlerQueue::poll_relay`], and that task's thread.
+    relay: Option<(Waker, ThreadId)>,
+    /// Whether the relay has been woken and has not run yet.
+    is_relaying: bool,
     /// The wakers of the tasks that are waiting for capacity in this queue.
     capacity_wakers: Vec<Waker>,
     /// Number of messages that the handler must still process before it is no longer considered too slow.
@@ -147,96 +142,90 @@ impl<T> HandlerQueueState<T> {
     }
 }
 
-/// The queue of messages that are waiting for one handler. The queue is used only on the node's thread.
+/// The queue of messages that are waiting for one handler.
 pub(super) struct HandlerQueue<T: Handled> {
     pub(super) to: Recipient<T>,
-    waiting: RefCell<HandlerQueueState<T>>,
-    excess: Rc<ExcessBytes>,
+    waiting: Mutex<HandlerQueueState<T>>,
+    /// Changes only while `waiting` is locked.
+    is_closed: AtomicBool,
+    /// Set when the pump moves from the node's thread to the handler's thread.
+    pub(super) thread: OnceLock<(ThreadId, ArbiterHandle)>,
+    excess: Arc<ExcessBytes>,
 }
 
 impl<T: Handled> HandlerQueue<T> {
-    pub(super) fn new(to: Recipient<T>, excess: Rc<ExcessBytes>) -> Rc<Self> {
-        let waiting = HandlerQueueState {
+    pub(super) fn new(to: Recipient<T>, excess: Arc<ExcessBytes>) -> Arc<Self> {
+        let waiting = Mutex::new(HandlerQueueState {
             items: BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES),
-            closed: false,
+            has_pump_ended: false,
             pump: None,
+            relay: None,
+            is_relaying: false,
             capacity_wakers: Vec::new(),
             no_wait: 0,
-        };
-        Rc::new(Self { to, waiting: RefCell::new(waiting), excess })
+        });
+        Arc::new(Self { to, waiting, is_closed: AtomicBool::new(false), thread: OnceLock::new(), excess })
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Relaxed)
     }
 
     /// Returns whether the queue can accept a message of `len` bytes. `can_pause` is true if the sender
     /// supports flow control. Such a sender may still have messages in flight when it is asked to pause, so a
     /// higher limit applies to it.
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
-        let items = &self.waiting.borrow().items;
+        let items = &lock(&self.waiting).items;
         let has_more = || items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len);
         items.has_room(len) || can_pause && has_more()
     }
 
-    /// Returns whether the queue is full, in which case peers must be asked to pause sending.
-    pub(super) fn is_full(&self) -> bool {
-        !self.waiting.borrow().items.has_room(1)
-    }
-
-    pub(super) fn push(&self, item: HandlerItem<T>) {
-        let mut waiting = self.waiting.borrow_mut();
+    /// Queues a message, and returns whether the queue is now full, in which case peers must be asked to
+    /// pause sending. If the pump has ended, returns the message as the error.
+    pub(super) fn push(&self, item: HandlerItem<T>) -> Result<bool, HandlerItem<T>> {
+        let mut guard = lock(&self.waiting);
+        let waiting = &mut *guard;
+        if waiting.has_pump_ended {
+            return Err(item);
+        }
         let (len, before) = (item.len, waiting.items.bytes());
         waiting.items.push_over(item, len);
         self.excess.note(before, before + len);
-        let pump = waiting.pump.take();
+        let is_full = !waiting.items.has_room(1);
+        let waker = match &waiting.relay {
+            Some((relay, thread)) if waiting.pump.is_some() && *thread == thread::id() => {
+                (!std::mem::replace(&mut waiting.is_relaying, true)).then(|| relay.clone())
+            }
+            _ => waiting.pump.take(),
+        };
+        drop(guard);
+        waker.into_iter().for_each(Waker::wake);
+        Ok(is_full)
+    }
+
+    /// Wakes a pump on another thread for the messages that this thread has queued. Returns `Ready` when the
+    /// pump has ended.
+    ///
+    /// Waking another thread costs more than handling a small message. The task that calls this function runs
+    /// only after the reading task has yielded, so it wakes the pump once for a whole batch.
+    pub(super) fn poll_relay(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut waiting = lock(&self.waiting);
+        if waiting.has_pump_ended {
+            return Poll::Ready(());
+        }
+        waiting.relay.get_or_insert_with(|| (cx.waker().clone(), thread::id()));
+        let pump = if std::mem::take(&mut waiting.is_relaying) { waiting.pump.take() } else { None };
         drop(waiting);
         pump.into_iter().for_each(Waker::wake);
-    }
-}
-
-impl<T: Handled> MessageQueue for HandlerQueue<T> {
-    fn is_open(&self) -> bool {
-        self.to.connected() && !self.waiting.borrow().closed
+        Poll::Pending
     }
 
-    fn is_half_free(&self, waker: &Waker) -> bool {
-        let mut waiting = self.waiting.borrow_mut();
-        let is_half_free = waiting.closed || waiting.is_half_free();
-        if !is_half_free {
-            waiting.register_capacity_waker(waker);
-        }
-        is_half_free
-    }
-
-    fn takes(&self, more: usize, waker: &Waker) -> bool {
-        let mut waiting = self.waiting.borrow_mut();
-        let takes = waiting.closed
-            || waiting.no_wait > 0
-            || waiting.items.len() + more.min(PAUSE_DEPTH / 2) <= PAUSE_DEPTH;
-        if !takes {
-            waiting.register_capacity_waker(waker);
-        }
-        takes
-    }
-
-    fn stop_waiting(&self) {
-        self.waiting.borrow_mut().no_wait = PAUSE_DEPTH / 2;
-    }
-
-    fn close(&self) {
-        let mut waiting = self.waiting.borrow_mut();
-        waiting.closed = true;
-        let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
-        let wakers = waiting.pump.take().into_iter().chain(capacity_wakers);
-        drop(waiting);
-        wakers.for_each(Waker::wake);
-    }
-
-    fn cancel(&self) {
-        self.abandon();
-    }
-}
-
-impl<T: Handled> PumpSource<T> for HandlerQueue<T> {
-    fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, mut bytes: usize) -> usize {
-        let mut waiting = self.waiting.borrow_mut();
+    /// Moves up to `max` messages to `taken`, stopping before the bytes in flight would exceed
+    /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size.
+    ///
+    /// `bytes` is the number of bytes already in flight. Returns the updated number of bytes in flight.
+    pub(super) fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, mut bytes: usize) -> usize {
+        let mut waiting = lock(&self.waiting);
         let (count, before) = (taken.len(), waiting.items.bytes());
         while taken.len() < count + max
             && let Some((_, len)) = waiting.items.front()
@@ -256,22 +245,90 @@ impl<T: Handled> PumpSource<T> for HandlerQueue<T> {
         bytes
     }
 
-    fn is_done(&self, _: usize, cx: &Context<'_>) -> bool {
-        let mut waiting = self.waiting.borrow_mut();
-        if !waiting.items.is_empty() {
-            return false;
+    /// Returns whether the queue is closed and empty. If not, the calling task is woken when a message is
+    /// available.
+    ///
+    /// Call this only when the pump has capacity for another request. `bytes` is the number of bytes in
+    /// flight.
+    pub(super) fn is_done(&self, bytes: usize, cx: &Context<'_>) -> bool {
+        let mut waiting = lock(&self.waiting);
+        match waiting.items.front() {
+            None => {
+                keep_waker(&mut waiting.pump, cx.waker());
+                return self.is_closed();
+            }
+            // The message arrived after the pump last checked.
+            Some((_, len)) if bytes == 0 || bytes + len <= PAUSE_BYTES => cx.waker().wake_by_ref(),
+            Some(_) => {}
         }
-        keep_waker(&mut waiting.pump, cx.waker());
-        waiting.closed
+        false
     }
 
-    fn abandon(&self) -> usize {
-        let mut waiting = self.waiting.borrow_mut();
+    /// Closes the queue immediately, and returns the number of dropped messages. Senders of requests get an
+    /// error.
+    pub(super) fn abandon(&self) -> usize {
+        let mut waiting = lock(&self.waiting);
         self.excess.note(waiting.items.bytes(), 0);
         let items = waiting.items.take_all();
         drop(waiting);
         self.close();
         drop_all(items)
+    }
+
+    /// Records that the pump has ended. Call [`abandon`](Self::abandon) afterwards.
+    pub(super) fn end_pump(&self) {
+        let mut waiting = lock(&self.waiting);
+        waiting.has_pump_ended = true;
+        let relay = waiting.relay.take();
+        drop(waiting);
+        relay.into_iter().for_each(|(relay, _)| relay.wake());
+    }
+}
+
+impl<T: Handled> MessageQueue for HandlerQueue<T> {
+    fn is_open(&self) -> bool {
+        self.to.connected() && !self.is_closed()
+    }
+
+    fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
+        self.thread.get()
+    }
+
+    fn is_half_free(&self, waker: &Waker) -> bool {
+        let mut waiting = lock(&self.waiting);
+        let is_half_free = self.is_closed() || waiting.is_half_free();
+        if !is_half_free {
+            waiting.register_capacity_waker(waker);
+        }
+        is_half_free
+    }
+
+    fn takes(&self, more: usize, waker: &Waker) -> bool {
+        let mut waiting = lock(&self.waiting);
+        let takes = self.is_closed()
+            || waiting.no_wait > 0
+            || waiting.items.len() + more.min(PAUSE_DEPTH / 2) <= PAUSE_DEPTH;
+        if !takes {
+            waiting.register_capacity_waker(waker);
+        }
+        takes
+    }
+
+    fn stop_waiting(&self) {
+        lock(&self.waiting).no_wait = PAUSE_DEPTH / 2;
+    }
+
+    fn close(&self) {
+        let mut waiting = lock(&self.waiting);
+        self.is_closed.store(true, Relaxed);
+        let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
+        let wakers = waiting.pump.take().into_iter().chain(capacity_wakers);
+        drop(waiting);
+        wakers.for_each(Waker::wake);
+    }
+
+    fn cancel(&self) {
+        self.abandon();
     }
 }
 

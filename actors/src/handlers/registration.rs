@@ -1,8 +1,7 @@
 //! Registers handlers by creating their routes, queues and pumps.
 
-use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use actix::Recipient;
@@ -37,8 +36,8 @@ impl HandlerRegistration {
     /// Creates a registration for a handler of all untyped messages.
     pub(crate) fn bytes(number: u64, to: Recipient<UserBytes>) -> Self {
         Self(Box::new(move |handlers, core| {
-            let queue = HandlerQueue::new(to, handlers.excess(core));
-            handlers.table.borrow_mut().bytes.push((number, queue.clone()));
+            let queue = HandlerQueue::new(to, handlers.table.excess(core));
+            handlers.table.add_bytes(number, queue.clone());
             let label = HandlerLabel { kind: "untyped bytes", name: None };
             Some(Box::pin(pump::run(label, queue, core.clone())))
         }))
@@ -90,10 +89,11 @@ impl HandlerRegistration {
     {
         let of = MessageType::of::<M>();
         Self(Box::new(move |handlers, core| {
-            let queue = HandlerQueue::new(to, handlers.excess(core));
+            let queue = HandlerQueue::new(to, handlers.table.excess(core));
             let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
             let at = HandlerName { kind: M::KIND, number: at };
-            if !handlers.add(core, Route { number, name: at, of, queue: Some(queue.clone()), deliver }) {
+            if !handlers.table.add(core, Route { number, name: at, of, queue: Some(queue.clone()), deliver })
+            {
                 return None;
             }
             let label = HandlerLabel { kind: M::KIND, name };
@@ -112,8 +112,8 @@ impl HandlerRegistration {
         let of = MessageType::of::<M>();
         Self(Box::new(move |handlers, core| {
             let name = HandlerName { kind: M::KIND, number: at };
-            let deliver = to_function(RefCell::new(call), label);
-            handlers.add(core, Route { number, name, of, queue: None, deliver });
+            let deliver = to_function(Mutex::new(call), label);
+            handlers.table.add(core, Route { number, name, of, queue: None, deliver });
             None
         }))
     }
@@ -123,7 +123,7 @@ impl HandlerRegistration {
     pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
         let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
         Self(Box::new(move |handlers, core| {
-            let uploads = &mut handlers.table.borrow_mut().uploads;
+            let uploads = &mut handlers.uploads.borrow_mut();
             let first = uploads.get(&name).filter(|first| (first.is_open)());
             if check_same_type(core, first.map(|first| &first.of), &of) {
                 uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
@@ -135,7 +135,6 @@ impl HandlerRegistration {
     /// Adds the handler to the handler table. Returns the task that feeds messages to the handler, if one is
     /// needed. The caller must spawn that task.
     pub(crate) fn add_to(self, handlers: &Handlers, core: &Arc<Core>) -> Option<LocalTask> {
-        handlers.registrations.update(|count| count + 1);
         (self.0)(handlers, core)
     }
 }

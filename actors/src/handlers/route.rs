@@ -1,7 +1,6 @@
-//! Routes typed messages to their handlers. Messages are decoded here, on the node's thread.
+//! Routes typed messages to their handlers. Messages are decoded here, on the thread that has read them.
 
-use std::cell::RefCell;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -22,7 +21,7 @@ use crate::runtime::logs::Subject;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::answers::{Answer, HandlerResult};
-use crate::supervisor::catch;
+use crate::supervisor::{catch, lock};
 
 /// The route to the handler for a message type.
 pub(crate) struct Route {
@@ -32,12 +31,12 @@ pub(crate) struct Route {
     pub(crate) of: MessageType,
     /// The handler's queue. `None` if the handler is a function inside this library, which is called
     /// directly.
-    pub(super) queue: Option<Rc<dyn MessageQueue>>,
+    pub(super) queue: Option<Arc<dyn MessageQueue>>,
     pub(crate) deliver: Box<Deliver>,
 }
 
 /// Decodes a message and passes it to the handler.
-type Deliver = dyn Fn(&Route, &Core, IncomingMessage<'_>) -> Receipt;
+type Deliver = dyn Fn(&Route, &Core, IncomingMessage<'_>) -> Receipt + Send + Sync;
 
 impl Route {
     /// Returns whether the handler appears to be running.
@@ -47,7 +46,7 @@ impl Route {
 }
 
 /// Returns a function that decodes an `M`, wraps it with `wrap`, and queues it for the handler.
-pub(super) fn to_queue<M, T, W>(queue: Rc<HandlerQueue<T>>, wrap: Wrap<W>, label: SpanLabel) -> Box<Deliver>
+pub(super) fn to_queue<M, T, W>(queue: Arc<HandlerQueue<T>>, wrap: Wrap<W>, label: SpanLabel) -> Box<Deliver>
 where
     M: PeerMessage,
     T: Handled,
@@ -68,15 +67,24 @@ where
         let Some((msg, span)) = read(core, &route.of, arrived.from, &arrived.bytes, wrap) else {
             return refused(arrived.answer, Receipt::Undecodable);
         };
-        queue.push(HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span });
-        pause_if(queue.is_full(), arrived.paused, route.name);
-        Receipt::Taken
+        match queue.push(HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span }) {
+            Ok(is_full) => {
+                pause_if(is_full, arrived.paused, route.name);
+                Receipt::Taken
+            }
+            Err(HandlerItem { msg, answer, .. }) => {
+                // The message's `Drop` is application code, which may panic.
+                let _ = catch(|| drop(msg));
+                core.counters.drop(DropReason::NoHandler);
+                refused(answer, Receipt::NoHandler)
+            }
+        }
     })
 }
 
 /// Returns a function that decodes an `M` and passes it directly to a library function.
 pub(super) fn to_function<M: PeerMessage<Result = ()>>(
-    call: RefCell<Box<dyn FnMut(FromPeer<M>) + Send>>,
+    call: Mutex<Box<dyn FnMut(FromPeer<M>) + Send>>,
     label: SpanLabel,
 ) -> Box<Deliver> {
     Box::new(move |route, core, arrived| {
@@ -85,11 +93,11 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
             core.counters.drop(DropReason::Expired);
             return refused(arrived.answer, Receipt::Taken);
         }
-        // The borrow cannot fail, because `call` never delivers another message re-entrantly.
+        // This cannot deadlock, because `call` never delivers another message re-entrantly.
         let call = |msg| {
             let span = arrived.span(core, &label);
             let _guards = (span.get().map(tracing::Span::enter), span.offer());
-            (call.borrow_mut())(FromPeer { from, msg });
+            lock(&call)(FromPeer { from, msg });
         };
         if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
             return refused(arrived.answer, Receipt::Undecodable);
@@ -162,7 +170,7 @@ pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: Handle
 }
 
 /// Rejects a message for which no handler is registered, and counts the rejection in the metrics.
-pub(super) fn unserved(core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
+pub(crate) fn unserved(core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
     core.counters.drop(DropReason::NoHandler);
     refused(arrived.answer, Receipt::NoHandler)
 }

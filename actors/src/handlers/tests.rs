@@ -19,10 +19,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::queue::HandlerQueue;
+use super::route::Route;
 use super::*;
 use crate::actor_messages::ToDelegates;
 use crate::network::{Network, SystemNetwork};
 use crate::node_context::{NodeLocal, NodeShared};
+use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage};
 use crate::runtime::Core;
 use crate::runtime::timers::Timers;
@@ -527,7 +530,7 @@ fn stopped_handler_fails_all_waiting_requests() {
         assert_eq!(questions, (0..100).collect::<Vec<_>>());
         assert_eq!((answered, dropped(&node, "handler_gone")), (65, 35));
         assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
-        assert!(node.handlers.table.borrow().typed.is_empty(), "the stopped handler should be removed");
+        assert!(node.handlers.table.read().typed.is_empty(), "the stopped handler should be removed");
         assert_eq!(*node.pumps.borrow(), 0);
         assert_eq!(answers.all(), []);
         let idle = TestActor::default().start();
@@ -663,7 +666,7 @@ fn cost_of_a_message_from_its_bytes_to_its_handler() {
             let node = self::node().await;
             for kind in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
                 let actor = TestActor::default().start().recipient();
-                let queue = HandlerQueue::new(actor, node.handlers.excess(&node));
+                let queue = HandlerQueue::new(actor, node.handlers.table.excess(&node));
                 let (of, name) = (MessageType::of::<Number>(), HandlerName::of(kind));
                 let label = SpanLabel::child("number", None);
                 let deliver = route::to_queue::<Number, _, _>(
@@ -672,7 +675,7 @@ fn cost_of_a_message_from_its_bytes_to_its_handler() {
                     label,
                 );
                 let route = Route { number: 1, name, of, queue: Some(queue), deliver };
-                node.handlers.table.borrow_mut().insert(route);
+                node.handlers.table.write().insert(route);
             }
             let (left, done) = (Arc::<AtomicUsize>::default(), Arc::<Notify>::default());
             let parts = (left.clone(), done.clone());

@@ -28,7 +28,7 @@ use tokio::time::timeout_at;
 use super::deadline;
 use super::queue::Handled;
 use crate::runtime::inbox::keep_waker;
-use crate::runtime::now;
+use crate::runtime::{self, now};
 use crate::supervisor::catch;
 
 /// Maximum number of requests in flight to one actor. It is 64 because each request is tracked by one bit of
@@ -105,7 +105,7 @@ impl Wake for RequestWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         let arbiter = || Arbiter::try_current().filter(|_| !IS_THREAD_UNBOUND.get());
-        self.woken.actor_thread.get_or_init(|| (thread::current().id(), arbiter()));
+        self.woken.actor_thread.get_or_init(|| (runtime::thread::id(), arbiter()));
         if thread::panicking() {
             self.woken.panicked.store(true, Relaxed);
         }
@@ -332,10 +332,13 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.has_deadlines
     }
 
-    /// Returns the actor's arbiter, if the actor is known to run on a thread other than the current thread.
-    pub(super) fn elsewhere(&self) -> Option<&ArbiterHandle> {
+    /// Returns the actor's thread and arbiter, if the actor is known to run on another thread.
+    pub(super) fn elsewhere(&self) -> Option<(ThreadId, ArbiterHandle)> {
         let (thread, arbiter) = self.woken.actor_thread.get()?;
-        arbiter.as_ref().filter(|_| *thread != thread::current().id())
+        arbiter
+            .as_ref()
+            .filter(|_| *thread != runtime::thread::id())
+            .map(|arbiter| (*thread, arbiter.clone()))
     }
 
     /// Returns whether a panic in the actor has failed a request since the last call.

@@ -221,6 +221,10 @@ metrics_table! {
     links_down: u64 = links_down {
         Counter "memberlist_links_down" "" [] "link connections closed"
     }
+    /// How often a busy link connection has moved to the application thread that uses it.
+    links_lent: u64 = links_lent {
+        Counter "memberlist_links_lent" "" [] "moves of a busy link connection to an application thread"
+    }
     /// Peers to which this node has a link.
     links: u64 { Gauge "memberlist_links" "" [] "peers with a link" }
     /// Bytes of application messages queued for peers, excluding broadcasts.

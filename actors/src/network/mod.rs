@@ -271,4 +271,12 @@ pub trait Endpoint: Send + Sync + 'static {
     fn dial_without_handshake(&self, to: SocketAddr) -> Dialing {
         self.dial(to)
     }
+
+    /// Returns whether this endpoint's streams are as fast on any actix arbiter as on the node's thread. If
+    /// so, the node runs a busy link on the application thread that uses the link.
+    ///
+    /// A wrapper should forward the call to the inner endpoint. The default implementation returns false.
+    fn has_movable_streams(&self) -> bool {
+        false
+    }
 }

@@ -77,6 +77,10 @@ impl Endpoint for SecuredEndpoint {
         self.inner.local_addr()
     }
 
+    fn has_movable_streams(&self) -> bool {
+        self.inner.has_movable_streams()
+    }
+
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.inner.poll_readable(cx)
     }

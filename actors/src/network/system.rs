@@ -9,6 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 
 use self::datagrams::Datagrams;
+use self::stream::MovableStream;
 use super::{Binding, Connection, Dialing, Endpoint, Host, Network};
 
 mod addresses;
@@ -19,6 +20,7 @@ mod datagrams;
 mod dial;
 #[cfg(target_os = "linux")]
 mod offload;
+mod stream;
 
 /// The listen backlog. Tokio's default of 128 overflows when a few hundred nodes join one seed concurrently.
 /// An overflow is costly, because a dropped connection attempt is retried only after a second.
@@ -131,6 +133,10 @@ impl Endpoint for Sockets {
         self.local
     }
 
+    fn has_movable_streams(&self) -> bool {
+        cfg!(unix)
+    }
+
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.udp.poll_readable(cx)
     }
@@ -155,7 +161,7 @@ impl Endpoint for Sockets {
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
         self.tcp.poll_accept(cx).map_ok(|(stream, from)| {
             let _ = stream.set_nodelay(true);
-            (Box::new(stream) as Box<dyn Connection>, from)
+            (Box::new(MovableStream::new(stream)) as Box<dyn Connection>, from)
         })
     }
 
@@ -171,7 +177,7 @@ impl Endpoint for Sockets {
             let stream = tokio::net::TcpStream::connect(to).await?;
             let _ = stream.set_nodelay(true);
             source(stream.local_addr()?);
-            Ok(Box::new(stream) as Box<dyn Connection>)
+            Ok(Box::new(MovableStream::new(stream)) as Box<dyn Connection>)
         })
     }
 }

@@ -190,11 +190,10 @@ impl ReadBuffer {
         }
     }
 
-    /// Returns the next frame if it has been received completely.
-    pub(super) fn next(&mut self) -> Result<Option<&[u8]>, WireError> {
-        let Some((at, to)) = self.frame()? else { return Ok(None) };
-        self.from = to;
-        Ok(Some(&self.buffer[at..to]))
+    /// Returns the next frame if it has been received completely. The frame stays in the buffer until
+    /// [`skip`](Self::skip) is called.
+    pub(super) fn peek(&self) -> Result<Option<&[u8]>, WireError> {
+        Ok(self.frame()?.map(|(at, to)| &self.buffer[at..to]))
     }
 
     /// Returns the length of the next frame if its length prefix has been received.

@@ -1,7 +1,6 @@
 //! The I/O loop of a link's connection. It reads and writes concurrently, and batches frames into as few
 //! system calls as possible.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
@@ -15,6 +14,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::buffers::{ReadBuffer, WriteBuffer};
 use crate::metrics::Counters;
 use crate::network::channel::Channel;
+use crate::runtime::main_user::MainUser;
 use crate::streams::StreamError;
 
 /// Number of loop iterations after which a busy connection yields to other tasks.
@@ -77,6 +77,15 @@ pub(super) trait LinkEnd {
         false
     }
 
+    /// Returns whether the last frame could not be handled, because it requires work on the node's thread.
+    /// The frame is then passed to this end again.
+    fn needs_node(&self) -> bool {
+        false
+    }
+
+    /// Calls `look` with the record of which application thread uses this end most.
+    fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R;
+
     /// Called when nothing has been received for [`KEEPALIVE_INTERVAL`]. `silences` is the number of
     /// consecutive intervals without incoming data.
     fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError>;
@@ -85,21 +94,52 @@ pub(super) trait LinkEnd {
 /// Maximum number of frames handled before yielding.
 const FRAMES_PER_TURN: usize = 64;
 
-/// Runs a connection until it fails, the peer violates the protocol, or `end` closes it.
-///
-/// Frames are limited to `max` bytes. A frame longer than `long` is read only if `end` accepts it.
-pub(super) async fn run(
-    counters: &Counters,
-    channel: &mut Channel,
-    end: &mut impl LinkEnd,
-    long: usize,
-    max: usize,
-) -> Result<(), StreamError> {
-    let (mut input, mut out) = (ReadBuffer::new(long, max), WriteBuffer::default());
-    let mut timer = std::pin::pin!(sleep_until(Instant::now() + KEEPALIVE_INTERVAL));
-    let mut delay = std::pin::pin!(sleep_until(Instant::now()));
-    let (mut silences, mut received) = (0, false);
-    poll_fn(|cx| {
+/// The reason why [`Connection::poll`] has returned without an error.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Interruption {
+    /// The peer has closed the connection.
+    Closed,
+    /// See [`LinkEnd::needs_node`].
+    NeedsNode,
+}
+
+/// An established connection with its buffers and timers. Any thread may poll it.
+pub(super) struct Connection<E> {
+    pub(super) channel: Channel,
+    pub(super) end: E,
+    input: ReadBuffer,
+    out: WriteBuffer,
+    keepalive: Pin<Box<Sleep>>,
+    ack_delay: Pin<Box<Sleep>>,
+    /// The number of consecutive keepalive intervals without incoming data.
+    silences: u32,
+    /// Whether data has arrived in the current keepalive interval.
+    has_received: bool,
+}
+
+impl<E: LinkEnd> Connection<E> {
+    /// Frames are limited to `max` bytes. A frame longer than `long` is read only if `end` accepts it.
+    pub(super) fn new(channel: Channel, end: E, long: usize, max: usize) -> Self {
+        Self {
+            channel,
+            end,
+            input: ReadBuffer::new(long, max),
+            out: WriteBuffer::default(),
+            keepalive: Box::pin(sleep_until(Instant::now() + KEEPALIVE_INTERVAL)),
+            ack_delay: Box::pin(sleep_until(Instant::now())),
+            silences: 0,
+            has_received: false,
+        }
+    }
+
+    /// Reads and writes until the connection would block. Fails if the connection breaks, the peer violates
+    /// the protocol, or the end closes the connection.
+    pub(super) fn poll(
+        &mut self,
+        counters: &Counters,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Interruption, StreamError>> {
+        let Self { channel, end, input, out, keepalive, ack_delay, silences, has_received } = self;
         for _ in 0..MAX_ITERATIONS {
             let mut progress = false;
             // Handle buffered frames before reading more.
@@ -107,28 +147,31 @@ pub(super) async fn run(
                 && let Poll::Ready(len) = input.poll_read(channel, cx)?
             {
                 if len == 0 {
-                    let complete = input.is_complete();
-                    return Poll::Ready(if complete { Ok(()) } else { Err(WireError::Truncated.into()) });
+                    let closed = input.is_complete().then_some(Interruption::Closed);
+                    return Poll::Ready(closed.ok_or(WireError::Truncated.into()));
                 }
                 counters.stream_bytes_received.fetch_add(len as u64, Relaxed);
-                (progress, received) = (true, true);
+                (progress, *has_received) = (true, true);
             }
-            progress |= handle(&mut input, end)?;
+            progress |= handle(input, end)?;
+            if end.needs_node() {
+                return Poll::Ready(Ok(Interruption::NeedsNode));
+            }
             if !end.must_acknowledge() && input.frame()?.is_some() {
                 // Yield, so that the handlers process these frames before more data is buffered.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if poll_silence(timer.as_mut(), &mut received, cx) {
-                silences += 1;
+            if poll_silence(keepalive.as_mut(), has_received, cx) {
+                *silences += 1;
                 input.shrink();
-                end.silent(silences, &mut out)?;
+                end.silent(*silences, out)?;
             } else if progress {
-                silences = 0;
+                *silences = 0;
             }
             let blocked = end.must_acknowledge();
             if !out.is_full() {
-                end.fill(&mut out, cx)?;
+                end.fill(out, cx)?;
                 progress |= blocked && !end.must_acknowledge();
             }
             if !out.is_empty()
@@ -144,14 +187,13 @@ pub(super) async fn run(
             }
             // While the write buffer is full, delayed frames cannot be sent either.
             let due = if out.is_full() { None } else { end.due() };
-            if !progress && !poll_due(delay.as_mut(), due, cx) {
+            if !progress && !poll_due(ack_delay.as_mut(), due, cx) {
                 return Poll::Pending;
             }
         }
         cx.waker().wake_by_ref();
         Poll::Pending
-    })
-    .await
+    }
 }
 
 /// Passes buffered frames to `end` for as long as it accepts them. Returns whether any frame was handled.
@@ -159,12 +201,16 @@ fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, Stream
     let mut handled = 0;
     while handled < FRAMES_PER_TURN
         && !end.must_acknowledge()
-        && let Some(bytes) = input.next()?
+        && let Some(bytes) = input.peek()?
     {
         match read(bytes) {
             Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
             frame => end.frame(frame?)?,
         }
+        if end.needs_node() {
+            return Ok(handled > 0);
+        }
+        input.skip()?;
         handled += 1;
     }
     if let Some((frame, len)) = input.partial_frame()?
@@ -247,6 +293,10 @@ mod tests {
             Ok(())
         }
 
+        fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
+            look(&mut MainUser::default())
+        }
+
         fn must_acknowledge(&self) -> bool {
             self.unacknowledged == 3
         }
@@ -265,8 +315,11 @@ mod tests {
         }
         there.write_all(&all).await.unwrap();
         there.shutdown().await.unwrap();
-        let (mut channel, mut end) = (Channel::new(Box::new(here)), AckEveryThird::default());
-        run(&Counters::default(), &mut channel, &mut end, 100, 100).await.unwrap();
+        let mut connection =
+            Connection::new(Channel::new(Box::new(here)), AckEveryThird::default(), 100, 100);
+        let counters = Counters::default();
+        std::future::poll_fn(|cx| connection.poll(&counters, cx)).await.unwrap();
+        let end = connection.end;
         assert_eq!((end.handled, end.acknowledged.iter().max()), (1000, Some(&3)), "{:?}", end.acknowledged);
     }
 }

@@ -3,21 +3,19 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use memberlist_protocol::link::{
-    Carrier, ConnectionId, Hello, InvalidAck, Lane, LinkAck, LinkReceiver, LinkSender, Received,
-    ReceivedRange, StaleConnection,
+    Carrier, ConnectionId, Hello, InvalidAck, Lane, LinkReceiver, LinkSender, Received, ReceivedRange,
+    StaleConnection,
 };
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::{AnswerKind, ClockFrame, Frame, TraceFrame};
-use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::sync::Notify;
 
@@ -25,7 +23,6 @@ use super::buffers::WriteBuffer;
 use crate::handlers::PausedKinds;
 use crate::handlers::{IncomingMessage, Payload};
 use crate::metrics::DropReason;
-use crate::peer_link::LinkNode;
 use crate::public_types::Sender;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::rewritten_sources::UnverifiedConnection;
@@ -33,6 +30,7 @@ use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::StreamError;
+use crate::supervisor::lock;
 
 /// Maximum number of peers for which inbound link state is kept. At the limit, the state of a peer that has
 /// no open connection is evicted.
@@ -40,15 +38,22 @@ const MAX_INBOUND: usize = 8192;
 
 /// The receiver's state of the link from one peer.
 pub(super) struct Inbound {
-    pub(super) incoming: RefCell<LinkReceiver>,
-    pub(super) answers: RefCell<Arc<AnswerBox>>,
-    pub(super) paused: PausedKinds,
+    state: Mutex<InboundState>,
     /// Notified when a new connection replaces an older connection.
     pub(super) connection_replaced: Notify,
+}
+
+/// The part of [`Inbound`] that its connections change. A connection may run on an application thread, so it
+/// keeps this state locked from the check of a message's number until the message is settled. A newer
+/// connection's handshake therefore never sees a delivered message as missing.
+pub(super) struct InboundState {
+    pub(super) incoming: LinkReceiver,
+    pub(super) answers: Arc<AnswerBox>,
+    pub(super) paused: PausedKinds,
     /// Number of connections from the peer that are currently open.
-    pub(super) open: Cell<usize>,
+    pub(super) open: usize,
     /// The time at which the last connection closed. `None` while a connection is open.
-    pub(super) closed: Cell<Option<Instant>>,
+    pub(super) closed: Option<Instant>,
 }
 
 /// The state of one inbound connection. It identifies the connection within its link. It also records the
@@ -105,98 +110,90 @@ pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Re
 /// by its address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
-    all: RefCell<BTreeMap<(NodeId, bool), Rc<Inbound>>>,
+    all: RefCell<BTreeMap<(NodeId, bool), Arc<Inbound>>>,
 }
 
 impl Inbounds {
     /// Returns the receive-side state of the link from a peer, creating the state if necessary. If the number
     /// of inbound links is at its limit, an idle link is evicted to make room. Returns `None` if room is
     /// needed but no link is idle.
-    pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Rc<Inbound>> {
+    pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Arc<Inbound>> {
         let mut all = self.all.borrow_mut();
         // The sender keeps its state for one `link_window`, so two windows are enough here.
         let (now, window) = (now(), core.config.link_window);
         all.retain(|_, inbound| {
-            inbound.closed.get().is_none_or(|closed| now.saturating_duration_since(closed) <= 2 * window)
+            inbound.lock().closed.is_none_or(|closed| now.saturating_duration_since(closed) <= 2 * window)
         });
         if all.len() >= MAX_INBOUND && !all.contains_key(&(from.clone(), proven)) {
-            let idle = all.iter().find(|(_, inbound)| inbound.open.get() == 0).map(|(id, _)| id.clone())?;
+            let idle = all.iter().find(|(_, inbound)| inbound.lock().open == 0).map(|(id, _)| id.clone())?;
             all.remove(&idle);
         }
         let new = || {
-            Rc::new(Inbound {
-                incoming: RefCell::default(),
-                answers: RefCell::new(AnswerBox::new(core)),
+            let state = InboundState {
+                incoming: LinkReceiver::default(),
+                answers: AnswerBox::new(core),
                 paused: PausedKinds::default(),
-                connection_replaced: Notify::new(),
-                open: Cell::default(),
-                closed: Cell::default(),
-            })
+                open: 0,
+                closed: None,
+            };
+            Arc::new(Inbound { state: Mutex::new(state), connection_replaced: Notify::new() })
         };
         Some(all.entry((from, proven)).or_insert_with(new).clone())
     }
 }
 
 impl Inbound {
+    pub(super) fn lock(&self) -> MutexGuard<'_, InboundState> {
+        lock(&self.state)
+    }
+
+    /// Waits until a newer connection replaces the connection `id`.
+    pub(super) async fn replaced(&self, id: ConnectionId) {
+        loop {
+            let connection_replaced = self.connection_replaced.notified();
+            if !self.lock().incoming.is_current(id) {
+                return;
+            }
+            connection_replaced.await;
+        }
+    }
+}
+
+impl InboundState {
     pub(super) fn receive(
         &self,
         conn: &InboundConnection,
         lane: Lane,
         number: u64,
     ) -> Result<Received, StreamError> {
-        let received = self.incoming.borrow().receive(conn.at, lane, number);
-        received.map_err(|overtaken| match overtaken {
+        self.incoming.receive(conn.at, lane, number).map_err(|overtaken| match overtaken {
             StaleConnection::Replaced => StreamError::Unserved,
             StaleConnection::Gap => WireError::Replayed.into(),
         })
     }
 
-    /// Waits until a newer connection replaces this connection.
-    pub(super) async fn replaced(&self, conn: &InboundConnection) {
-        loop {
-            let connection_replaced = self.connection_replaced.notified();
-            if !self.incoming.borrow().is_current(conn.at) {
-                return;
-            }
-            connection_replaced.await;
-        }
-    }
-
-    pub(super) fn ack(&self, lane: Lane) -> Option<LinkAck> {
-        self.incoming.borrow_mut().ack(lane)
-    }
-
-    /// Queues a message for its handler.
-    pub(super) fn deliver(
-        &self,
-        node: &LinkNode,
-        conn: &InboundConnection,
-        lane: Lane,
-        number: u64,
-        what: frames::MessageKind<'_>,
-        bytes: Payload<'_>,
-    ) -> Receipt {
+    /// Prepares a message for [`Handlers::deliver`](crate::handlers::Handlers::deliver). Returns `None` for a
+    /// broadcast, which goes to Delegates instead.
+    pub(super) fn message<'a>(
+        &'a self,
+        conn: &'a InboundConnection,
+        (lane, number): (Lane, u64),
+        what: frames::MessageKind<'a>,
+        bytes: Payload<'a>,
+    ) -> Option<IncomingMessage<'a>> {
         let (name, answer, until) = match what {
             frames::MessageKind::Tell(name) => (name, None, None),
             frames::MessageKind::Ask(name, within) => {
                 let question = number << 2 | u64::from(lane.byte());
-                let answer = Answer::new(self.answers.borrow().clone(), question);
+                let answer = Answer::new(self.answers.clone(), question);
                 (name, Some(answer), now().checked_add(Duration::from_millis(within.into())))
             }
-            frames::MessageKind::Broadcast => {
-                node.counters.drop(DropReason::Undecodable);
-                return Receipt::Undecodable;
-            }
+            frames::MessageKind::Broadcast => return None,
         };
-        let len = bytes.len();
         let paused = conn.can_pause.then_some(&self.paused);
         let (from, name) = (&conn.from, HandlerName::read(name));
         let (types, trace) = (Some(&conn.types), conn.trace.get());
-        let arrived =
-            IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };
-        let receipt = node.handlers.deliver(node, arrived);
-        node.counters.lanes[lane as usize].received(len, receipt);
-        receipt
+        Some(IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace })
     }
 }
 

@@ -145,28 +145,32 @@ pub(super) async fn serve(
             return Err(WireError::TooLong.into());
         }
         let payload = bytes.slice_ref(payload);
-        if inbound.receive(place, lane, number)? == Received::New {
-            let receipt = match what {
-                frames::MessageKind::Broadcast => {
-                    let len = payload.len();
-                    let receipt = broadcast(node, payload).await?;
-                    node.counters.lanes[lane as usize].received(len, receipt);
-                    receipt
-                }
-                _ => inbound.deliver(node, place, lane, number, what, Payload::Own(payload)),
+        let received = inbound.lock().receive(place, lane, number)?;
+        if received == Received::New {
+            let (len, bytes) = (payload.len(), Payload::Own(payload.clone()));
+            let delivered = {
+                let state = inbound.lock();
+                let message = state.message(place, (lane, number), what, bytes);
+                message.map(|message| node.handlers.deliver(node, message))
             };
+            let receipt = match delivered {
+                Some(receipt) => receipt,
+                None => broadcast(node, payload).await?,
+            };
+            node.counters.lanes[lane as usize].received(len, receipt);
             // A newer connection may have replaced this connection in the meantime. The peer then resends the
             // message there, and a duplicate broadcast is recognized by its ID.
-            inbound.receive(place, lane, number)?;
-            inbound.incoming.borrow_mut().settle(lane, receipt);
+            let mut state = inbound.lock();
+            state.receive(place, lane, number)?;
+            state.incoming.settle(lane, receipt);
         }
         place.clear_trace();
         let mut answers = Vec::new();
         place.types.send_differing(|of| answers.push(encoded(|out| of.write(out))));
-        for kind in inbound.paused.unsent() {
+        for kind in inbound.lock().paused.unsent() {
             answers.push(encoded(|out| FlowControl::Pause(kind.write(&mut [0; MAX_KIND])).write(out)));
         }
-        let Some(ack) = inbound.ack(lane) else {
+        let Some(ack) = inbound.lock().incoming.ack(lane) else {
             return Err(WireError::Replayed.into());
         };
         let mut refused = Vec::new();

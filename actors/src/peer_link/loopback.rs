@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Instant;
@@ -53,7 +52,7 @@ pub(super) async fn run(
         types: ReceivedTypes::default(),
     };
     if carrier == Carrier::Main {
-        loopback.inbound.paused.begin();
+        loopback.inbound.lock().paused.begin();
     }
     let (mut looked, mut busy) = (now(), now());
     loop {
@@ -82,7 +81,7 @@ struct Loopback<'a> {
     from: Sender,
     answers: Arc<LoopbackAnswers>,
     /// The receive-side state, which the link's main and bulk connections share.
-    inbound: Rc<Inbound>,
+    inbound: Arc<Inbound>,
     /// The message types whose schemas the sending side of the loopback link has sent. The receiving side
     /// tracks these types separately.
     sent: RefCell<SentTypes>,
@@ -124,9 +123,9 @@ impl Loopback<'_> {
         }
         // This node has already logged both types.
         self.types.send_differing(|_| ());
-        let paused = &self.inbound.paused;
+        let paused = &self.inbound.lock().paused;
         if self.carrier == Carrier::Main {
-            paused.send_changes(&self.node.handlers, waker, |change| match change {
+            paused.send_changes(&self.node.handlers.table, waker, |change| match change {
                 FlowControl::Pause(kind) => self.link.pause(kind, now()),
                 FlowControl::Resume(kind) => self.link.resume(kind),
                 _ => {}
@@ -157,7 +156,8 @@ impl Loopback<'_> {
             MessageKind::Broadcast => return Receipt::Undecodable,
         };
         let (from, len, bytes) = (&self.from, bytes.len(), Payload::Own(bytes.clone()));
-        let paused = Some(&self.inbound.paused);
+        let inbound = self.inbound.lock();
+        let paused = Some(&inbound.paused);
         let types = Some(&self.types);
         let arrived =
             IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };

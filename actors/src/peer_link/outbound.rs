@@ -19,12 +19,12 @@ use tokio::time::timeout;
 
 use crate::actor_messages::ToLink;
 use crate::metrics::up;
-use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
 use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
-use crate::peer_link::{connection, hashicorp, large_messages, loopback};
+use crate::peer_link::{LinkCapacity, LinkNode, connection, hashicorp, large_messages, lending, loopback};
 use crate::public_types::LinkEvent;
-use crate::runtime::{LogLine, log, logs, now};
+use crate::runtime::main_user::MainUser;
+use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::link::peer_clock::PeerClock;
 use crate::send_queues::link::peer_queue::Link;
 use crate::send_queues::link::types::SentTypes;
@@ -94,7 +94,7 @@ async fn connected(
         return loopback::run(node, link, carrier, &mut ending.up).await;
     }
     let limit = node.config.tcp_timeout;
-    let _room = node.room.acquire().await.map_err(|_| StreamError::Unserved)?;
+    let _room = node.capacity.room.acquire().await.map_err(|_| StreamError::Unserved)?;
     // Limit the number of concurrent dials when many links start together.
     let mut turn = Some(node.dials.acquire().await.map_err(|_| StreamError::Unserved)?);
     let Some(member) = node.present(&link.peer) else { return Ok(()) };
@@ -140,18 +140,18 @@ async fn connected(
             // The largest frame is an answer, or an ack that lists the maximum number of refusals.
             let max = node.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
             let long = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
-            let mut sending_end =
-                SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces);
-            connection::run(&node.counters, stream.channel(), &mut sending_end, long, max).await
+            let end = SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces);
+            lending::run(node, &mut stream, end, (long, max), |_| ()).await
         }
         Carrier::Bulk => large_messages::send(&mut stream, link, types, sends_traces).await,
     }
 }
 
 /// The sending end of a link's main connection, which carries all messages except bulk messages.
-struct SendingEnd<'a> {
-    node: &'a Rc<LinkNode>,
-    link: &'a Link,
+struct SendingEnd {
+    node: Arc<Core>,
+    capacity: Arc<LinkCapacity>,
+    link: Arc<Link>,
     addr: SocketAddr,
     /// Two counters: the number of responses that this node has received, and the number of those responses
     /// that it has acknowledged.
@@ -181,18 +181,19 @@ struct SendingEnd<'a> {
     clock: Option<PeerClock>,
 }
 
-impl<'a> SendingEnd<'a> {
+impl SendingEnd {
     fn new(
-        node: &'a Rc<LinkNode>,
-        link: &'a Link,
+        node: &LinkNode,
+        link: &Arc<Link>,
         addr: SocketAddr,
         answers: u64,
         types: SentTypes,
         sends_traces: bool,
     ) -> Self {
         Self {
-            node,
-            link,
+            node: node.core.clone(),
+            capacity: node.capacity.clone(),
+            link: link.clone(),
             addr,
             answers: (answers, answers),
             unacknowledged: 0,
@@ -210,18 +211,18 @@ impl<'a> SendingEnd<'a> {
     }
 }
 
-impl LinkEnd for SendingEnd<'_> {
+impl LinkEnd for SendingEnd {
     fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
         let at = now();
         match frame {
             Frame::Ack { lane, next, refused } if lane.carrier() == Carrier::Main => {
                 let refused = frames::refused(refused)?;
-                if self.link.acknowledged(self.node, lane, next, &refused)? {
+                if self.link.acknowledged(&self.node, lane, next, &refused)? {
                     self.acknowledged = at;
                 }
             }
             Frame::Answer { number, lane, question, how, payload } => {
-                self.answers.0 = self.link.answered(self.node, number, (lane, question), how, payload)?;
+                self.answers.0 = self.link.answered(&self.node, number, (lane, question), how, payload)?;
                 self.unacknowledged += payload.len();
                 self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + ACK_DELAY);
             }
@@ -264,7 +265,7 @@ impl LinkEnd for SendingEnd<'_> {
 
     fn type_frame(&mut self, frame: TypeFrame<'_>) -> Result<(), StreamError> {
         match frame {
-            TypeFrame::Served(name, served) => self.link.differs(self.node, &self.types, name, served),
+            TypeFrame::Served(name, served) => self.link.differs(&self.node, &self.types, name, served),
             _ => return Err(WireError::Kind.into()),
         }
         Ok(())
@@ -325,9 +326,13 @@ impl LinkEnd for SendingEnd<'_> {
         self.answers_due
     }
 
+    fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
+        self.link.main_user(look)
+    }
+
     fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError> {
         let at = now();
-        self.link.purge(self.node, at);
+        self.link.purge(&self.node, at);
         self.end_pauses(at);
         if self.link.is_acknowledged(Carrier::Main) {
             self.acknowledged = at;
@@ -340,7 +345,7 @@ impl LinkEnd for SendingEnd<'_> {
             return Err(StreamError::Unserved);
         }
         // At the `max_links` limit, close idle connections early.
-        let wanted = self.node.room.available_permits() == 0;
+        let wanted = self.capacity.room.available_permits() == 0;
         if !self.link.is_idle(Carrier::Main) {
             self.idle = None;
         } else if wanted
@@ -353,11 +358,11 @@ impl LinkEnd for SendingEnd<'_> {
     }
 }
 
-impl SendingEnd<'_> {
+impl SendingEnd {
     /// Fails the messages that flow control has held back for too long.
     fn end_pauses(&mut self, at: Instant) {
         if self.pauses_end.is_some_and(|end| end <= at) {
-            self.pauses_end = self.link.end_pauses(self.node, at).then_some(at + KEEPALIVE_INTERVAL);
+            self.pauses_end = self.link.end_pauses(&self.node, at).then_some(at + KEEPALIVE_INTERVAL);
         }
     }
 

@@ -1,20 +1,22 @@
 //! The receiving end of a link's connection. It admits the peer, delivers the peer's messages to handlers,
 //! and acknowledges them.
 
-use super::inbound::{AnswerBox, Inbound, InboundConnection, to_relative_deadline};
-use crate::handlers::Payload;
+use super::inbound::{AnswerBox, Inbound, InboundConnection, InboundState, to_relative_deadline};
+use crate::handlers::{HandlerTable, Payload};
 use crate::metrics::{DropReason, up};
-use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
 use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
-use crate::peer_link::{connection, large_messages};
+use crate::peer_link::{LinkCapacity, LinkNode, large_messages, lending};
 use crate::public_types::{LinkEvent, Sender};
+use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
 use crate::security::mismatch::refused;
+use crate::send_queues::answers::Answer;
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::limits::{StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamError};
-use memberlist_protocol::link::{Carrier, Hello, Limits, Received, Welcome};
+use crate::supervisor::lock;
+use memberlist_protocol::link::{Carrier, Hello, Lane, Limits, Received, Welcome};
 use memberlist_protocol::membership::{Member, MemberState};
 use memberlist_protocol::wire::link::{
     ClockFrame, Frame, LENGTH, MAX_AROUND, MessageKind, TraceFrame, TypeFrame,
@@ -25,7 +27,6 @@ use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{WireError, link as frames, native as codec};
 use std::cell::Cell;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context;
@@ -40,12 +41,13 @@ const MAX_HELLO: usize = 1024;
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that counts a connection as open until it is dropped.
-struct OpenConnectionGuard(Rc<Inbound>, Arc<Core>);
+struct OpenConnectionGuard(Arc<Inbound>, Arc<Core>);
 
 impl OpenConnectionGuard {
-    fn new(inbound: Rc<Inbound>, node: Arc<Core>) -> Self {
-        inbound.open.set(inbound.open.get() + 1);
-        inbound.closed.set(None);
+    fn new(inbound: Arc<Inbound>, node: Arc<Core>) -> Self {
+        let mut state = inbound.lock();
+        (state.open, state.closed) = (state.open + 1, None);
+        drop(state);
         up(&node.counters.links_open);
         Self(inbound, node)
     }
@@ -53,10 +55,11 @@ impl OpenConnectionGuard {
 
 impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
-        self.0.open.set(self.0.open.get() - 1);
         self.1.counters.links_open.fetch_sub(1, Relaxed);
-        if self.0.open.get() == 0 {
-            self.0.closed.set(Some(now()));
+        let mut state = self.0.lock();
+        state.open -= 1;
+        if state.open == 0 {
+            state.closed = Some(now());
         }
     }
 }
@@ -72,7 +75,7 @@ pub(crate) async fn serve(
     stream.await_member_faults(from, &hello.from).await?;
     let mut admitted = admit(node, stream.key().is_some(), &hello, from).await;
     if admitted.is_ok() && !permit.promote(StreamUse::Linked) {
-        node.last_refused_at_limit.set(Some(now()));
+        *lock(&node.capacity.last_refused) = Some(now());
         admitted = Err(Refusal::Crowded);
     }
     let answer = admitted.as_ref().map(|(_, _, welcome)| welcome.clone()).map_err(Clone::clone);
@@ -95,14 +98,17 @@ pub(crate) async fn serve(
         ClockFrame::Now(node.clock.read()).begin(0, &mut clock);
         stream.write(&[&clock[LENGTH..]]).await?;
     }
-    let inbound = &*opened.0;
+    let (inbound, id) = (&opened.0, place.at);
     let served = async {
-        match place.at.carrier {
+        match id.carrier {
             Carrier::Main => {
                 let max = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + MAX_AROUND;
-                let mut receiver =
-                    ReceivingEnd { node, inbound, place: &place, pong: None, ack_now: false, ack_due: None };
-                connection::run(&node.counters, stream.channel(), &mut receiver, max, max).await
+                let register_pending = |end: &mut ReceivingEnd| {
+                    node.handlers.register_pending(node);
+                    end.missing_handler = MissingHandler::Checked;
+                };
+                let end = ReceivingEnd::new(node, inbound.clone(), place);
+                lending::run(node, stream, end, (max, max), register_pending).await
             }
             Carrier::Bulk => large_messages::serve(node, permit, stream, inbound, &place).await,
         }
@@ -111,7 +117,7 @@ pub(crate) async fn serve(
         biased;
         // Release a replaced connection's permit immediately. Otherwise a peer that keeps redialling could
         // hold all permits.
-        () = inbound.replaced(&place) => Err(StreamError::Unserved),
+        () = inbound.replaced(id) => Err(StreamError::Unserved),
         served = served => served,
     }
 }
@@ -155,17 +161,19 @@ async fn admit(
     let member = found.filter(|member| member.state.is_present()).ok_or(Refusal::Stranger)?;
     let proven = sealed || node.senders.proves(node, &member, from.ip()).await;
     let inbound = node.inbounds.of(&node.core, hello.from.clone(), proven).ok_or(Refusal::Crowded)?;
-    let before = inbound.incoming.borrow().link();
-    let lanes = inbound.incoming.borrow_mut().begin(hello).map_err(|_| Refusal::Overtaken)?;
+    let mut state = inbound.lock();
+    let before = state.incoming.link();
+    let lanes = state.incoming.begin(hello).map_err(|_| Refusal::Overtaken)?;
     inbound.connection_replaced.notify_waiters();
     let welcome = Welcome { lanes, limits: Limits::of(&node.config) };
     if before != hello.link {
-        *inbound.answers.borrow_mut() = AnswerBox::new(&node.core);
+        state.answers = AnswerBox::new(&node.core);
     }
     if hello.carrier == Carrier::Main {
-        inbound.answers.borrow().begin(hello).map_err(|_| Refusal::Overtaken)?;
-        inbound.paused.begin();
+        state.answers.begin(hello).map_err(|_| Refusal::Overtaken)?;
+        state.paused.begin();
     }
+    drop(state);
     let can_pause = node.config.wire.has_version_2(member.versions);
     let reads_clock = node.exchanges_clocks(&member);
     let from = if proven { Sender::Member(hello.from.clone()) } else { Sender::Address(from) };
@@ -185,11 +193,29 @@ async fn admit(
     ))
 }
 
+/// The progress of a message for which no handler was found. The application may have registered a handler
+/// that is not in the table yet, and only the node's thread can add it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MissingHandler {
+    None,
+    /// The pending registrations must be applied before the message is handled again.
+    Unchecked,
+    /// The pending registrations have been applied, so the message is rejected if it still has no handler.
+    Checked,
+}
+
 /// The receiving end of a link's main connection, which carries all messages except bulk messages.
-struct ReceivingEnd<'a> {
-    node: &'a LinkNode,
-    inbound: &'a Inbound,
-    place: &'a InboundConnection,
+struct ReceivingEnd {
+    node: Arc<Core>,
+    handlers: Arc<HandlerTable>,
+    capacity: Arc<LinkCapacity>,
+    inbound: Arc<Inbound>,
+    place: InboundConnection,
+    /// The thread that handles most of the messages.
+    user: MainUser,
+    missing_handler: MissingHandler,
+    /// Whether the peer must be sent an acknowledgement before another message is handled.
+    is_sated: bool,
     pong: Option<u64>,
     /// Whether an acknowledgement must be sent immediately.
     ack_now: bool,
@@ -198,32 +224,18 @@ struct ReceivingEnd<'a> {
     ack_due: Option<Instant>,
 }
 
-impl LinkEnd for ReceivingEnd<'_> {
+impl LinkEnd for ReceivingEnd {
     fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
         match frame {
-            Frame::Message { lane, number, what, payload } => {
-                let mut can_wait = false;
-                if self.inbound.receive(self.place, lane, number)? == Received::New {
-                    let payload = Payload::Read(payload);
-                    let receipt = self.inbound.deliver(self.node, self.place, lane, number, what, payload);
-                    self.inbound.incoming.borrow_mut().settle(lane, receipt);
-                    can_wait = receipt == Receipt::Taken && matches!(what, MessageKind::Ask(..));
-                } else {
-                    // This is a replay rather than a retry, because the welcome told the peer which messages
-                    // had arrived.
-                    self.node.counters.drop(WireError::Replayed);
+            Frame::Message { lane, number, what, payload } => self.message((lane, number), what, payload),
+            Frame::Answered(next) => {
+                let state = self.inbound.lock();
+                // The answer queue may belong to a newer link.
+                if !state.incoming.is_current(self.place.at) {
+                    return Err(StreamError::Unserved);
                 }
-                self.place.clear_trace();
-                if can_wait {
-                    self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
-                } else {
-                    self.ack_now = true;
-                }
-                Ok(())
+                Ok(state.answers.arrived(next)?)
             }
-            // The answer queue may belong to a newer link.
-            Frame::Answered(_) if !self.is_current() => Err(StreamError::Unserved),
-            Frame::Answered(next) => Ok(self.inbound.answers.borrow().arrived(next)?),
             Frame::Ping(token) => {
                 self.pong = Some(token);
                 Ok(())
@@ -241,16 +253,17 @@ impl LinkEnd for ReceivingEnd<'_> {
     }
 
     fn trace(&mut self, frame: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
-        self.place.set_trace(self.node, frame);
+        self.place.set_trace(&self.node, frame);
         Ok(())
     }
 
     fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
-        self.frame(to_relative_deadline(self.node, frame)?)
+        self.frame(to_relative_deadline(&self.node, frame)?)
     }
 
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError> {
-        if !self.is_current() {
+        let mut state = self.inbound.lock();
+        if !state.incoming.is_current(self.place.at) {
             return Err(StreamError::Unserved);
         }
         self.place.types.send_differing(|of| of.write(out.frames()));
@@ -262,15 +275,13 @@ impl LinkEnd for ReceivingEnd<'_> {
         }
         // Send pauses before acknowledgements, because each acknowledgement allows the peer to send more
         // messages.
-        self.inbound
-            .paused
-            .send_changes(&self.node.handlers, cx.waker(), |change| change.write(out.frames()));
-        let answers = self.inbound.answers.borrow().next(cx.waker(), out);
+        state.paused.send_changes(&self.handlers, cx.waker(), |change| change.write(out.frames()));
+        let answers = state.answers.next(cx.waker(), out);
         let is_due = self.ack_due.is_some_and(|due| answers || due <= Instant::now());
         if std::mem::take(&mut self.ack_now) || is_due {
             self.ack_due = None;
             for lane in Carrier::Main.lanes() {
-                if let Some(ack) = self.inbound.ack(*lane) {
+                if let Some(ack) = state.incoming.ack(*lane) {
                     let mut refused = Vec::new();
                     frames::append_refused(&ack.refused, &mut refused);
                     frames::begin(
@@ -280,6 +291,7 @@ impl LinkEnd for ReceivingEnd<'_> {
                     );
                 }
             }
+            self.is_sated = is_sated(&state);
         }
         Ok(())
     }
@@ -289,13 +301,20 @@ impl LinkEnd for ReceivingEnd<'_> {
     }
 
     fn must_acknowledge(&self) -> bool {
-        let incoming = self.inbound.incoming.borrow();
-        Carrier::Main.lanes().iter().any(|lane| incoming.is_sated(*lane))
+        self.is_sated
+    }
+
+    fn needs_node(&self) -> bool {
+        self.missing_handler == MissingHandler::Unchecked
+    }
+
+    fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
+        look(&mut self.user)
     }
 
     fn silent(&mut self, silences: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
-        let idle = self.inbound.answers.borrow().is_empty();
-        let last_refused_at_limit = self.node.last_refused_at_limit.get();
+        let idle = self.inbound.lock().answers.is_empty();
+        let last_refused_at_limit = *lock(&self.capacity.last_refused);
         let wanted =
             last_refused_at_limit.is_some_and(|at| now().saturating_duration_since(at) <= KEEPALIVE_INTERVAL);
         if silences > MAX_SILENCES {
@@ -308,8 +327,71 @@ impl LinkEnd for ReceivingEnd<'_> {
     }
 }
 
-impl ReceivingEnd<'_> {
-    fn is_current(&self) -> bool {
-        self.inbound.incoming.borrow().is_current(self.place.at)
+impl ReceivingEnd {
+    fn new(node: &LinkNode, inbound: Arc<Inbound>, place: InboundConnection) -> Self {
+        let is_sated = is_sated(&inbound.lock());
+        Self {
+            node: node.core.clone(),
+            handlers: node.handlers.table.clone(),
+            capacity: node.capacity.clone(),
+            inbound,
+            place,
+            user: MainUser::default(),
+            missing_handler: MissingHandler::None,
+            is_sated,
+            pong: None,
+            ack_now: false,
+            ack_due: None,
+        }
     }
+
+    /// Delivers a message to its handler, and schedules the acknowledgement.
+    fn message(
+        &mut self,
+        (lane, number): (Lane, u64),
+        what: MessageKind<'_>,
+        payload: &[u8],
+    ) -> Result<(), StreamError> {
+        let Self { node, handlers, place, user, .. } = self;
+        let (mut state, mut can_wait) = (self.inbound.lock(), false);
+        let missing_handler = std::mem::replace(&mut self.missing_handler, MissingHandler::None);
+        if state.receive(place, lane, number)? == Received::New {
+            let arrived = state.message(place, (lane, number), what, Payload::Read(payload));
+            #[expect(clippy::result_large_err, reason = "the error is the message itself")]
+            let receipt = match arrived.map(|arrived| handlers.try_deliver(node, arrived, Some(user))) {
+                Some(Ok(receipt)) => receipt,
+                Some(Err(arrived)) if missing_handler == MissingHandler::Checked => {
+                    handlers.without_handler(node, arrived)
+                }
+                Some(Err(arrived)) => {
+                    arrived.answer.into_iter().for_each(Answer::discard);
+                    self.missing_handler = MissingHandler::Unchecked;
+                    return Ok(());
+                }
+                None => {
+                    node.counters.drop(DropReason::Undecodable);
+                    Receipt::Undecodable
+                }
+            };
+            node.counters.lanes[lane as usize].received(payload.len(), receipt);
+            state.incoming.settle(lane, receipt);
+            self.is_sated = is_sated(&state);
+            can_wait = receipt == Receipt::Taken && matches!(what, MessageKind::Ask(..));
+        } else {
+            // This is a replay rather than a retry, because the welcome told the peer which messages had
+            // arrived.
+            node.counters.drop(WireError::Replayed);
+        }
+        place.clear_trace();
+        if can_wait {
+            self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
+        } else {
+            self.ack_now = true;
+        }
+        Ok(())
+    }
+}
+
+fn is_sated(state: &InboundState) -> bool {
+    Carrier::Main.lanes().iter().any(|lane| state.incoming.is_sated(*lane))
 }

@@ -1,10 +1,21 @@
-//! Threads with their own actix system, which keep running after the application's system stops.
+//! Threads with their own actix system, which keep running after the application's system stops, and the
+//! identity of the current thread.
 
 use std::io;
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, ThreadId};
 
 use actix_rt::System;
 use tokio::runtime::Builder;
+
+thread_local! {
+    static ID: ThreadId = std::thread::current().id();
+}
+
+/// Returns the ID of the current thread. Unlike `std::thread::current`, this changes no reference count.
+#[inline]
+pub(crate) fn id() -> ThreadId {
+    ID.with(|id| *id)
+}
 
 /// Spawns a thread that runs the future returned by `main` to completion.
 pub(crate) fn start<F>(name: &str, main: impl FnOnce() -> F + Send + 'static) -> io::Result<JoinHandle<()>>

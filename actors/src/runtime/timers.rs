@@ -22,13 +22,13 @@ pub(crate) struct Timers {
 impl Timers {
     /// Creates the timers for the node that runs on the current thread.
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { node: thread::current().id(), timer_runtime: shared_runtime()? })
+        Ok(Self { node: super::thread::id(), timer_runtime: shared_runtime()? })
     }
 
     /// Wraps `future` in a timeout that expires at `deadline`.
     pub(crate) fn timeout_at<F: Future>(&self, deadline: Instant, future: F) -> Timeout<F> {
         // On the node's thread, use that thread's clock, which a test may have paused.
-        let is_node = thread::current().id() == self.node && Handle::try_current().is_ok();
+        let is_node = super::thread::id() == self.node && Handle::try_current().is_ok();
         let _entered = (!is_node).then(|| self.timer_runtime.enter());
         timeout_at(deadline, future)
     }

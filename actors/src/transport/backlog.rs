@@ -101,7 +101,7 @@ impl Backlog {
 
     fn has_room(&self, node: &TransportNode, message: &Direct, count: usize) -> bool {
         let waker = self.waker.as_ref().unwrap_or(Waker::noop());
-        message.parts.kinds().all(|kind| node.handlers.takes(kind, count, waker))
+        message.parts.kinds().all(|kind| node.handlers.table.takes(kind, count, waker))
     }
 
     /// If the backlog is too large, schedules a request that asks the member `from` to pause sending.
@@ -152,7 +152,7 @@ impl Backlog {
             if self.until.is_some_and(|until| now < until) {
                 return None;
             }
-            message.parts.kinds().for_each(|kind| node.handlers.stop_waiting(kind, *count));
+            message.parts.kinds().for_each(|kind| node.handlers.table.stop_waiting(kind, *count));
         }
         self.until = None;
         let next = self.packets.pop_front()?;

@@ -4,7 +4,7 @@
 //! Delegates actor may not have processed the registration yet. So if a message has no handler, this module
 //! first applies any pending registrations. It rejects the message only if there is still no handler.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -12,10 +12,11 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::fingerprints::{DESCRIBE, describe};
 use crate::actor_messages::ToDelegates;
-use crate::handlers::route::Route;
-use crate::handlers::{HandlerRegistration, Handlers, IncomingMessage, StartedUpload};
+use crate::handlers::route::{Route, unserved};
+use crate::handlers::{HandlerRegistration, HandlerTable, Handlers, IncomingMessage, StartedUpload};
 use crate::node_context::NodeLocal;
 use crate::public_types::upload::Body;
+use crate::runtime::Core;
 
 impl HandlerRegistration {
     /// Registers the handler, and spawns the task that feeds messages to it if one is needed.
@@ -26,23 +27,30 @@ impl HandlerRegistration {
     }
 }
 
+impl HandlerTable {
+    /// Handles a message for which the application has no handler. Call this only after the pending
+    /// registrations have been applied.
+    pub(crate) fn without_handler(&self, core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
+        if arrived.name.kind == DESCRIBE {
+            return describe(arrived);
+        }
+        self.remove_if_stopped(arrived.name);
+        unserved(core, arrived)
+    }
+}
+
 impl Handlers {
     /// Queues a message for its handler, and returns a receipt that reports whether the message was accepted.
     ///
     /// An accepted request is answered later, never before this method returns. The sender of a refused
     /// request receives only the receipt.
     pub(crate) fn deliver(&self, node: &NodeLocal, arrived: IncomingMessage<'_>) -> Receipt {
-        let name = arrived.name;
-        if name.kind.is_empty() {
-            if !self.has_bytes_handler() {
-                self.register_pending(node);
-            }
-            return self.deliver_bytes(node, arrived);
-        }
-        match self.route(node, name) {
-            None if name.kind == DESCRIBE => describe(arrived),
-            route => self.deliver_typed(node, route, arrived),
-        }
+        #[expect(clippy::result_large_err, reason = "the error is the message itself")]
+        let delivered = self.table.try_deliver(node, arrived, None).or_else(|arrived| {
+            self.register_pending(node);
+            self.table.try_deliver(node, arrived, None)
+        });
+        delivered.unwrap_or_else(|arrived| self.table.without_handler(node, arrived))
     }
 
     /// Passes a new upload to its handler. `head` holds the encoded message and its schema, if the sender
@@ -62,12 +70,13 @@ impl Handlers {
     }
 
     /// Returns the route to a running handler, including a handler whose registration is pending.
-    pub(super) fn route(&self, node: &NodeLocal, name: HandlerName<'_>) -> Option<Rc<Route>> {
-        self.open_route(name).or_else(|| self.register_pending(node).then(|| self.open_route(name)).flatten())
+    pub(super) fn route(&self, node: &NodeLocal, name: HandlerName<'_>) -> Option<Arc<Route>> {
+        let find = || self.table.open_route(name);
+        find().or_else(|| self.register_pending(node).then(find).flatten())
     }
 
     /// Applies the registrations that are queued in the inbox of Delegates. Returns whether there were any.
-    fn register_pending(&self, node: &NodeLocal) -> bool {
+    pub(crate) fn register_pending(&self, node: &NodeLocal) -> bool {
         let pending = node.mailboxes.delegates.take_early(|item| matches!(item, ToDelegates::Serve(_)));
         let any = !pending.is_empty();
         for item in pending {

@@ -150,6 +150,10 @@ impl Endpoint for FaultyEndpoint {
         self.inner.local_addr()
     }
 
+    fn has_movable_streams(&self) -> bool {
+        self.inner.has_movable_streams()
+    }
+
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_fault_free() {
             let ready = self.inner.poll_readable(cx);

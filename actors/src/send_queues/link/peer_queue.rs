@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use actix_rt::Arbiter;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::link::{
     Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender, SendBufferFull,
@@ -22,7 +23,8 @@ use super::peer_clock::PeerClock;
 use crate::metrics::{DropReason, up};
 use crate::public_types::{Cause, LinkEvent, NotSent, SendError};
 use crate::runtime::inbox::keep_waker;
-use crate::runtime::{Core, Inbox, now};
+use crate::runtime::main_user::MainUser;
+use crate::runtime::{Core, Inbox, now, thread};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::ToLink;
 
@@ -104,6 +106,8 @@ struct LinkState {
     gone: Option<Cause>,
     ended: Option<Cause>,
     status: LinkStatus,
+    /// The thread that queues most of the messages.
+    user: MainUser,
 }
 
 /// The link to one peer.
@@ -138,6 +142,7 @@ impl Link {
             gone: None,
             ended: None,
             status: LinkStatus::default(),
+            user: MainUser::default(),
         };
         let inbox = Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY);
         Self {
@@ -201,6 +206,7 @@ impl Link {
             state.out.push(lane, outbound, len)
         };
         pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
+        state.user.note(Some(thread::id()), len, Arbiter::try_current);
         let connection = &mut state.connections[lane.carrier() as usize];
         let waker = connection.waker.take();
         let ask = connection.ask();
@@ -238,6 +244,11 @@ impl Link {
         let wanted = state.ended.is_none() && (awaited || !state.out.is_empty(carrier));
         state.connections[carrier as usize].asked &= wanted;
         wanted
+    }
+
+    /// Calls `look` with the record of which thread queues most of the messages.
+    pub(crate) fn main_user<R>(&self, look: impl FnOnce(&mut MainUser) -> R) -> R {
+        look(&mut self.lock().user)
     }
 
     pub(crate) fn is_ended(&self) -> bool {

@@ -9,7 +9,7 @@
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::WireError;
@@ -24,6 +24,7 @@ use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
+use crate::supervisor::lock;
 
 /// Maximum number of schemas that may be sent on one connection. A message type is counted once for each
 /// handler that it is sent to. `MAX_BYTES` separately limits the total size of the distinct schemas. Once
@@ -118,7 +119,7 @@ impl SentTypes {
 pub(crate) struct ReceivedTypes {
     handlers: RefCell<BTreeMap<Box<str>, Described>>,
     /// The distinct schemas that the peer has sent on this connection.
-    schemas: RefCell<BTreeSet<Rc<[u8]>>>,
+    schemas: RefCell<BTreeSet<Arc<[u8]>>>,
     /// The total size of `schemas`, in bytes.
     bytes: Cell<usize>,
     /// The number of schemas that are stored for this connection. A schema is counted once for each handler
@@ -139,7 +140,7 @@ pub(crate) struct ReceivedTypes {
 
 /// A message type whose schema the peer has sent.
 struct ReceivedType {
-    schema: Rc<[u8]>,
+    schema: Arc<[u8]>,
     /// The local type with which this schema was last compared, and the result of that comparison.
     compared: Option<(TypeId, Compatibility)>,
 }
@@ -329,13 +330,13 @@ impl ReceivedTypes {
 
 /// The message type mismatches that have already been logged, keyed by peer and message KIND.
 #[derive(Default)]
-pub(crate) struct LoggedMismatches(RefCell<BTreeSet<(NodeId, &'static str)>>);
+pub(crate) struct LoggedMismatches(Mutex<BTreeSet<(NodeId, &'static str)>>);
 
 impl LoggedMismatches {
     /// Records a type mismatch with `peer` for the message KIND `kind`. Returns true if that mismatch has not
     /// been logged before.
     fn note(&self, peer: &NodeId, kind: &'static str) -> bool {
-        let mut logged = self.0.borrow_mut();
+        let mut logged = lock(&self.0);
         if logged.len() >= MAX_LOGGED {
             logged.clear();
         }

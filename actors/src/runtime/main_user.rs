@@ -1,0 +1,101 @@
+//! Finds the application thread that sends or handles nearly all messages of a link's connection. The
+//! connection then runs on that thread, which saves two thread switches per message.
+
+use std::thread::ThreadId;
+
+use actix_rt::ArbiterHandle;
+
+/// The score from which a thread counts as the main user. Each of the thread's messages adds one point.
+const MIN_SCORE: u32 = 32;
+const MAX_SCORE: u32 = 2 * MIN_SCORE;
+
+/// The points that any other message subtracts. The main user must therefore account for about nine of ten
+/// messages, so that few other messages depend on its thread.
+const PENALTY: u32 = 8;
+
+/// The size above which a message counts against every thread, in bytes. Such messages are faster if the
+/// node's thread copies them while the application's thread does other work.
+const MAX_MESSAGE_SIZE: usize = 4096;
+
+/// Tracks which thread uses a connection most.
+#[derive(Default)]
+pub(crate) struct MainUser {
+    thread: Option<ThreadId>,
+    score: u32,
+    /// The arbiter of `thread`, which is looked up when the thread becomes the main user.
+    arbiter: Option<ArbiterHandle>,
+    /// Whether the main user has sent or handled a message since the last call to `take_active`.
+    is_active: bool,
+}
+
+impl MainUser {
+    /// Records a message of `len` bytes that `thread` has sent or will handle. `arbiter` returns the arbiter
+    /// of that thread, if it has one.
+    #[inline]
+    pub(crate) fn note(
+        &mut self,
+        thread: Option<ThreadId>,
+        len: usize,
+        arbiter: impl FnOnce() -> Option<ArbiterHandle>,
+    ) {
+        let thread = thread.filter(|_| len <= MAX_MESSAGE_SIZE);
+        if thread.is_some() && thread == self.thread {
+            self.score = (self.score + 1).min(MAX_SCORE);
+            if self.score == MIN_SCORE && self.arbiter.is_none() {
+                self.arbiter = arbiter();
+            }
+            self.is_active = self.score >= MIN_SCORE;
+        } else if self.score > PENALTY {
+            self.score -= PENALTY;
+        } else {
+            *self = Self { thread, ..Self::default() };
+        }
+    }
+
+    /// Returns the main user's thread, if there is a main user and it has been active since the last call.
+    pub(crate) fn take_active(&mut self) -> Option<ThreadId> {
+        self.thread.filter(|_| std::mem::take(&mut self.is_active) && self.arbiter.is_some())
+    }
+
+    /// Returns the main user's thread and arbiter.
+    pub(crate) fn arbiter(&self) -> Option<(ThreadId, ArbiterHandle)> {
+        self.thread.zip(self.arbiter.clone())
+    }
+
+    /// Resets the score, so that a connection with little traffic does not change threads for each message.
+    pub(crate) fn reset(&mut self) {
+        *self = Self::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actix_rt::Arbiter;
+
+    use super::*;
+    use crate::runtime::thread;
+
+    /// Records 1,000 messages, of which every `other_every`th comes from another thread.
+    fn main_user_with(other_every: usize, len: usize) -> Option<ThreadId> {
+        let (mut user, other) = (MainUser::default(), std::thread::spawn(thread::id).join().unwrap());
+        for i in 0..1000 {
+            let thread = if i % other_every == 0 { other } else { thread::id() };
+            user.note(Some(thread), len, Arbiter::try_current);
+        }
+        let main = user.take_active();
+        assert_eq!(user.take_active(), None, "no message was recorded since the last call");
+        main
+    }
+
+    #[actix_rt::test]
+    async fn main_user_needs_nearly_all_messages_and_small_ones() {
+        assert_eq!(main_user_with(20, 64), Some(thread::id()));
+        assert_eq!(main_user_with(5, 64), None);
+        assert_eq!(main_user_with(20, MAX_MESSAGE_SIZE + 1), None);
+    }
+
+    #[test]
+    fn thread_without_an_arbiter_is_never_the_main_user() {
+        assert_eq!(main_user_with(20, 64), None);
+    }
+}
