@@ -25,7 +25,8 @@
 //! has custody of a slot's states, and that host counts any that are lost.
 //!
 //! `placement`, `slot`, `slots` and `lease` contain the rules, without I/O or a clock. `host` is the actor
-//! that applies the rules, `activation` runs one application actor, and `address` is the caller's side.
+//! that applies the rules, `activation` runs one application actor, `runner` chooses that actor's thread, and
+//! `address` is the caller's side.
 
 mod activation;
 mod actor;
@@ -46,11 +47,15 @@ mod permit;
 mod placement;
 mod reporter;
 mod row;
+mod runner;
 mod slot;
 mod slots;
 mod state_types;
 mod stats;
 mod turns;
+mod workers;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use self::activation::panic_text;
 pub use self::address::{Keyed, KeyedActor};
@@ -63,3 +68,8 @@ pub use self::key::{Key, MAX_KEY, StopReason, Term};
 pub use self::numbered::Numbered;
 pub(crate) use self::row::Numbering;
 pub use self::stats::KeyedStats;
+
+/// Locks a mutex, ignoring poisoning because panics are caught.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -4,6 +4,7 @@
 use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -11,8 +12,10 @@ use actix::dev::channel::AddressReceiver;
 use actix::dev::{Envelope, EnvelopeProxy, MessageResponse, ToEnvelope};
 use actix::{Actor, ActorContext, ActorState, Addr, Handler, Message, Recipient};
 use futures_core::Stream;
+use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tokio::task::coop::consume_budget;
 use tracing::{Instrument, Span};
 
 use crate::handlers::{Deadline, without_arbiter};
@@ -59,7 +62,16 @@ where
     F: AsyncFn(M) -> M::Result + FnOnce(M) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = M::Result> + Send,
 {
-    concurrent_handler_fn(1, handler)
+    let (recipient, mut receiver) = channel();
+    #[expect(clippy::disallowed_methods, reason = "the task catches each panic, and the node logs it")]
+    tokio::spawn(async move {
+        while let Some(pending) = poll_fn(|cx| receiver.poll_message(cx)).await {
+            let _ = AssertUnwindSafe(pending.handle(handler.clone())).catch_unwind().await;
+            // The mailbox never makes this task yield.
+            consume_budget().await;
+        }
+    });
+    recipient
 }
 
 /// Turns an async function into a [`Recipient`] that handles up to `limit` messages concurrently, in no
@@ -85,15 +97,7 @@ where
         let mut calls = JoinSet::new();
         while let Some(pending) = poll_fn(|cx| receiver.poll_message(cx)).await {
             let handler = handler.clone();
-            calls.spawn(async move {
-                if pending.is_abandoned() {
-                    return;
-                }
-                let PendingMessage { msg, answer, span, .. } = pending;
-                let span = span.to_span();
-                let result = span.in_scope(|| call(handler, msg)).instrument(span).await;
-                answer.map(|answer| answer.send(result));
-            });
+            calls.spawn(async move { pending.handle(handler).await });
             while calls.try_join_next().is_some() {}
             while calls.len() >= limit.max(1) {
                 calls.join_next().await;
@@ -102,12 +106,6 @@ where
         calls.detach_all();
     });
     recipient
-}
-
-/// Calls `handler` through the `FnOnce` trait, which consumes the handler. The compiler can prove that the
-/// future from an `FnOnce` call is `Send`. It cannot prove the same for an `AsyncFn` call.
-fn call<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M) -> Fut {
-    handler(msg)
 }
 
 /// Creates a channel whose sending end is a [`Recipient`], for [`serve`](crate::Cluster::serve),
@@ -252,6 +250,19 @@ impl<M: Message> PendingMessage<M> {
     fn is_abandoned(&self) -> bool {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
+    }
+
+    /// Calls `handler` in the message's span, and sends the response. Skips an abandoned message.
+    ///
+    /// The handler is an `FnOnce`, because the compiler cannot prove that an `AsyncFn` call is `Send`.
+    async fn handle<Fut: Future<Output = M::Result>>(self, handler: impl FnOnce(M) -> Fut) {
+        if self.is_abandoned() {
+            return;
+        }
+        let Self { msg, answer, span, .. } = self;
+        let span = span.to_span();
+        let result = span.in_scope(|| handler(msg)).instrument(span).await;
+        answer.map(|answer| answer.send(result));
     }
 }
 

@@ -282,6 +282,13 @@ impl Cluster {
         self.node().view()
     }
 
+    /// Calls `look` with the current view, which is cheaper than cloning it. `look` must be quick and must not
+    /// call the node, because the node cannot publish a new view in the meantime. Used by the services crate.
+    #[doc(hidden)]
+    pub fn with_view<R>(&self, look: impl FnOnce(&View) -> R) -> R {
+        look(&self.node().view.borrow())
+    }
+
     /// Returns whether this node is the [oldest](View::oldest) member, has joined, and [is in contact with
     /// its peers](Self::is_in_touch).
     ///
@@ -314,7 +321,7 @@ impl Cluster {
     /// pause, this method returns `false` until peers respond again. A pause is not detected if
     /// `probe_interval` is 0, or if the host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
-        let (node, members) = (self.node(), self.view().alive_count());
+        let (node, members) = (self.node(), self.with_view(View::alive_count));
         members == 1 || node.config.probe_interval.is_zero() || node.contact.is_recent(&node.config, members)
     }
 
@@ -623,8 +630,11 @@ impl Cluster {
     /// Returns a handle to the member instance identified by `id`. Returns `None` if that instance is neither
     /// alive nor suspect, or if `id` identifies this node.
     pub fn peer(&self, id: &NodeId) -> Option<Peer> {
-        let member = self.node().present(id).filter(|member| member.id != self.view().local().id)?;
-        Some(Peer::new(member.id.clone(), self.node().clone()))
+        let is_peer = self.with_view(|view| {
+            view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
+                && view.local().id != *id
+        });
+        is_peer.then(|| Peer::new(id.clone(), self.node().clone()))
     }
 
     /// Returns a [`Peer`] that refers to this node. With this handle, the same code can send messages to both
@@ -633,7 +643,7 @@ impl Cluster {
     /// Messages go to the local handlers without a network connection. Ordering, delivery results and
     /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
-        Peer::new(self.view().local().id.clone(), self.node().clone()).at(0)
+        Peer::new(self.with_view(|view| view.local().id.clone()), self.node().clone()).at(0)
     }
 
     /// Spawns a task on the node's thread. Prefer `tokio::spawn` with a [`WeakCluster`], because a task that

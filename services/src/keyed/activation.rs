@@ -6,15 +6,16 @@
 //! in time is dropped.
 
 use std::any::Any;
-use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use crossbeam_utils::atomic::AtomicCell;
 use futures_util::future::LocalBoxFuture;
+use tokio::task::unconstrained;
 use tokio::time::sleep;
 
 use super::clock;
@@ -23,7 +24,7 @@ use super::key::{Key, StopReason, Term};
 use super::messages::HandedState;
 use super::permit::Permit;
 use super::slot::Loss;
-use super::turns;
+use super::{lock, turns};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -65,92 +66,92 @@ pub(super) enum Ending {
     Panicked(String),
 }
 
-/// The state shared between a host and the task of one actor.
+/// The state shared between a host and the task of one actor, which may run on another thread.
 pub(super) struct Activation {
     pub(super) key: Key,
     pub(super) term: Option<Term>,
-    pub(super) queue: Rc<Queue>,
-    pub(super) permit: Rc<Permit>,
+    pub(super) queue: Arc<Queue>,
+    pub(super) permit: Arc<Permit>,
     /// The actor's state while it is being handed off. Before the actor starts, this is the state received
     /// from the key's previous actor. After the actor stops, this is the state that it saved.
-    pub(super) state: RefCell<Option<HandedState>>,
+    pub(super) state: Mutex<Option<HandedState>>,
     /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
     /// so, dropping that state is reported as a loss.
-    has_state: Cell<bool>,
+    has_state: AtomicCell<bool>,
     /// The number of activations on this host that have actor state. All activations on the host share this
     /// counter.
-    host_states: Rc<Cell<usize>>,
+    host_states: Arc<AtomicCell<usize>>,
     /// The reason why the actor's state cannot be handed off. Set only if the reason is known before the
     /// actor ends.
-    loss: RefCell<Option<(Loss, String)>>,
+    loss: Mutex<Option<(Loss, String)>>,
     /// Whether the actor was started because its key moved to this host, rather than by an incoming request.
-    pub(super) is_resumed: Cell<bool>,
+    pub(super) is_resumed: AtomicCell<bool>,
     /// Whether the key's slot (shard) is open on this host, meaning that its actors may handle requests.
-    pub(super) is_open: Cell<bool>,
+    pub(super) is_open: AtomicCell<bool>,
     /// Whether the actor has been created. `has_begun` records whether the actor has also started handling a
     /// request.
-    pub(super) is_started: Cell<bool>,
-    pub(super) has_begun: Cell<bool>,
+    pub(super) is_started: AtomicCell<bool>,
+    pub(super) has_begun: AtomicCell<bool>,
     /// The number of requests that the actor has started handling but has not answered yet.
-    pub(super) unanswered: Cell<usize>,
+    pub(super) unanswered: AtomicCell<usize>,
     /// The total size of the actor's unanswered requests, in bytes. Only requests that the actor has started
     /// handling are counted. `latest_deadline` holds the latest deadline among those requests.
-    pub(super) unanswered_bytes: Cell<usize>,
-    pub(super) latest_deadline: Cell<Option<Instant>>,
+    pub(super) unanswered_bytes: AtomicCell<usize>,
+    pub(super) latest_deadline: AtomicCell<Option<Instant>>,
     /// The time at which the current poll of the actor began.
-    pub(super) poll_began: Cell<Instant>,
+    pub(super) poll_began: AtomicCell<Instant>,
     /// The time of the actor's last activity. Creating the actor, starting a request and answering a request
     /// all count as activity.
-    pub(super) last_active: Cell<Instant>,
+    pub(super) last_active: AtomicCell<Instant>,
     /// The actor's panic message, kept while its other requests are still being answered.
-    pub(super) panic: RefCell<Option<String>>,
+    pub(super) panic: Mutex<Option<String>>,
     /// The expiry time of the host's lease, recorded when the actor was asked to stop. If the actor is still
     /// running at that time, it is dropped.
-    lease_end: Cell<Option<Instant>>,
-    late_polls: Cell<u8>,
+    lease_end: AtomicCell<Option<Instant>>,
+    late_polls: AtomicCell<u8>,
     limits: Limits,
-    stop_by: Cell<Option<Instant>>,
-    waker: RefCell<Waker>,
+    stop_by: AtomicCell<Option<Instant>>,
+    waker: Mutex<Waker>,
 }
 
 impl Activation {
     pub(super) fn new(
         key: Key,
         term: Option<Term>,
-        queue: Rc<Queue>,
-        permit: Rc<Permit>,
+        queue: Arc<Queue>,
+        permit: Arc<Permit>,
         limits: Limits,
-        host_states: Rc<Cell<usize>>,
+        host_states: Arc<AtomicCell<usize>>,
     ) -> Self {
         Self {
             key,
             term,
             queue,
             permit,
-            state: RefCell::default(),
-            has_state: Cell::new(false),
+            state: Mutex::default(),
+            has_state: AtomicCell::new(false),
             host_states,
-            loss: RefCell::default(),
-            is_resumed: Cell::new(false),
-            is_open: Cell::new(true),
-            is_started: Cell::new(false),
-            has_begun: Cell::new(false),
-            unanswered: Cell::new(0),
-            last_active: Cell::new(clock::now()),
-            unanswered_bytes: Cell::new(0),
-            latest_deadline: Cell::new(None),
-            poll_began: Cell::new(crate::state::now()),
-            panic: RefCell::default(),
-            lease_end: Cell::new(None),
-            late_polls: Cell::new(0),
+            loss: Mutex::default(),
+            is_resumed: AtomicCell::new(false),
+            is_open: AtomicCell::new(true),
+            is_started: AtomicCell::new(false),
+            has_begun: AtomicCell::new(false),
+            unanswered: AtomicCell::new(0),
+            last_active: AtomicCell::new(clock::now()),
+            unanswered_bytes: AtomicCell::new(0),
+            latest_deadline: AtomicCell::new(None),
+            poll_began: AtomicCell::new(crate::state::now()),
+            panic: Mutex::default(),
+            lease_end: AtomicCell::new(None),
+            late_polls: AtomicCell::new(0),
             limits,
-            stop_by: Cell::new(None),
-            waker: RefCell::new(Waker::noop().clone()),
+            stop_by: AtomicCell::new(None),
+            waker: Mutex::new(Waker::noop().clone()),
         }
     }
 
     pub(super) fn wake(&self) {
-        self.waker.borrow().wake_by_ref();
+        lock(&self.waker).wake_by_ref();
     }
 
     /// Requests that the actor stop.
@@ -169,7 +170,7 @@ impl Activation {
         }
         self.limit_end();
         if reason == StopReason::Lost {
-            self.lease_end.set(Some(clock::now()));
+            self.lease_end.store(Some(clock::now()));
         }
     }
 
@@ -178,36 +179,38 @@ impl Activation {
     pub(super) fn limit_end(&self) {
         let limit = self.limits.stop_within.unwrap_or_else(|| {
             let awaited =
-                self.latest_deadline.get().map(|at| at.saturating_duration_since(crate::state::now()));
+                self.latest_deadline.load().map(|at| at.saturating_duration_since(crate::state::now()));
             awaited.unwrap_or_default().clamp(STOP_TIMEOUT, MAX_DRAIN_TIME)
         });
-        let limits = [Some(clock::now() + limit), self.permit.stop_deadline(), self.stop_by.get()];
-        self.stop_by.set(limits.into_iter().flatten().min());
-        self.lease_end.set(self.lease_end.get().or(self.permit.lease_end()));
+        let limit = self.permit.stop_deadline().into_iter().fold(clock::now() + limit, Instant::min);
+        // The lease end comes first, because the actor's thread reads it once the actor is stopping.
+        let _ = self.lease_end.compare_exchange(None, self.permit.lease_end());
+        let _ = self.stop_by.fetch_update(|by| Some(Some(by.map_or(limit, |by| by.min(limit)))));
         self.wake();
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.stop_by.get().is_some()
+        self.stop_by.load().is_some()
     }
 
     /// Marks the actor's state as lost, so that it is not handed off. If this is called several times, the
     /// first reason is kept.
     pub(super) fn invalidate_state(&self, loss: Loss, details: String) {
-        self.loss.borrow_mut().get_or_insert((loss, details));
+        lock(&self.loss).get_or_insert((loss, details));
     }
 
     pub(super) fn has_state(&self) -> bool {
-        self.has_state.get()
+        self.has_state.load()
     }
 
     pub(super) fn set_has_state(&self, has_state: bool) {
-        let had_state = self.has_state.replace(has_state);
-        self.host_states.update(|count| count + usize::from(has_state) - usize::from(had_state));
+        // Count first, so that a concurrent call on another thread cannot take the count below zero.
+        self.host_states.fetch_add(usize::from(has_state));
+        self.host_states.fetch_sub(usize::from(self.has_state.swap(has_state)));
     }
 
     pub(super) fn has_lost_state(&self) -> bool {
-        self.loss.borrow().is_some()
+        lock(&self.loss).is_some()
     }
 
     /// Takes the saved state from an activation that has ended. If the state was lost, returns the reason as
@@ -215,7 +218,7 @@ impl Activation {
     pub(super) fn take_state(&self, ending: &Ending) -> Result<Option<HandedState>, (Loss, String)> {
         let had_state = self.has_state();
         self.set_has_state(false);
-        match (self.loss.take(), self.state.take(), ending) {
+        match (lock(&self.loss).take(), lock(&self.state).take(), ending) {
             _ if !had_state => Ok(None),
             (Some(loss), ..) => Err(loss),
             (None, Some(state), _) => Ok(Some(state)),
@@ -225,95 +228,101 @@ impl Activation {
     }
 
     /// Returns whether the actor may start handling a new request now.
-    pub(super) fn may_begin(&self) -> bool {
-        self.is_open.get() && self.stop_by.get().is_none() && self.permit.may_begin()
+    pub(super) fn may_begin(&self, now: Instant) -> bool {
+        self.is_open.load() && self.stop_by.load().is_none() && self.permit.may_begin_request(now)
     }
 
     /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor
     /// must not be polled any more, returns an error that describes how the actor ended.
     fn check(&self, now: Instant) -> Result<Instant, Ending> {
-        if !self.permit.may_run() {
+        if !self.permit.may_run(now) {
             self.stop(StopReason::Lost);
             return Err(Ending::Stopped);
         }
-        let has_work = || self.unanswered.get() > 0 || !self.queue.is_empty();
-        match self.stop_by.get() {
-            Some(_) if !self.is_started.get() || self.key.stop_reason() == Some(StopReason::Lost) => {
+        let has_work = || self.unanswered.load() > 0 || !self.queue.is_empty();
+        match self.stop_by.load() {
+            Some(_) if !self.is_started.load() || self.key.stop_reason() == Some(StopReason::Lost) => {
                 Err(Ending::Stopped)
             }
             Some(_)
-                if self.lease_end.get().is_some_and(|end| end <= now)
-                    || self.late_polls.get() == FINAL_POLLS =>
+                if self.lease_end.load().is_some_and(|end| end <= now)
+                    || self.late_polls.load() == FINAL_POLLS =>
             {
-                Err(self.panic.take().map_or(Ending::Late, Ending::Panicked))
+                Err(lock(&self.panic).take().map_or(Ending::Late, Ending::Panicked))
             }
             Some(by) => Ok(by),
-            None if !self.is_started.get() => Some(self.last_active.get() + START_TIMEOUT)
+            None if !self.is_started.load() => Some(self.last_active.load() + START_TIMEOUT)
                 .filter(|limit| now < *limit)
                 .ok_or_else(|| Ending::Failed(format!("the start timed out after {START_TIMEOUT:?}"))),
-            None if now < self.last_active.get() + self.limits.idle => {
-                Ok(self.last_active.get() + self.limits.idle)
+            None if now < self.last_active.load() + self.limits.idle => {
+                Ok(self.last_active.load() + self.limits.idle)
             }
             None if has_work() => Ok(now + self.limits.idle),
             None => {
                 self.stop(StopReason::Idle);
-                Ok(self.stop_by.get().unwrap_or(now))
+                Ok(self.stop_by.load().unwrap_or(now))
             }
         }
     }
 
     /// Runs the actor until it ends or is no longer allowed to run.
-    pub(super) async fn run(self: Rc<Self>, mut body: Body) -> Ending {
+    pub(super) async fn run(self: Arc<Self>, mut body: Body) -> Ending {
         let mut timer = pin!(sleep(START_TIMEOUT));
-        let mut armed = None;
+        let (mut armed, mut waker) = (None, Waker::noop().clone());
         let ending = poll_fn(|cx| {
-            self.waker.borrow_mut().clone_from(cx.waker());
-            let now = clock::now();
+            let is_new_waker = !waker.will_wake(cx.waker());
+            if is_new_waker {
+                waker = cx.waker().clone();
+                lock(&self.waker).clone_from(&waker);
+            }
+            let began = crate::state::now();
+            let now = clock::from_monotonic(began);
             let next = match self.check(now) {
                 Ok(next) => next,
                 Err(ending) => return Poll::Ready(ending),
             };
-            let began = crate::state::now();
             let pause = turns::pause(began);
             let next = pause.map_or(next, |pause| now + pause);
             // Most requests only postpone the next check, so the timer rarely needs a reset.
-            if timer.is_elapsed() || armed.is_none_or(|armed| next < armed) {
-                timer.as_mut().reset(tokio::time::Instant::now() + next.saturating_duration_since(now));
+            if is_new_waker || timer.is_elapsed() || armed.is_none_or(|armed| next < armed) {
+                timer.as_mut().reset((began + next.saturating_duration_since(now)).into());
                 armed = Some(next);
-            }
-            if timer.as_mut().poll(cx).is_ready() {
-                cx.waker().wake_by_ref();
+                // With an exhausted budget, tokio would not register the waker.
+                if pin!(unconstrained(timer.as_mut())).poll(cx).is_ready() {
+                    cx.waker().wake_by_ref();
+                }
             }
             if pause.is_some() {
                 return Poll::Pending;
             }
-            if self.stop_by.get().is_some_and(|by| by <= now) {
-                self.late_polls.update(|polls| polls + 1);
+            if self.stop_by.load().is_some_and(|by| by <= now) {
+                self.late_polls.fetch_add(1);
                 cx.waker().wake_by_ref();
             }
-            self.poll_began.set(began);
-            let was_started = self.is_started.get();
+            self.poll_began.store(began);
+            let was_started = self.is_started.load();
             let polled = catch(|| body.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)));
             turns::record_poll(began);
-            if was_started != self.is_started.get() {
+            if was_started != self.is_started.load() {
                 cx.waker().wake_by_ref();
             }
             polled.map(|result| self.ending(result))
         })
         .await;
         let _ = catch(|| drop(body));
-        if matches!(ending, Ending::Failed(_)) && self.stop_by.get().is_none() {
+        if matches!(ending, Ending::Failed(_)) && self.stop_by.load().is_none() {
             sleep(FAILED_START_BACKOFF).await;
         }
         ending
     }
 
     fn ending(&self, result: Result<(), String>) -> Ending {
-        let was_expected = self.key.stop_reason().is_some() || self.is_resumed.get() && self.is_started.get();
+        let was_expected =
+            self.key.stop_reason().is_some() || self.is_resumed.load() && self.is_started.load();
         match result {
-            Ok(()) if self.has_begun.get() || was_expected => Ending::Stopped,
+            Ok(()) if self.has_begun.load() || was_expected => Ending::Stopped,
             Ok(()) => Ending::Failed("the actor stopped before its first message".into()),
-            Err(panic) if self.has_begun.get() || was_expected => Ending::Panicked(panic),
+            Err(panic) if self.has_begun.load() || was_expected => Ending::Panicked(panic),
             Err(why) => Ending::Failed(why),
         }
     }

@@ -9,8 +9,9 @@ use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context as Task, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use actix::dev::{ContextFut, MessageResponse};
 use actix::prelude::*;
@@ -18,19 +19,20 @@ use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::LocalSet;
 use tokio::time::timeout_at;
 use tracing::Span;
 
 use super::activation::{Activation, catch};
-use super::clock;
 use super::envelope::Envelope;
 use super::key::{Key, StopReason, Term};
 use super::messages::{HandedState, Outcome, Refusal, encode};
+use super::runner::NewBody;
 use super::slot::Loss;
 use super::state_types::StateTypes;
 use super::turns::TIME_SLICE;
+use super::{clock, lock};
 use crate::state::now;
 
 /// The maximum number of requests that are passed to an actor before it yields to other tasks.
@@ -44,9 +46,14 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 pub(super) type Start<A> =
     Box<dyn Fn(Key, Option<Term>) -> LocalBoxFuture<'static, Result<A, Box<dyn Error>>>>;
 
-/// Passes a message of one type to an actor, and returns a future for the outcome.
-pub(super) type Begin<A> =
-    fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> LocalBoxFuture<'static, Outcome>;
+/// Passes a message of one type to an actor.
+pub(super) type Begin<A> = fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> Begun;
+
+/// A request whose handler has been called.
+pub(super) enum Begun {
+    Answered(Outcome),
+    Pending(LocalBoxFuture<'static, Outcome>),
+}
 
 /// A callback that extracts an actor's state, so that it can be handed to the key's next actor.
 type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
@@ -69,23 +76,22 @@ pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) state_types: Rc<StateTypes>,
 }
 
-/// Decodes a message of type `M`, passes it to the actor's handler, and returns a future for the outcome.
-/// This is the [`Begin`] function for `M`.
+/// Decodes a message of type `M`, and passes it to the actor's handler. This is the [`Begin`] function for `M`.
 pub(super) fn begin<A, M>(
     actor: &mut A,
     ctx: &mut Context<A>,
     tasks: &LocalSet,
     body: &[u8],
     span: Option<Box<Span>>,
-) -> LocalBoxFuture<'static, Outcome>
+) -> Begun
 where
     A: Actor<Context = Context<A>> + Handler<M>,
     M: PeerMessage,
 {
     let Ok(msg) = from_bytes::<M>(body) else {
-        return Box::pin(std::future::ready(Outcome::Refused(Refusal::Undecodable)));
+        return Begun::Answered(Outcome::Refused(Refusal::Undecodable));
     };
-    let (sender, result) = oneshot::channel();
+    let (sender, mut result) = oneshot::channel();
     let in_span = span.as_deref().map(Span::enter);
     let mut response = actor.handle(msg, ctx);
     if let Some(span) = &span {
@@ -96,15 +102,19 @@ where
     let entered = tasks.enter();
     response.handle(ctx, Some(sender));
     drop((entered, in_span));
-    Box::pin(result.map(|result| {
+    let outcome = |result: Option<M::Result>| {
         // The span stays open until the result exists, whatever type of response the handler has.
         drop(span);
         match result.map(encode) {
-            Ok(Ok(bytes)) => Outcome::Done(bytes),
-            Ok(Err(why)) => Outcome::Unsendable(why),
-            Err(_) => Outcome::Interrupted,
+            Some(Ok(bytes)) => Outcome::Done(bytes),
+            Some(Err(why)) => Outcome::Unsendable(why),
+            None => Outcome::Interrupted,
         }
-    }))
+    };
+    match result.try_recv() {
+        Err(TryRecvError::Empty) => Begun::Pending(Box::pin(result.map(|result| outcome(result.ok())))),
+        result => Begun::Answered(outcome(result.ok())),
+    }
 }
 
 /// The requests that an actor has started handling but has not answered yet.
@@ -131,30 +141,38 @@ impl Unanswered {
     }
 
     fn send_results(&self, activation: &Activation, cx: &mut Task<'_>) {
-        while let Poll::Ready(Some(bytes)) = self.outcomes.borrow_mut().poll_next_unpin(cx) {
-            activation.unanswered.update(|count| count - 1);
-            activation.unanswered_bytes.update(|all| all - bytes);
-            activation.last_active.set(clock::now());
+        if activation.unanswered.load() == 0 {
+            return;
         }
-        if activation.unanswered.get() == 0 {
-            activation.latest_deadline.set(None);
+        while let Poll::Ready(Some(bytes)) = self.outcomes.borrow_mut().poll_next_unpin(cx) {
+            activation.unanswered.fetch_sub(1);
+            activation.unanswered_bytes.fetch_sub(bytes);
+            activation.last_active.store(clock::now());
+        }
+        if activation.unanswered.load() == 0 {
+            activation.latest_deadline.store(None);
         }
     }
 }
 
 impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
+    pub(super) fn into_new_body(self) -> NewBody {
+        let hooks = Rc::new(self);
+        Box::new(move |activation| Box::pin(hooks.clone().body(activation)))
+    }
+
     /// Starts the actor, and runs it until it has stopped and all its requests have ended.
-    pub(super) async fn body(self: Rc<Self>, activation: Rc<Activation>) -> Result<(), String> {
+    async fn body(self: Rc<Self>, activation: Arc<Activation>) -> Result<(), String> {
         let started = (self.start)(activation.key.clone(), activation.term);
         let mut actor = started.await.map_err(|error| error.to_string())?;
         // The host checked the type when the state arrived.
-        let state = activation.state.take().and_then(|state| self.state_types.read(&state));
+        let state = lock(&activation.state).take().and_then(|state| self.state_types.read(&state));
         if let Some((hook, state)) = self.hand_over.as_ref().zip(state) {
             (hook.restore)(&mut actor, state);
         }
         activation.set_has_state(self.hand_over.is_some());
-        activation.is_started.set(true);
-        activation.last_active.set(clock::now());
+        activation.is_started.store(true);
+        activation.last_active.store(clock::now());
         let unanswered = Rc::<Unanswered>::default();
         let mut ctx = Context::new();
         ctx.spawn(Pump { hooks: self, activation: activation.clone(), unanswered: unanswered.clone() });
@@ -172,16 +190,16 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
                     // An actor that stops itself discards its state on purpose, so the state is not reported
                     // as lost.
                     if ended.is_ok() && !activation.has_lost_state() {
-                        activation.set_has_state(activation.state.borrow().is_some());
+                        activation.set_has_state(lock(&activation.state).is_some());
                     }
-                    activation.panic.replace(ended.err());
+                    *lock(&activation.panic) = ended.err();
                     activation.limit_end();
                 }
             }
-            if actor.0.is_some() || activation.unanswered.get() > 0 {
+            if actor.0.is_some() || activation.unanswered.load() > 0 {
                 return Poll::Pending;
             }
-            Poll::Ready(activation.panic.take().map_or(Ok(()), Err))
+            Poll::Ready(lock(&activation.panic).take().map_or(Ok(()), Err))
         })
         .await
     }
@@ -218,7 +236,7 @@ impl<A: Actor<Context = Context<A>>> Drop for Running<A> {
 /// The future that runs in an actor's context and feeds it requests from the key's queue.
 struct Pump<A: Actor<Context = Context<A>>> {
     hooks: Rc<ActorHooks<A>>,
-    activation: Rc<Activation>,
+    activation: Arc<Activation>,
     unanswered: Rc<Unanswered>,
 }
 
@@ -228,12 +246,12 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
     fn poll(self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> Poll<()> {
         let activation = &self.activation;
         if let Some(reason) = activation.key.stop_reason() {
-            if activation.unanswered.get() > 0 {
+            if activation.unanswered.load() > 0 {
                 return Poll::Pending;
             }
             if let Some(hook) = self.hooks.hand_over.as_ref().filter(|_| reason == StopReason::Moved) {
                 match (hook.save)(actor) {
-                    Ok(state) => drop(activation.state.replace(Some(state))),
+                    Ok(state) => *lock(&activation.state) = Some(state),
                     Err(why) => activation.invalidate_state(Loss::Unencodable, why),
                 }
             }
@@ -243,16 +261,20 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
         for _ in 0..MAX_REQUESTS_PER_POLL {
             // No waker is needed: the context polls this future when it stops waiting, and the host wakes the
             // task for other changes.
-            if ctx.waiting() || activation.queue.is_empty() || !activation.may_begin() {
+            if ctx.waiting() || activation.queue.is_empty() {
                 return Poll::Pending;
             }
             let now = now();
-            if now >= activation.poll_began.get() + TIME_SLICE {
+            let lease_time = clock::from_monotonic(now);
+            if !activation.may_begin(lease_time) {
+                return Poll::Pending;
+            }
+            if now >= activation.poll_began.load() + TIME_SLICE {
                 break;
             }
             match activation.queue.pop() {
                 Some(envelope) if envelope.expires <= now => envelope.caller.refuse(Refusal::Busy),
-                Some(envelope) => self.begin(envelope, actor, ctx, cx),
+                Some(envelope) => self.begin(envelope, lease_time, actor, ctx, cx),
                 None => {}
             }
         }
@@ -262,21 +284,27 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 }
 
 impl<A: Actor<Context = Context<A>>> Pump<A> {
-    fn begin(&self, envelope: Envelope, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
+    fn begin(
+        &self,
+        envelope: Envelope,
+        now: Instant,
+        actor: &mut A,
+        ctx: &mut Context<A>,
+        cx: &mut Task<'_>,
+    ) {
         let (Envelope { handler, body, deadline, mut caller, span, .. }, activation) =
             (envelope, &self.activation);
         caller.has_begun = true;
-        activation.has_begun.set(true);
-        activation.last_active.set(clock::now());
-        let mut outcome =
-            self.hooks.handlers[handler](actor, ctx, &self.unanswered.tasks.borrow(), &body, span);
-        match outcome.poll_unpin(cx) {
-            Poll::Ready(outcome) => caller.send(outcome),
-            Poll::Pending => {
-                activation.unanswered.update(|count| count + 1);
+        activation.has_begun.store(true);
+        activation.last_active.store(now);
+        let begun = self.hooks.handlers[handler](actor, ctx, &self.unanswered.tasks.borrow(), &body, span);
+        match begun {
+            Begun::Answered(outcome) => caller.send(outcome),
+            Begun::Pending(mut outcome) => {
+                activation.unanswered.fetch_add(1);
                 let (bytes, is_interrupted) = (body.len(), self.unanswered.is_interrupted.clone());
-                activation.unanswered_bytes.update(|all| all + bytes);
-                activation.latest_deadline.update(|latest| latest.max(Some(deadline)));
+                activation.unanswered_bytes.fetch_add(bytes);
+                activation.latest_deadline.store(activation.latest_deadline.load().max(Some(deadline)));
                 self.unanswered.outcomes.borrow_mut().push(Box::pin(async move {
                     match timeout_at((deadline + DEADLINE_MARGIN).into(), &mut outcome).await {
                         Ok(outcome) => {

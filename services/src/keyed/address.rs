@@ -283,7 +283,7 @@ impl Route {
                     without_handler.map_or(why, |host| self.no_handler(kind, &host)),
                 ));
             }
-            sleep(pause).await;
+            Box::pin(sleep(pause)).await;
         }
     }
 
@@ -318,13 +318,14 @@ impl Route {
             None => {
                 let answered = async {
                     loop {
-                        match timeout(HOST_CHECK_INTERVAL, &mut ticket.answer).await {
-                            Ok(answer) => return answer.map_err(|_| AskError::HandlerGone),
+                        match timeout(HOST_CHECK_INTERVAL, &mut ticket).await {
+                            Ok(outcome) => return Ok(outcome),
                             Err(_) => self.check_present(&peer)?,
                         }
                     }
                 };
-                timeout_at(deadline, answered).await.unwrap_or(Err(AskError::Timeout))?
+                // The box keeps the timers out of the future of every request.
+                Box::pin(timeout_at(deadline, answered)).await.unwrap_or(Err(AskError::Timeout))?
             }
         };
         match outcome {
@@ -348,7 +349,7 @@ impl Route {
         let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
         // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
         // wait for the next owner.
-        if node.view().is_unreachable(peer.id().name()) {
+        if node.with_view(|view| view.is_unreachable(peer.id().name())) {
             return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)).into());
         }
         Ok(peer)

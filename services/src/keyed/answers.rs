@@ -4,18 +4,26 @@
 //! other requests, a busy host responds immediately that an answer will follow. It later sends the answer as
 //! a separate message.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, Once};
+use std::task::{Context, Poll, Waker};
 
 use actix_memberlist::{Cluster, FromPeer};
-use tokio::sync::oneshot;
 
+use super::lock;
 use super::messages::{Answer, Outcome};
 
 #[derive(Default)]
 struct Tickets {
     next: u64,
-    by_ticket: HashMap<u64, oneshot::Sender<Outcome>>,
+    by_ticket: BTreeMap<u64, Waiting>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    outcome: Option<Box<Outcome>>,
+    waker: Option<Waker>,
 }
 
 /// The table of requests from this node that are waiting for an answer. All keyed-actor handles on a node
@@ -23,10 +31,6 @@ struct Tickets {
 pub(crate) struct Answers {
     waiting: Arc<Mutex<Tickets>>,
     served: Once,
-}
-
-fn lock(waiting: &Mutex<Tickets>) -> MutexGuard<'_, Tickets> {
-    waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Default for Answers {
@@ -41,9 +45,11 @@ impl Answers {
         self.served.call_once(|| {
             let waiting = self.waiting.clone();
             let deliver = move |FromPeer { msg: Answer { ticket, outcome }, .. }| {
-                if let Some(caller) = lock(&waiting).by_ticket.remove(&ticket) {
-                    let _ = caller.send(outcome);
-                }
+                let waker = lock(&waiting).by_ticket.get_mut(&ticket).and_then(|caller| {
+                    caller.outcome.get_or_insert_with(|| Box::new(outcome));
+                    caller.waker.take()
+                });
+                waker.into_iter().for_each(Waker::wake);
             };
             // The error can be ignored, because a stopped node sends no requests.
             if let Ok(serving) = node.serve_in_place(0, deliver) {
@@ -55,20 +61,30 @@ impl Answers {
     /// Reserves a table entry for the answer to one request. Call this before sending the request, because
     /// the answer can arrive before the host's initial response.
     pub(super) fn ticket(&self) -> Ticket<'_> {
-        let (sender, answer) = oneshot::channel();
         let mut waiting = lock(&self.waiting);
         let number = waiting.next;
         waiting.next += 1;
-        waiting.by_ticket.insert(number, sender);
-        Ticket { number, answer, of: self }
+        waiting.by_ticket.insert(number, Waiting::default());
+        Ticket { number, of: self }
     }
 }
 
-/// A request's entry in the table of pending answers. Dropping the ticket removes the entry.
+/// A request's entry in the table of pending answers, and a future for the answer. Dropping the ticket
+/// removes the entry.
 pub(super) struct Ticket<'a> {
     pub(super) number: u64,
-    pub(super) answer: oneshot::Receiver<Outcome>,
     of: &'a Answers,
+}
+
+impl Future for Ticket<'_> {
+    type Output = Outcome;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        let mut waiting = lock(&self.of.waiting);
+        let caller = waiting.by_ticket.entry(self.number).or_default();
+        caller.waker = Some(cx.waker().clone());
+        caller.outcome.take().map_or(Poll::Pending, |outcome| Poll::Ready(*outcome))
+    }
 }
 
 impl Drop for Ticket<'_> {

@@ -13,18 +13,23 @@ use bytes::Bytes;
 use super::activation::Limits;
 use super::actor::{ActorHooks, Begin, HandOver, Start, begin};
 use super::address::Keyed;
-use super::clock::MAX_DURATION;
+use super::clock::{self, MAX_DURATION};
 use super::host::{self, HostSettings, OnLeave, RequestType};
 use super::hosts::Hosting;
 use super::key::Key;
 use super::messages::HandedState;
 use super::row::Numbering;
+use super::runner::{NewBody, Runner};
 use super::state_types::{KeyOnly, StateTypes};
+use super::workers::Workers;
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::services::Services;
 
 const DEFAULT_LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
+
+/// The maximum number of threads for the keyed actors of one name.
+const MAX_THREADS: usize = 256;
 
 impl Services {
     /// Returns a builder for keyed actors (virtual actors) with best-effort placement.
@@ -77,6 +82,63 @@ impl Services {
             Box::pin(async move { start(key).await })
         });
         KeyedBuilder::new(&self.inner, name, None, start)
+    }
+
+    /// Starts hosting keyed actors on `threads` new threads, so that they can use several cores.
+    ///
+    /// `build` returns the builder from [`keyed`](Self::keyed) or [`Numbered::keyed`](crate::Numbered::keyed).
+    /// It is called once on the current thread and once on each new thread, like the factory of actix-web's
+    /// `HttpServer`, and must configure the same actors each time. The actors therefore need not be `Send`.
+    ///
+    /// New actors are assigned to the threads in turn, and each actor stays on its thread. Every request
+    /// still passes through the current thread, which must not block. This adds two thread switches, so use
+    /// [`KeyedBuilder::start`] unless the handlers compute for more than a few microseconds.
+    ///
+    /// `threads` is limited to the range from 1 to 256. If the clock is paused, as in a `TestCluster`, the
+    /// actors run on the current thread, because other threads would not share that clock.
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
+    /// # use serde::{Deserialize, Serialize};
+    /// # #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    /// # #[rtype(result = "()")]
+    /// # struct Render;
+    /// # struct Document;
+    /// # impl Actor for Document { type Context = Context<Self>; }
+    /// # impl Handler<Render> for Document {
+    /// #     type Result = ();
+    /// #     fn handle(&mut self, _: Render, _: &mut Context<Self>) {}
+    /// # }
+    /// # fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
+    /// let documents = services.keyed_on_threads(4, |services| {
+    ///     services.keyed("document", async |_| Ok(Document)).handles::<Render>()
+    /// })?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the same errors as [`KeyedBuilder::start`].
+    ///
+    /// # Panics
+    /// Panics if called outside an actix system, or if a thread cannot be started.
+    #[doc(alias = "workers", alias = "multi-threaded")]
+    pub fn keyed_on_threads<A: Actor<Context = Context<A>>>(
+        &self,
+        threads: usize,
+        build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
+    ) -> Result<Keyed, RegisterError> {
+        let builder = build(self);
+        if clock::is_paused() {
+            return builder.start();
+        }
+        // Requests refer to these handlers by index, so all threads must use the same list.
+        let (services, handlers) = (self.clone(), builder.handlers.clone());
+        let setup = move || {
+            ActorHooks { handlers: handlers.clone(), ..build(&services).into_hooks() }.into_new_body()
+        };
+        let threads = threads.clamp(1, MAX_THREADS);
+        builder.start_with(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
     }
 }
 
@@ -216,7 +278,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Starts hosting this node's share of the keys. The actors run on the current arbiter.
+    /// Starts hosting this node's share of the keys. The actors run on the current arbiter; see
+    /// [`Services::keyed_on_threads`] for an alternative.
     ///
     /// Hosting continues until the node leaves or you call [`Keyed::stop_hosting`]. Dropping the returned
     /// handle does not stop it.
@@ -229,37 +292,37 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// # Panics
     /// Panics if called outside an actix system, as [`Actor::start`] does.
-    pub fn start(mut self) -> Result<Keyed, RegisterError> {
+    pub fn start(self) -> Result<Keyed, RegisterError> {
+        self.start_with(|_, new_body| Runner::Local(new_body))
+    }
+
+    /// Starts the host. `runner` receives the name and the function that runs an actor on this thread.
+    fn start_with(self, runner: impl FnOnce(&Arc<str>, NewBody) -> Runner) -> Result<Keyed, RegisterError> {
         self.state_types.validate()?;
-        if self.resumes_after_move && self.hand_over.is_none() {
-            self = self.hand_over(|_| KeyOnly, |_, KeyOnly| {});
-        }
-        let Self {
-            inner,
-            name,
-            numbering,
-            limits,
-            served,
-            start,
-            handlers,
-            hand_over,
-            state_types,
-            resumes_after_move,
-        } = self;
-        let state_types = Rc::new(state_types);
-        let hooks = Rc::new(ActorHooks { start, handlers, hand_over, state_types: state_types.clone() });
+        let (inner, name, numbering) = (self.inner.clone(), self.name.clone(), self.numbering.clone());
+        let (limits, served, resumes_after_move) =
+            (self.limits, self.served.clone(), self.resumes_after_move);
+        let hooks = self.into_hooks();
         let settings = HostSettings {
             name: name.clone(),
             hosting: if numbering.is_some() { Hosting::Numbered } else { Hosting::ByView },
             numbering,
             limits,
             served,
-            state_types,
+            state_types: hooks.state_types.clone(),
             resumes_after_move,
             on_leave: OnLeave::HandOver,
-            body: Box::new(move |activation| Box::pin(hooks.clone().body(activation))),
+            runner: runner(&name, hooks.into_new_body()),
         };
         let host = host::start(&inner, settings)?;
         Ok(Keyed::new(&inner, name, Some(host)))
+    }
+
+    fn into_hooks(mut self) -> ActorHooks<A> {
+        if self.resumes_after_move && self.hand_over.is_none() {
+            self = self.hand_over(|_| KeyOnly, |_, KeyOnly| {});
+        }
+        let Self { start, handlers, hand_over, state_types, .. } = self;
+        ActorHooks { start, handlers, hand_over, state_types: Rc::new(state_types) }
     }
 }

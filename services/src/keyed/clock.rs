@@ -8,12 +8,25 @@ pub(super) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400)
 /// Returns the current time, including time spent suspended. Compare the result only with other values from
 /// this clock.
 pub(super) fn now() -> Instant {
-    crate::state::now() + suspended()
+    from_monotonic(crate::state::now())
+}
+
+/// Converts the current time of the monotonic clock to this clock, for callers that need both.
+pub(super) fn from_monotonic(now: Instant) -> Instant {
+    now + suspended()
+}
+
+/// Returns whether a test has paused the clock of the current runtime, which tokio does not report.
+pub(super) fn is_paused() -> bool {
+    let before = crate::state::now();
+    std::thread::sleep(Duration::from_micros(10));
+    crate::state::now() == before
 }
 
 /// Returns how long the machine has been suspended since boot, which `Instant` excludes on Linux.
 #[cfg(target_os = "linux")]
 fn suspended() -> Duration {
+    use std::cell::Cell;
     use std::sync::atomic::AtomicU64;
     use std::sync::atomic::Ordering::Relaxed;
 
@@ -21,9 +34,18 @@ fn suspended() -> Duration {
 
     // The two clocks are not read atomically, so a sample can be too low. Keep the highest sample.
     static MILLISECONDS: AtomicU64 = AtomicU64::new(0);
+    thread_local! {
+        /// The boot time of this thread's last sample.
+        static SAMPLED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    }
     let read = |clock: ClockId| clock.now().map_or(Duration::ZERO, Duration::from);
-    let now = read(ClockId::CLOCK_BOOTTIME).saturating_sub(read(ClockId::CLOCK_MONOTONIC)).as_millis() as u64;
-    let known = MILLISECONDS.load(Relaxed);
+    let (boot, known) = (read(ClockId::CLOCK_BOOTTIME), MILLISECONDS.load(Relaxed));
+    // A suspension advances the boot time, so none has happened since a sample that is this recent.
+    if boot < SAMPLED.get() + Duration::from_millis(1) {
+        return Duration::from_millis(known);
+    }
+    SAMPLED.set(boot);
+    let now = boot.saturating_sub(read(ClockId::CLOCK_MONOTONIC)).as_millis() as u64;
     // A difference of 1 ms is a rounding error, and would make runs in virtual time nondeterministic.
     if now <= known + 1 {
         return Duration::from_millis(known);

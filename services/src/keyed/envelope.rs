@@ -1,16 +1,16 @@
 //! Queues and tracks the requests on a host. Each request has exactly one outcome, and uses part of the
 //! host's capacity until that outcome is sent.
 
-use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::Semaphore;
 use tracing::Span;
 
+use super::lock;
 use super::messages::{Outcome, Refusal};
 
 /// Returns the safety margin for a queued request. `left` is the time until the request's deadline.
@@ -28,13 +28,13 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// The number and total size of the requests on a host.
 pub(super) struct Load {
-    pub(super) requests: Cell<usize>,
-    bytes: Cell<usize>,
+    pub(super) requests: AtomicCell<usize>,
+    bytes: AtomicCell<usize>,
     /// The number of requests for which the host is delaying its response until the outcome is known. For all
     /// other requests, the host responds immediately and sends the outcome later in a separate message.
-    pub(super) held: Cell<usize>,
+    pub(super) held: AtomicCell<usize>,
     /// The number of requests that have exceeded their deadline since the host last published its statistics.
-    pub(super) overdue: Cell<u64>,
+    pub(super) overdue: AtomicCell<u64>,
     /// The remaining buffer space, in bytes, for request outcomes that cannot be sent yet because the link to
     /// the caller is full.
     pub(super) answer_budget: Arc<Semaphore>,
@@ -44,10 +44,10 @@ impl Load {
     pub(super) fn new() -> Self {
         let answer_budget = Arc::new(Semaphore::new(MAX_BYTES));
         Self {
-            requests: Cell::new(0),
-            bytes: Cell::new(0),
-            held: Cell::new(0),
-            overdue: Cell::new(0),
+            requests: AtomicCell::new(0),
+            bytes: AtomicCell::new(0),
+            held: AtomicCell::new(0),
+            overdue: AtomicCell::new(0),
             answer_budget,
         }
     }
@@ -58,7 +58,7 @@ impl Load {
     /// accepted requests. This method then returns `false`.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
-        self.requests.get() < MAX_REQUESTS && self.bytes.get() + bytes <= MAX_BYTES && answers_leave
+        self.requests.load() < MAX_REQUESTS && self.bytes.load() + bytes <= MAX_BYTES && answers_leave
     }
 }
 
@@ -78,13 +78,15 @@ pub(super) struct Envelope {
 /// The requests queued for a key's actor. The queue outlives the actor.
 #[derive(Default)]
 pub(super) struct Queue {
-    envelopes: RefCell<VecDeque<Envelope>>,
-    bytes: Cell<usize>,
+    envelopes: Mutex<VecDeque<Envelope>>,
+    /// The number and total size of the envelopes, which can be read without the lock.
+    len: AtomicCell<usize>,
+    bytes: AtomicCell<usize>,
 }
 
 impl Queue {
     pub(super) fn len(&self) -> usize {
-        self.envelopes.borrow().len()
+        self.len.load()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -92,17 +94,21 @@ impl Queue {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes.get()
+        self.bytes.load()
     }
 
     pub(super) fn push(&self, envelope: Envelope) {
-        self.bytes.update(|bytes| bytes + envelope.body.len());
-        self.envelopes.borrow_mut().push_back(envelope);
+        let mut envelopes = lock(&self.envelopes);
+        self.bytes.store(self.bytes() + envelope.body.len());
+        envelopes.push_back(envelope);
+        self.len.store(envelopes.len());
     }
 
     pub(super) fn pop(&self) -> Option<Envelope> {
-        let envelope = self.envelopes.borrow_mut().pop_front()?;
-        self.bytes.update(|bytes| bytes - envelope.body.len());
+        let mut envelopes = lock(&self.envelopes);
+        let envelope = envelopes.pop_front()?;
+        self.bytes.store(self.bytes() - envelope.body.len());
+        self.len.store(envelopes.len());
         Some(envelope)
     }
 
@@ -113,47 +119,93 @@ impl Queue {
     /// Rejects the queued requests that have expired. Returns the time at which the next remaining request
     /// expires.
     pub(super) fn refuse_expired(&self, now: Instant, why: &Refusal) -> Option<Instant> {
-        let next_expiry = || self.envelopes.borrow().iter().map(|envelope| envelope.expires).min();
-        if next_expiry()? <= now {
-            self.bytes.set(0);
-            for envelope in self.envelopes.take() {
-                if envelope.expires <= now {
-                    envelope.caller.refuse(why.clone())
-                } else {
-                    self.push(envelope)
-                }
-            }
+        let next_expiry = |all: &VecDeque<Envelope>| all.iter().map(|envelope| envelope.expires).min();
+        let (mut envelopes, mut expired) = (lock(&self.envelopes), VecDeque::new());
+        if next_expiry(&envelopes)? <= now {
+            (expired, *envelopes) = envelopes.drain(..).partition(|envelope| envelope.expires <= now);
+            self.bytes.store(envelopes.iter().map(|envelope| envelope.body.len()).sum());
+            self.len.store(envelopes.len());
         }
-        next_expiry()
+        let next = next_expiry(&envelopes);
+        drop(envelopes);
+        expired.into_iter().for_each(|envelope| envelope.caller.refuse(why.clone()));
+        next
+    }
+}
+
+/// Passes the outcome of a request to the requesting node. The host chooses how to send the outcome only
+/// after the actor has had a chance to answer immediately.
+#[derive(Default)]
+pub(super) struct Outlet(Mutex<Delivery>);
+
+#[derive(Default)]
+enum Delivery {
+    #[default]
+    Pending,
+    /// The outcome is known, but not yet how to send it.
+    Ready(Outcome),
+    Connected(Box<dyn FnOnce(Outcome) + Send>),
+}
+
+impl Outlet {
+    /// Takes the outcome if it is already known.
+    pub(super) fn take(&self) -> Option<Outcome> {
+        match std::mem::take(&mut *lock(&self.0)) {
+            Delivery::Ready(outcome) => Some(outcome),
+            Delivery::Pending | Delivery::Connected(_) => None,
+        }
+    }
+
+    /// Calls `send` with the outcome as soon as it is known.
+    pub(super) fn connect(&self, send: impl FnOnce(Outcome) + Send + 'static) {
+        let mut delivery = lock(&self.0);
+        match std::mem::take(&mut *delivery) {
+            Delivery::Ready(outcome) => {
+                drop(delivery);
+                send(outcome);
+            }
+            Delivery::Pending | Delivery::Connected(_) => *delivery = Delivery::Connected(Box::new(send)),
+        }
+    }
+
+    fn send(&self, outcome: Outcome) {
+        let mut delivery = lock(&self.0);
+        match std::mem::take(&mut *delivery) {
+            Delivery::Connected(send) => {
+                drop(delivery);
+                send(outcome);
+            }
+            Delivery::Pending | Delivery::Ready(_) => *delivery = Delivery::Ready(outcome),
+        }
     }
 }
 
 /// The reply channel of a request. If the channel is dropped unused, the requesting node is told whether the
 /// actor had started handling the request.
 pub(super) struct Caller {
-    send: Option<Box<dyn FnOnce(Outcome)>>,
+    outlet: Option<Arc<Outlet>>,
     pub(super) has_begun: bool,
-    load: Rc<Load>,
+    load: Arc<Load>,
     bytes: usize,
 }
 
 impl Caller {
-    pub(super) fn new(load: &Rc<Load>, bytes: usize, send: Box<dyn FnOnce(Outcome)>) -> Self {
-        load.requests.update(|requests| requests + 1);
-        load.bytes.update(|all| all + bytes);
-        Self { send: Some(send), has_begun: false, load: load.clone(), bytes }
+    pub(super) fn new(load: &Arc<Load>, bytes: usize, outlet: Arc<Outlet>) -> Self {
+        load.requests.fetch_add(1);
+        load.bytes.fetch_add(bytes);
+        Self { outlet: Some(outlet), has_begun: false, load: load.clone(), bytes }
     }
 
     pub(super) fn send(mut self, outcome: Outcome) {
-        if let Some(send) = self.send.take() {
-            send(outcome);
+        if let Some(outlet) = self.outlet.take() {
+            outlet.send(outcome);
         }
     }
 
     /// Gives up on a request whose caller has timed out. This frees the host capacity that the request was
     /// using, and counts the request as overdue.
     pub(super) fn abandon(self) {
-        self.load.overdue.update(|count| count + 1);
+        self.load.overdue.fetch_add(1);
     }
 
     pub(super) fn refuse(self, why: Refusal) {
@@ -163,10 +215,10 @@ impl Caller {
 
 impl Drop for Caller {
     fn drop(&mut self) {
-        self.load.requests.update(|requests| requests - 1);
-        self.load.bytes.update(|all| all - self.bytes);
-        if let Some(send) = self.send.take() {
-            send(if self.has_begun {
+        self.load.requests.fetch_sub(1);
+        self.load.bytes.fetch_sub(self.bytes);
+        if let Some(outlet) = self.outlet.take() {
+            outlet.send(if self.has_begun {
                 Outcome::Interrupted
             } else {
                 Outcome::Refused(Refusal::Elsewhere(None))

@@ -2,9 +2,9 @@
 //!
 //! After each event the host [advances](Host::advance): it updates the placement from the view or the
 //! register, requests and releases slots, and starts and stops actors. The host runs on the same thread as
-//! the application's actors.
+//! the application's actors, unless those have [threads of their own](super::workers).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, MemberState, Stopped, Subscription};
+use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
 
 use self::by_register::ByRegister;
@@ -25,7 +26,7 @@ pub(super) use self::requests::RequestType;
 use self::resume::Resuming;
 use self::supervisor::HostSetup;
 pub(super) use self::supervisor::{HostHandle, start};
-use super::activation::{Activation, Body, Limits};
+use super::activation::Limits;
 use super::clock;
 use super::hosts::{Hosting, Hosts, offer_record};
 use super::key::StopReason;
@@ -33,6 +34,7 @@ use super::permit::{Basis, Permit};
 use super::placement::HostId;
 use super::reporter::Reporter;
 use super::row::Numbering;
+use super::runner::Runner;
 use super::slot::{Loss, Phase, PlacementMode};
 use super::slots::Slots;
 use super::state_types::StateTypes;
@@ -73,8 +75,7 @@ pub(super) struct HostSettings {
     pub(super) state_types: Rc<StateTypes>,
     pub(super) resumes_after_move: bool,
     pub(super) on_leave: OnLeave,
-    /// Creates the future that runs one instance (activation) of a keyed actor or job.
-    pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
+    pub(super) runner: Runner,
 }
 
 impl HostSettings {
@@ -113,7 +114,7 @@ pub(super) struct Host {
     /// Signals that the registry has changed, so the cached list in `hosts` must be reloaded.
     hosts_changed: watch::Receiver<()>,
     source: Source,
-    permit: Rc<Permit>,
+    permit: Arc<Permit>,
     slots: Slots,
     keys: Keys,
     handoffs: Handoffs,
@@ -162,12 +163,13 @@ impl Host {
 
         let (source, mode, basis) = match numbering.clone() {
             Some(numbering) => {
-                let basis = Basis::Lease { end: Cell::new(None), length: numbering.lease };
+                let basis = Basis::Lease { end: AtomicCell::new(None), length: numbering.lease };
                 let source = Box::new(ByRegister::new(numbering, *hosting, name, now));
                 (Source::Register(source), PlacementMode::Numbered, basis)
             }
             None => {
-                let basis = Basis::View { services: inner.clone(), was_out_of_touch: Cell::new(false) };
+                let (was_out_of_touch, checked) = Default::default();
+                let basis = Basis::View { services: inner.clone(), was_out_of_touch, checked };
                 (Source::View(ByView::new(now)), PlacementMode::ByView, basis)
             }
         };
@@ -180,7 +182,7 @@ impl Host {
             hosts: Hosts::default(),
             hosts_changed,
             source,
-            permit: Rc::new(Permit { basis, presence, leave_deadline: Cell::new(None) }),
+            permit: Arc::new(Permit { basis, presence, leave_deadline: AtomicCell::new(None) }),
             slots: Slots::new(me, mode, rule),
             keys: Keys::new(rule),
             handoffs: Handoffs::default(),
@@ -207,7 +209,9 @@ impl Host {
         let node =
             self.inner.node.upgrade().filter(|node| node.is_running() && !self.permit.presence.is_revoked());
         let Some(node) = node else { return ctx.stop() };
-        self.permit.presence.heartbeat();
+        if self.settings.runner.check_threads() {
+            self.permit.presence.heartbeat();
+        }
         let now = clock::now();
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
@@ -283,7 +287,7 @@ impl Host {
             open_slots: self.slots.count(Phase::Open),
             waiting_slots: self.slots.count(Phase::Waiting),
             keys: self.keys.len(),
-            requests: self.keys.load.requests.get(),
+            requests: self.keys.load.requests.load(),
             states,
             is_ready,
             overdue_requests: reporter.stats.overdue_requests + overdue,

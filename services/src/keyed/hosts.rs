@@ -75,7 +75,7 @@ pub(super) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> R
 /// Returns a peer handle that addresses a host, which may be on this node.
 pub(super) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     let id = host.node();
-    let peer = if id == node.view().local().id { Some(node.loopback()) } else { node.peer(&id) };
+    let peer = node.peer(&id).or_else(|| Some(node.loopback()).filter(|own| *own.id() == id));
     peer.map(|peer| peer.at(host.number))
 }
 

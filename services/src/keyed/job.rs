@@ -4,6 +4,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -11,17 +12,18 @@ use actix_memberlist::Stopped;
 use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, Limits};
-use super::clock::MAX_DURATION;
+use super::clock::{self, MAX_DURATION};
 use super::host::{self, HostHandle, HostSettings, OnLeave};
 use super::hosts::Hosting;
 use super::key::Term;
 use super::numbered::Numbered;
+use super::runner::Runner;
 use crate::error::RegisterError;
 use crate::job::JobRuns;
 
 /// A period during which this node owns the job.
 struct JobTurn {
-    activation: Rc<Activation>,
+    activation: Arc<Activation>,
     /// A channel that closes when this node must stop running the job.
     is_over: oneshot::Receiver<()>,
     /// Dropping this sender tells the host that the job's future has been dropped.
@@ -50,7 +52,9 @@ impl FencedCandidate {
             state_types: Rc::default(),
             resumes_after_move: false,
             on_leave,
-            body: Box::new(move |activation| Box::pin(offer_turn(activation, sender.clone()))),
+            runner: Runner::Local(Box::new(move |activation| {
+                Box::pin(offer_turn(activation, sender.clone()))
+            })),
         };
         Ok(Self { host: host::start(&numbered.inner, settings)?, turns })
     }
@@ -66,7 +70,7 @@ impl FencedCandidate {
         let Some(term) = activation.term else { return Ok(None) };
         let mut run = pin!(async { job(term).await });
         let outcome = poll_fn(|cx| {
-            if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin() {
+            if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin(clock::now()) {
                 return Poll::Ready(None);
             }
             run.as_mut().poll(cx).map(Some)
@@ -145,10 +149,13 @@ impl Numbered {
 
 /// Notifies the caller of `take_turn` that this node now owns the job. Completes after ownership has ended
 /// and the caller has dropped the job's future.
-async fn offer_turn(activation: Rc<Activation>, turns: mpsc::UnboundedSender<JobTurn>) -> Result<(), String> {
+async fn offer_turn(
+    activation: Arc<Activation>,
+    turns: mpsc::UnboundedSender<JobTurn>,
+) -> Result<(), String> {
     let (end, is_over) = oneshot::channel();
     let (_has_ended, has_ended) = oneshot::channel();
-    activation.is_started.set(true);
+    activation.is_started.store(true);
     // If the `FencedCandidate` has been dropped, it has already asked the host to stop.
     let _ = turns.send(JobTurn { activation: activation.clone(), is_over, _has_ended });
     drop(turns);

@@ -344,9 +344,8 @@ impl Publisher {
         state.warn(now);
         let first = state.recent.first().unwrap_or(at.number + 1);
         state.to.iter_mut().filter_map(|to| to.behind.as_mut()).for_each(|behind| behind.give_up(first));
-        let view = node.view();
         deliveries.retain(|(to, _)| {
-            let is_unreachable = view.is_unreachable(to.name());
+            let is_unreachable = node.with_view(|view| view.is_unreachable(to.name()));
             if is_unreachable && !missed.iter().any(|(known, _)| known == to) {
                 // The message stays queued, because the node may become reachable in time.
                 missed.push((to.clone(), Missed::NotSent(NotSent::Unknown(Cause::Unreachable))));

@@ -180,7 +180,7 @@ impl Host {
 
     fn set_lease_end(&self, end: Option<Instant>) {
         if let Basis::Lease { end: permit, .. } = &self.permit.basis {
-            permit.set(end);
+            permit.store(end);
         }
     }
 

@@ -86,7 +86,7 @@ impl Host {
         }
         let settles = by_view.settles;
         if !self.inner.is_up_to_date() {
-            return was_out_of_touch.set(true);
+            return was_out_of_touch.store(true);
         }
         if was_out_of_touch.take() {
             self.slots.pause_all();

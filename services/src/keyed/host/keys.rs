@@ -1,23 +1,23 @@
 //! The keys on a host: their request queues and the lifecycle of their actors.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use crossbeam_utils::atomic::AtomicCell;
 
 use super::{Host, Source};
 use crate::keyed::activation::{Activation, Ending};
-use crate::keyed::clock;
 use crate::keyed::envelope::{Envelope, Load, Queue};
 use crate::keyed::hosts::Hosting;
 use crate::keyed::key::{Key, StopReason};
 use crate::keyed::messages::Refusal;
 use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
+use crate::keyed::runner::{EndReport, LocalTask};
 use crate::keyed::slot::{Loss, Phase, SlotAction};
+use crate::keyed::{clock, lock};
 
 /// The maximum number of keys with an actor or queued requests on one host.
 const MAX_KEYS: usize = 1_000_000;
@@ -39,8 +39,10 @@ const MAX_REASON: usize = 1000;
 
 #[derive(Default)]
 struct KeyState {
-    queue: Rc<Queue>,
-    activation: Option<Rc<Activation>>,
+    queue: Arc<Queue>,
+    activation: Option<Arc<Activation>>,
+    /// The task of the activation, if it runs on the host's thread.
+    task: Option<LocalTask>,
     is_in_backlog: bool,
 }
 
@@ -49,12 +51,12 @@ pub(super) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
     /// The number of running actors whose state would be lost if they were dropped.
-    with_state: Rc<Cell<usize>>,
+    with_state: Arc<AtomicCell<usize>>,
     /// The keys that may have queued requests. The scan for expired requests visits only these keys.
     backlog: Vec<(Slot, Arc<str>)>,
     /// The time of the next scan for expired requests.
     sweep_at: Option<Instant>,
-    pub(super) load: Rc<Load>,
+    pub(super) load: Arc<Load>,
 }
 
 impl Keys {
@@ -63,10 +65,10 @@ impl Keys {
         Self {
             by_slot,
             len: 0,
-            with_state: Rc::default(),
+            with_state: Arc::default(),
             backlog: Vec::new(),
             sweep_at: None,
-            load: Rc::new(Load::new()),
+            load: Arc::new(Load::new()),
         }
     }
 
@@ -77,8 +79,10 @@ impl Keys {
     /// Returns whether the actor for `key` has capacity for another request.
     pub(super) fn has_capacity(&self, slot: Slot, key: &str) -> bool {
         self.by_slot[usize::from(slot)].get(key).map_or(self.len < MAX_KEYS, |entry| {
-            let begun =
-                entry.activation.as_ref().map(|actor| (actor.unanswered.get(), actor.unanswered_bytes.get()));
+            let begun = entry
+                .activation
+                .as_ref()
+                .map(|actor| (actor.unanswered.load(), actor.unanswered_bytes.load()));
             let (requests, bytes) = begun.unwrap_or_default();
             entry.queue.len() + requests < MAX_REQUESTS_PER_KEY
                 && entry.queue.bytes() + bytes < MAX_BYTES_PER_KEY
@@ -105,10 +109,10 @@ impl Keys {
     }
 
     pub(super) fn with_state(&self) -> usize {
-        self.with_state.get()
+        self.with_state.load()
     }
 
-    pub(super) fn activations(&self) -> impl Iterator<Item = &Rc<Activation>> {
+    pub(super) fn activations(&self) -> impl Iterator<Item = &Arc<Activation>> {
         self.by_slot.iter().flat_map(BTreeMap::values).flat_map(|entry| &entry.activation)
     }
 
@@ -141,16 +145,24 @@ struct ActivationEnded {
 }
 
 impl Host {
-    /// Adds a request to the queue of its key.
+    /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it
+    /// can.
     pub(super) fn queue(&mut self, slot: Slot, key: Arc<str>, envelope: Envelope, ctx: &mut Context<Self>) {
-        let left = envelope.expires.saturating_duration_since(crate::state::now());
-        let entry = self.keys.get_or_add(slot, &key);
+        let (expires, entry) = (envelope.expires, self.keys.get_or_add(slot, &key));
         entry.queue.push(envelope);
-        let is_new = !std::mem::replace(&mut entry.is_in_backlog, true);
-        match &entry.activation {
-            Some(activation) => activation.wake(),
-            None => self.start_if_wanted(slot, &key, ctx),
+        match (&entry.task, &entry.activation) {
+            (Some(task), _) => task.poll_now(),
+            (None, Some(activation)) => activation.wake(),
+            (None, None) => {}
         }
+        if entry.queue.is_empty() {
+            return;
+        }
+        let is_new = !std::mem::replace(&mut entry.is_in_backlog, true);
+        if entry.activation.is_none() {
+            self.start_if_wanted(slot, &key, ctx);
+        }
+        let left = expires.saturating_duration_since(crate::state::now());
         if is_new {
             self.keys.backlog.push((slot, key));
         }
@@ -180,17 +192,22 @@ impl Host {
         slot: Slot,
         key: &Arc<str>,
         ctx: &mut Context<Self>,
-    ) -> Option<Rc<Activation>> {
+    ) -> Option<Arc<Activation>> {
         if !self.keys.has_capacity(slot, key) {
             return None;
         }
         self.keys.get_or_add(slot, key);
         let activation = self.start_actor(slot, key, ctx);
         self.keys.remove_if_unused(slot, key);
-        activation.inspect(|activation| activation.is_resumed.set(true))
+        activation.inspect(|activation| activation.is_resumed.store(true))
     }
 
-    fn start_actor(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) -> Option<Rc<Activation>> {
+    fn start_actor(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+        ctx: &mut Context<Self>,
+    ) -> Option<Arc<Activation>> {
         let may_start =
             self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
         let (permit, with_state) = (self.permit.clone(), self.keys.with_state.clone());
@@ -209,16 +226,15 @@ impl Host {
         };
         let (queue, limits) = (entry.queue.clone(), self.settings.limits);
         let activation =
-            Rc::new(Activation::new(Key::new(key.clone()), term, queue, permit, limits, with_state));
+            Arc::new(Activation::new(Key::new(key.clone()), term, queue, permit, limits, with_state));
         let state = self.slots.at(slot).started(key);
         activation.set_has_state(state.is_some());
-        activation.state.replace(state);
+        *lock(&activation.state) = state;
         entry.activation = Some(activation.clone());
         self.reporter.borrow_mut().stats.started += 1;
-        let (run, host, key) =
-            (activation.clone().run((self.settings.body)(activation.clone())), ctx.address(), key.clone());
-        #[expect(clippy::disallowed_methods, reason = "an activation catches the panics of its actor")]
-        actix::spawn(async move { host.do_send(ActivationEnded { slot, key, ending: run.await }) });
+        let (host, key) = (ctx.address(), key.clone());
+        let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key, ending }));
+        entry.task = self.settings.runner.start(activation.clone(), report);
         Some(activation)
     }
 
@@ -244,7 +260,7 @@ impl Host {
                     without_actor.push(key.clone());
                     continue;
                 };
-                activation.is_open.set(step == SlotAction::Open);
+                activation.is_open.store(step == SlotAction::Open);
                 match step {
                     SlotAction::Stop(reason) => activation.stop(reason),
                     SlotAction::Open | SlotAction::Pause => activation.wake(),
@@ -272,7 +288,7 @@ impl Host {
             let why = match &entry.activation {
                 _ if !may_begin && matches!(self.source, Source::View(_)) => Refusal::OutOfTouch,
                 _ if self.slots.phase(slot) != Phase::Open => Refusal::Moving,
-                Some(activation) if activation.is_started.get() => Refusal::Busy,
+                Some(activation) if activation.is_started.load() => Refusal::Busy,
                 _ => Refusal::Starting,
             };
             let first = entry.queue.refuse_expired(time, &why);
@@ -297,6 +313,7 @@ impl Handler<ActivationEnded> for Host {
     fn handle(&mut self, ActivationEnded { slot, key, ending }: ActivationEnded, ctx: &mut Context<Self>) {
         let Some(entry) = self.keys.get(slot, &key) else { return };
         let Some(activation) = entry.activation.take() else { return };
+        entry.task = None;
         match activation.take_state(&ending) {
             Ok(None) => {}
             Ok(Some(state)) => {

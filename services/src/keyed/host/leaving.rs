@@ -200,7 +200,7 @@ impl Host {
 
     pub(super) fn cancel_leave(&mut self, ctx: &mut Context<Self>) {
         self.leaving = None;
-        self.permit.leave_deadline.set(None);
+        self.permit.leave_deadline.store(None);
         self.resume_all(ctx);
     }
 
@@ -226,7 +226,7 @@ impl Host {
         leaving.waiting.extend(done);
         if let Some(within) = within {
             let schedule = leaving.schedule.insert(LeaveDeadlines::new(now, within.min(MAX_DURATION)));
-            self.permit.leave_deadline.set(Some(schedule.stop_actors));
+            self.permit.leave_deadline.store(Some(schedule.stop_actors));
             self.keys.activations().filter(|actor| actor.is_stopping()).for_each(|actor| actor.limit_end());
         }
         self.advance(ctx);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use actix::dev::MessageResponse;
 use actix::prelude::*;
 use actix_memberlist::{
     Cluster, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
@@ -16,7 +17,7 @@ use super::{Host, Source};
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::keyed::clock;
-use crate::keyed::envelope::{Caller, Envelope, margin};
+use crate::keyed::envelope::{Caller, Envelope, Load, Outlet, margin};
 use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::slot::Phase;
@@ -31,6 +32,7 @@ const MAX_HELD: usize = 32;
 const NO_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A message type that the actors of a host handle.
+#[derive(Clone)]
 pub(in crate::keyed) struct RequestType {
     kind: &'static str,
     pub(super) check: fn(&Inner) -> Result<(), RegisterError>,
@@ -61,44 +63,71 @@ struct Incoming {
 }
 
 impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
-    type Result = ResponseFuture<Reply<M::Result>>;
+    type Result = Admission;
 
     fn handle(&mut self, request: Request<Deliver<M>>, ctx: &mut Context<Self>) -> Self::Result {
         // Only the handler enters the span. The start of the actor and the host's own work are not part of the trace.
         let span = Some(request.span()).filter(|span| !span.is_disabled()).map(Box::new);
         let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
         let deadline = deadline.unwrap_or_else(|| now() + NO_DEADLINE);
-        let (respond, response) = oneshot::channel();
-        self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body, span }, respond, ctx);
-        Box::pin(async { Reply { outcome: response.await.ok(), of: None } })
+        self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body, span }, ctx)
+    }
+}
+
+/// The way in which a host responds to a request.
+pub(in crate::keyed) enum Admission {
+    /// The request was rejected, or its actor has answered immediately.
+    Done(Outcome),
+    /// The host responds when the outcome is known.
+    Held(Arc<Outlet>, Arc<Load>),
+    /// The host responds that the outcome will arrive later in an [`Answer`].
+    Deferred,
+}
+
+impl<M: PeerMessage> MessageResponse<Host, Request<Deliver<M>>> for Admission {
+    fn handle(self, _: &mut Context<Host>, response: Option<oneshot::Sender<Reply<M::Result>>>) {
+        let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
+        match self {
+            Self::Done(outcome) => respond(Some(outcome)),
+            Self::Held(outlet, load) => {
+                load.held.fetch_add(1);
+                outlet.connect(move |outcome| {
+                    load.held.fetch_sub(1);
+                    respond(Some(outcome));
+                });
+            }
+            Self::Deferred => respond(None),
+        }
     }
 }
 
 impl Host {
-    /// Adds a request to its key's queue, or rejects the request. If `respond` is dropped unused, the
-    /// requesting node is told that the outcome will arrive later in an [`Answer`].
-    fn receive(&mut self, request: Incoming, respond: oneshot::Sender<Outcome>, ctx: &mut Context<Self>) {
-        let slot = slot_of(&request.key);
+    /// Adds a request to its key's queue, or rejects the request.
+    fn receive(&mut self, request: Incoming, ctx: &mut Context<Self>) -> Admission {
+        let (slot, now) = (slot_of(&request.key), now());
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
-        let handler = match self.admit(slot, &request).and(handler.ok_or(Refusal::Undecodable)) {
+        let admitted = self.admit(slot, &request, clock::from_monotonic(now));
+        let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {
             Ok(handler) => handler,
-            Err(why) => return drop(respond.send(Outcome::Refused(why))),
+            Err(why) => return Admission::Done(Outcome::Refused(why)),
         };
         let Incoming { from, deadline, key, ticket, body, span, .. } = request;
-        let load = self.keys.load.clone();
-        let send: Box<dyn FnOnce(Outcome)> = if load.held.get() < MAX_HELD {
-            load.held.update(|held| held + 1);
-            Box::new(move |outcome| {
-                load.held.update(|held| held - 1);
-                let _ = respond.send(outcome);
-            })
-        } else {
-            let (node, budget) = (self.inner.node.clone(), load.answer_budget.clone());
-            Box::new(move |outcome| answer(&node, budget, &from, Answer { ticket, outcome }, deadline))
-        };
-        let caller = Caller::new(&self.keys.load, key.len() + body.len(), send);
-        let expires = deadline - margin(deadline.saturating_duration_since(now()));
+        let outlet = Arc::<Outlet>::default();
+        let caller = Caller::new(&self.keys.load, key.len() + body.len(), outlet.clone());
+        let expires = deadline - margin(deadline.saturating_duration_since(now));
         self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
+        let load = &self.keys.load;
+        match outlet.take() {
+            Some(outcome) => Admission::Done(outcome),
+            None if load.held.load() < MAX_HELD => Admission::Held(outlet, load.clone()),
+            None => {
+                let (node, budget) = (self.inner.node.clone(), load.answer_budget.clone());
+                outlet.connect(move |outcome| {
+                    answer(&node, budget, &from, Answer { ticket, outcome }, deadline)
+                });
+                Admission::Deferred
+            }
+        }
     }
 
     /// Returns whether this node may be unaware of some hosts. That can happen just after the node has
@@ -119,19 +148,19 @@ impl Host {
     }
 
     /// Checks that this host can queue a request.
-    fn admit(&mut self, slot: Slot, request: &Incoming) -> Result<(), Refusal> {
+    fn admit(&mut self, slot: Slot, request: &Incoming, now: Instant) -> Result<(), Refusal> {
         if self.permit.presence.is_revoked() {
             return Err(Refusal::Elsewhere(None));
         }
         if let Source::Register(by_register) = &self.source
-            && !self.permit.may_run()
+            && !self.permit.may_run(now)
         {
             return Err(Refusal::NoLease(by_register.problem.clone()));
         }
         if self.slots.phase(slot) == Phase::Elsewhere {
             return Err(Refusal::Elsewhere(self.slots.owner(slot).cloned()));
         }
-        if !self.permit.may_begin() {
+        if !self.permit.may_begin_request(now) {
             return Err(Refusal::OutOfTouch);
         }
         if self.is_suspended() || !self.slots.at(slot).is_used() && self.may_miss_hosts() {
@@ -149,7 +178,7 @@ impl Host {
 /// times out on that node.
 fn answer(node: &WeakCluster, budget: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
-    let is_own = *to == node.view().local().id;
+    let is_own = node.with_view(|view| view.local().id == *to);
     let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
     match peer.send(&answer) {
         Err(SendError::Full) => {

@@ -1,8 +1,7 @@
 //! Starts the actors of moved keys without waiting for a request, at a limited rate.
 
 use std::collections::VecDeque;
-use std::rc::{Rc, Weak};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
@@ -66,7 +65,7 @@ impl Host {
 
     fn start_batch(&mut self, ctx: &mut Context<Self>) {
         self.resuming.is_scheduled = false;
-        self.resuming.starting.retain(|actor| actor.upgrade().is_some_and(|actor| !actor.is_started.get()));
+        self.resuming.starting.retain(|actor| actor.upgrade().is_some_and(|actor| !actor.is_started.load()));
         while self.resuming.starting.len() < MAX_CONCURRENT_STARTS
             && let Some((slot, key)) = self.resuming.pending.pop_front()
         {
@@ -74,7 +73,7 @@ impl Host {
                 continue;
             }
             match self.start_without_request(slot, &key, ctx) {
-                Some(activation) => self.resuming.starting.push(Rc::downgrade(&activation)),
+                Some(activation) => self.resuming.starting.push(Arc::downgrade(&activation)),
                 None => self.resume_later(),
             }
         }

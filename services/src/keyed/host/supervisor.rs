@@ -14,7 +14,7 @@ use actix_memberlist::Stopped;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Host, HostSettings};
+use super::{Host, HostSettings, TICK_INTERVAL};
 use crate::backoff::Backoff;
 use crate::error::RegisterError;
 use crate::inner::Inner;
@@ -116,6 +116,10 @@ async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
             );
         });
         sleep(delay).await;
+        // A new host would assign keys to a thread that is still blocked.
+        while !setup.settings.runner.check_threads() && !*setup.stop.borrow() {
+            sleep(TICK_INTERVAL).await;
+        }
         if *setup.stop.borrow() {
             return;
         }
