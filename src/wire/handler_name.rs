@@ -9,8 +9,6 @@
 //! Version 0.1.0 does not support handler numbers. It rejects a message that has a handler number, and
 //! reports that no handler exists.
 
-use std::io::Write;
-
 use super::message::MAX_KIND;
 
 /// The delimiter around a handler number. No application `KIND` starts with this character.
@@ -58,9 +56,14 @@ impl<'a> HandlerName<'a> {
         if self.number == 0 {
             return self.kind;
         }
-        let mut rest = &mut room[..];
-        let _ = write!(rest, "{DELIMITER}{:x}{DELIMITER}{}", self.number, self.kind);
-        let len = MAX_KIND - rest.len();
+        // This runs for every message, and `write!` would take several times as long.
+        let digits = self.number.ilog(16) as usize + 1;
+        for (place, digit) in room[1..=digits].iter_mut().rev().enumerate() {
+            *digit = b"0123456789abcdef"[(self.number >> (4 * place)) as usize % 16];
+        }
+        (room[0], room[digits + 1]) = (DELIMITER as u8, DELIMITER as u8);
+        let (start, len) = (digits + 2, MAX_KIND.min(digits + 2 + self.kind.len()));
+        room[start..len].copy_from_slice(&self.kind.as_bytes()[..len - start]);
         std::str::from_utf8(&room[..len]).unwrap_or_default()
     }
 }

@@ -121,8 +121,8 @@ impl Cluster {
         self.node().register(Registration::messages(number, Some(name.into()), to))
     }
 
-    /// Registers a function as a [numbered handler](Cluster::serve_at) that runs on the node's thread. Prefer
-    /// [`serve`](Cluster::serve) with [`handler_fn`](crate::handler_fn).
+    /// Registers a function as a [numbered handler](Cluster::serve_at) that runs on the thread that has read
+    /// the message. Prefer [`serve`](Cluster::serve) with [`handler_fn`](crate::handler_fn).
     ///
     /// Messages reach the function without passing through a queue or a mailbox. This method is intended for
     /// libraries that only forward messages. The function must not block. If the message has a span, the

@@ -92,8 +92,8 @@ impl HandlerRegistration {
             let queue = HandlerQueue::new(to, handlers.table.excess(core));
             let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
             let at = HandlerName { kind: M::KIND, number: at };
-            if !handlers.table.add(core, Route { number, name: at, of, queue: Some(queue.clone()), deliver })
-            {
+            let route = Route { number, name: at, of, queue: Some(queue.clone()), registrar: None, deliver };
+            if !handlers.table.add(core, route) {
                 return None;
             }
             let label = HandlerLabel { kind: M::KIND, name };
@@ -110,10 +110,12 @@ impl HandlerRegistration {
         call: Box<dyn FnMut(FromPeer<M>) + Send>,
     ) -> Self {
         let of = MessageType::of::<M>();
+        let registrar =
+            actix_rt::Arbiter::try_current().map(|arbiter| (crate::runtime::thread::id(), arbiter));
         Self(Box::new(move |handlers, core| {
             let name = HandlerName { kind: M::KIND, number: at };
             let deliver = to_function(Mutex::new(call), label);
-            handlers.table.add(core, Route { number, name, of, queue: None, deliver });
+            handlers.table.add(core, Route { number, name, of, queue: None, registrar, deliver });
             None
         }))
     }

@@ -1,7 +1,9 @@
 //! Routes typed messages to their handlers. Messages are decoded here, on the thread that has read them.
 
 use std::sync::{Arc, Mutex};
+use std::thread::ThreadId;
 
+use actix_rt::ArbiterHandle;
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
@@ -32,6 +34,9 @@ pub(crate) struct Route {
     /// The handler's queue. `None` if the handler is a function inside this library, which is called
     /// directly.
     pub(super) queue: Option<Arc<dyn MessageQueue>>,
+    /// The arbiter that registered a function. The actors to which the function forwards messages usually run
+    /// there.
+    pub(super) registrar: Option<(ThreadId, ArbiterHandle)>,
     pub(crate) deliver: Box<Deliver>,
 }
 
@@ -42,6 +47,11 @@ impl Route {
     /// Returns whether the handler appears to be running.
     pub(super) fn is_open(&self) -> bool {
         self.queue.as_ref().is_none_or(|queue| queue.is_open())
+    }
+
+    /// Returns the application thread that processes the messages, if it is known.
+    pub(super) fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
+        self.queue.as_ref().map_or(self.registrar.as_ref(), |queue| queue.thread())
     }
 }
 

@@ -153,7 +153,7 @@ impl HandlerTable {
         let routes = self.read();
         let route = routes.find(arrived.name).filter(|route| route.is_open());
         if let Some(user) = user {
-            let thread = route.and_then(|route| route.queue.as_ref()?.thread());
+            let thread = route.and_then(|route| route.thread());
             user.note(thread.map(|(id, _)| *id), arrived.bytes.len(), || Some(thread?.1.clone()));
         }
         let Some(route) = route else {

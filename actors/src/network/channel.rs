@@ -10,7 +10,7 @@ use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::encryption::{MAX_RECORD, StreamEncryption, TAG};
 use memberlist_protocol::wire::stream::REFUSED;
 use memberlist_protocol::wire::stream::StreamRejection;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use zeroize::Zeroize;
 
 use super::Connection;
@@ -18,6 +18,9 @@ use crate::security::revocation::Revocation;
 
 /// The size of a record's length field, in bytes.
 const LENGTH_FIELD_SIZE: usize = 2;
+
+/// The size of the buffer for reading ahead, in bytes. Longer reads bypass the buffer.
+const READ_AHEAD_SIZE: usize = 4096;
 
 /// The error returned when the peer refuses a stream because the cluster label or encryption key does not
 /// match.
@@ -57,6 +60,15 @@ impl Channel {
     /// Enables encryption in both directions. The caller must flush all pending writes first.
     pub(crate) fn encrypt(&mut self, encryption: StreamEncryption) {
         self.encryption = Some(encryption);
+    }
+
+    /// Reads ahead on an encrypted connection, so that a short record takes one system call instead of three.
+    pub(crate) fn with_read_ahead(mut self) -> Self {
+        if self.encryption.is_some() {
+            let inner = std::mem::replace(&mut self.inner, Box::new(tokio::io::empty()));
+            self.inner = Box::new(BufReader::with_capacity(READ_AHEAD_SIZE, inner));
+        }
+        self
     }
 
     /// Switches back to plaintext, so that the node can report a key mismatch to the peer.
@@ -150,7 +162,10 @@ impl Channel {
             // Peers never send empty records, and a long run of empty records would keep this thread busy.
             return Poll::Ready(Err(invalid(WireError::Empty)));
         }
-        self.decrypted = (std::mem::take(&mut self.record), 0);
+        // The next record reuses the allocation of the previous one.
+        std::mem::swap(&mut self.decrypted.0, &mut self.record);
+        self.decrypted.1 = 0;
+        self.record.clear();
         Poll::Ready(Ok(true))
     }
 }

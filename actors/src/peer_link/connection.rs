@@ -91,8 +91,9 @@ pub(super) trait LinkEnd {
     fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError>;
 }
 
-/// Maximum number of frames handled before yielding.
-const FRAMES_PER_TURN: usize = 64;
+/// Maximum number of frames handled before yielding. This is half of the requests that a handler accepts at
+/// once, so that the peer can process one half of the responses while the handler works on the other.
+const FRAMES_PER_TURN: usize = 32;
 
 /// The reason why [`Connection::poll`] has returned without an error.
 #[derive(Debug, PartialEq, Eq)]
@@ -121,7 +122,7 @@ impl<E: LinkEnd> Connection<E> {
     /// Frames are limited to `max` bytes. A frame longer than `long` is read only if `end` accepts it.
     pub(super) fn new(channel: Channel, end: E, long: usize, max: usize) -> Self {
         Self {
-            channel,
+            channel: channel.with_read_ahead(),
             end,
             input: ReadBuffer::new(long, max),
             out: WriteBuffer::default(),
@@ -153,14 +154,16 @@ impl<E: LinkEnd> Connection<E> {
                 counters.stream_bytes_received.fetch_add(len as u64, Relaxed);
                 (progress, *has_received) = (true, true);
             }
+            let has_read = progress;
             progress |= handle(input, end)?;
             if end.needs_node() {
                 return Poll::Ready(Ok(Interruption::NeedsNode));
             }
-            if !end.must_acknowledge() && input.frame()?.is_some() {
-                // Yield, so that the handlers process these frames before more data is buffered.
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
+            // If more frames are waiting, yield, so that the handlers process these frames first. The first
+            // frames of each read are acknowledged before that, so that the peer does not sit idle.
+            let has_more = !end.must_acknowledge() && input.frame()?.is_some();
+            if has_more && !has_read {
+                break;
             }
             if poll_silence(keepalive.as_mut(), has_received, cx) {
                 *silences += 1;
@@ -184,6 +187,9 @@ impl<E: LinkEnd> Connection<E> {
                 // Keep reading while the flush is pending, because the peer may be blocked until this end
                 // reads.
                 let _ = Pin::new(&mut *channel).poll_flush(cx)?;
+            }
+            if has_more {
+                break;
             }
             // While the write buffer is full, delayed frames cannot be sent either.
             let due = if out.is_full() { None } else { end.due() };
