@@ -134,10 +134,13 @@ impl Replicator {
             return;
         }
         let mut turn = Turn::begin();
-        // Do this before reading the log, so that any later write schedules another turn.
-        map.replica.begin_turn();
-        state.broadcasts.consider(&map);
-        map.advance(&mut turn);
+        // During a burst the map stays marked as scheduled, so that its writers do not wake this thread.
+        if !map.is_in_burst(&mut turn) {
+            // Do this before reading the log, so that any later write schedules another turn.
+            map.replica.begin_turn();
+            state.broadcasts.consider(&map);
+            map.advance(&mut turn);
+        }
         state.maps.insert(number, (map, turn.next));
     }
 

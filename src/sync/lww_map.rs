@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use self::memory::Usage;
-use self::table::Table;
+use self::table::{Slot, Table};
 
 mod memory;
 mod table;
@@ -297,7 +297,29 @@ impl LwwMap {
     /// runs ahead. Its timestamp is therefore raised above `now` if necessary. The timestamp is never below
     /// [`expired_before`](Self::expired_before).
     pub fn write(&self, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
-        match self.entries.get(key) {
+        self.write_at(self.entries.find(key), key, value, now)
+    }
+
+    /// [Creates](Self::write) a write and [applies](Self::apply) it, with a single lookup. Also returns the
+    /// stored key.
+    ///
+    /// # Errors
+    /// The same errors as [`apply`](Self::apply).
+    pub fn set(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        now: u64,
+        room: Room,
+    ) -> Result<(Applied, Key), NoRoom> {
+        let slot = self.entries.find(key);
+        let write = self.write_at(slot, key, value, now);
+        let key = write.shared_key();
+        Ok((self.apply_at(slot, write, room)?, key))
+    }
+
+    fn write_at(&self, slot: Slot, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
+        match self.entries.at(slot) {
             // Sharing the stored key saves an allocation for as long as the caller keeps the write.
             Some((key, known)) => {
                 let time = now.max(known.time.saturating_add(1));
@@ -321,11 +343,14 @@ impl LwwMap {
     /// # Errors
     /// Returns [`NoRoom`] and leaves the map unchanged if the map would grow by more than `room`. Removing a
     /// key that has a value never fails.
-    pub fn apply(&mut self, Write { key, version }: Write, room: Room) -> Result<Applied, NoRoom> {
+    pub fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
+        self.apply_at(self.entries.find(&write.key), write, room)
+    }
+
+    fn apply_at(&mut self, slot: Slot, Write { key, version }: Write, room: Room) -> Result<Applied, NoRoom> {
         if version.time < self.expired_before {
             return Ok(Applied::Expired);
         }
-        let slot = self.entries.find(&key);
         // The index must share the stored allocation of a known key.
         let (stored_key, known) = self.entries.at(slot).unzip();
         let key = stored_key.cloned().unwrap_or(key);

@@ -16,16 +16,16 @@ pub(super) enum Writer {
 }
 
 impl Replica {
-    /// Applies a write to the map if the result fits into the map's memory budget.
-    pub(super) fn apply(
-        &self,
-        contents: &mut Contents,
-        write: Write,
-        writer: Writer,
-    ) -> Result<Applied, NoRoom> {
-        let free = self.limit(writer).saturating_sub(self.budget_used(contents));
-        let room = if self.options.has_own_budget() { Room::Memory(free) } else { Room::Size(free) };
+    /// Applies a write from a peer or a file to the map if the result fits into the map's memory budget.
+    pub(super) fn apply(&self, contents: &mut Contents, write: Write) -> Result<Applied, NoRoom> {
+        let room = self.room(contents, Writer::Peer);
         self.account(contents, |contents| contents.apply(write, room))
+    }
+
+    /// Returns by how much a write from `writer` may grow the map.
+    pub(super) fn room(&self, contents: &Contents, writer: Writer) -> Room {
+        let free = self.limit(writer).saturating_sub(self.budget_used(contents));
+        if self.options.has_own_budget() { Room::Memory(free) } else { Room::Size(free) }
     }
 
     /// Returns the maximum size, in bytes, to which a write from `writer` may grow the map.

@@ -53,14 +53,35 @@ impl Contents {
     pub(super) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
         let key = self.events.is_some().then(|| write.shared_key());
         let applied = self.map.apply(write, room)?;
+        self.record(applied, key);
+        Ok(applied)
+    }
+
+    /// Stores a write of this node, and adds it to the write log.
+    pub(super) fn set(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        now: u64,
+        room: Room,
+    ) -> Result<Applied, NoRoom> {
+        let (applied, key) = self.map.set(key, value, now, room)?;
+        self.record(applied, self.events.is_some().then(|| key.clone()));
+        if !matches!(applied, Applied::Outdated | Applied::Expired) {
+            self.log.push(key, &self.map);
+        }
+        Ok(applied)
+    }
+
+    /// Records the effect of a write. `key` is only needed if the map has subscribers.
+    fn record(&mut self, applied: Applied, key: Option<Key>) {
         match applied {
-            Applied::Outdated | Applied::Expired => return Ok(applied),
+            Applied::Outdated | Applied::Expired => return,
             Applied::Unchanged => {}
             Applied::Written => self.publish(key.map(MapEvent::Written)),
             Applied::Removed => self.publish(key.map(MapEvent::Removed)),
         }
         self.revision += 1;
-        Ok(applied)
     }
 
     /// Removes all writes with a timestamp earlier than `before`, and rejects such writes from then on.

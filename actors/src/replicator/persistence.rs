@@ -7,7 +7,6 @@ use std::time::Duration;
 use memberlist_protocol::sync::map_file::MapFile;
 use tokio::time::timeout;
 
-use super::budget::Writer;
 use super::file_state::FileState;
 use super::history::{Gap, History};
 use super::job::Turn;
@@ -101,12 +100,9 @@ impl Replication {
                 contents.log.push_unlisted();
                 self.broadcast.set(contents.log.end());
             }
-            file.writes
-                .into_iter()
-                .try_for_each(|write| replica.apply(contents, write, Writer::Peer).map(drop))
-                .map_err(|_| {
-                    format!("its entries exceed the budget of {} bytes: raise `max_bytes`", replica.budget())
-                })
+            file.writes.into_iter().try_for_each(|write| replica.apply(contents, write).map(drop)).map_err(
+                |_| format!("its entries exceed the budget of {} bytes: raise `max_bytes`", replica.budget()),
+            )
         })?;
         Ok(file.last_sync)
     }

@@ -199,7 +199,8 @@ impl Replica {
         let (is_revised, is_visible) =
             (contents.revision != revision, contents.visible_changes != visible_changes);
         drop(contents);
-        if is_visible {
+        // A watcher that is created after this check reads the contents afterwards.
+        if is_visible && self.changed.has_followers() {
             self.changed.replace(());
         }
         if is_revised {

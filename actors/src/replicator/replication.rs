@@ -42,6 +42,11 @@ const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 /// each pass.
 const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 
+/// After `BURST_WRITES` local writes within this time, a map is not processed for the rest of that time. Each
+/// scheduling pass competes with the writers for the map's lock, and fewer passes send larger batches.
+const BURST_INTERVAL: Duration = Duration::from_millis(1);
+const BURST_WRITES: u64 = 256;
+
 /// The parts of the node that Replicator uses.
 pub(crate) struct ReplicatorNode {
     pub(crate) node: Rc<NodeLocal>,
@@ -74,6 +79,8 @@ pub(super) struct Replication {
     /// Notified each time that Replicator has processed this map.
     pub(super) progress: Notify,
     last_turn: Cell<Option<Instant>>,
+    /// The end of the current [`BURST_INTERVAL`], and the position in the write log at its start.
+    burst: Cell<(Instant, u64)>,
     pub(super) is_nearly_full: Cell<bool>,
 }
 
@@ -117,10 +124,21 @@ impl Replication {
             flushes: Rc::default(),
             progress: Notify::new(),
             last_turn: Cell::new(None),
+            burst: Cell::new((now(), 0)),
             is_nearly_full: Cell::new(false),
             node,
             replica,
         }
+    }
+
+    /// Returns whether the next scheduling pass must wait because of a burst of writes. If so, requests that pass.
+    pub(super) fn is_in_burst(&self, turn: &mut Turn) -> bool {
+        let ((end, log_start), log_end) = (self.burst.get(), self.log_end());
+        if end <= turn.now {
+            self.burst.set((turn.now + BURST_INTERVAL, log_end));
+            return false;
+        }
+        log_end - log_start >= BURST_WRITES && !self.is_flushing() && !turn.has_reached(end)
     }
 
     pub(super) fn advance(self: &Rc<Self>, turn: &mut Turn) {

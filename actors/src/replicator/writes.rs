@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, Write};
+use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, OVERHEAD, Write};
 
 use super::budget::Writer;
 use super::contents::{Contents, Phase};
@@ -51,12 +51,13 @@ impl Replica {
     ) -> Result<(), ShareError> {
         self.update(|contents, now| {
             self.check_writable(contents)?;
-            let write = contents.map.write(key, value(&contents.map).as_deref(), now);
-            let (len, max) = (write.size(), MAX_ENTRY.min(self.node().max_message() / 4));
+            let value = value(&contents.map);
+            let len = OVERHEAD + key.len() + value.as_ref().map_or(0, Vec::len);
+            let max = MAX_ENTRY.min(self.node().max_message() / 4);
             if len > max {
                 return Err(ShareError::TooLarge { len, max });
             }
-            self.apply_own(contents, write)
+            self.set(contents, key, value.as_deref(), now)
         })
     }
 
@@ -65,7 +66,7 @@ impl Replica {
         self.update(|contents, now| {
             self.check_writable(contents)?;
             let keys: Vec<_> = contents.map.entries().map(|write| write.shared_key()).collect();
-            keys.iter().try_for_each(|key| self.apply_own(contents, contents.map.write(key, None, now)))
+            keys.iter().try_for_each(|key| self.set(contents, key, None, now))
         })
     }
 
@@ -81,14 +82,17 @@ impl Replica {
         }
     }
 
-    fn apply_own(&self, contents: &mut Contents, write: Write) -> Result<(), ShareError> {
-        let key = write.shared_key();
-        match self.apply(contents, write, Writer::ThisNode) {
+    fn set(
+        &self,
+        contents: &mut Contents,
+        key: &[u8],
+        value: Option<&[u8]>,
+        now: u64,
+    ) -> Result<(), ShareError> {
+        let room = self.room(contents, Writer::ThisNode);
+        match self.account(contents, |contents| contents.set(key, value, now, room)) {
             Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
-            Ok(_) => {
-                contents.log.push(key, &contents.map);
-                Ok(())
-            }
+            Ok(_) => Ok(()),
             Err(NoRoom(_)) => {
                 self.node().counters.drop(DropReason::Unshared);
                 let tombstones = match self.options.budget {
@@ -118,7 +122,7 @@ impl Replica {
                 {
                     merged.deferred += 1;
                 } else {
-                    match self.apply(contents, write, Writer::Peer) {
+                    match self.apply(contents, write) {
                         Ok(Applied::Outdated) => {}
                         Ok(Applied::Expired) => merged.expired += 1,
                         Ok(_) => merged.new += 1,

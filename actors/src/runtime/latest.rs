@@ -54,6 +54,10 @@ impl<T> Latest<T> {
         self.0.changed.notify_waiters();
     }
 
+    pub(crate) fn has_followers(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
     /// Creates a receiver for which the current value is marked as seen.
     pub(crate) fn follow(&self) -> Follower<T> {
         Follower { shared: self.0.clone(), seen: self.0.changes.load(Acquire) }

@@ -1,6 +1,7 @@
 //! The registry of a node's links, with one link for each peer that the node sends messages to.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -16,6 +17,8 @@ use crate::send_queues::link::ToLink;
 /// All links of a node, by peer.
 pub(crate) struct Links {
     all: Mutex<Registry>,
+    /// Whether the node is leaving. Changes only while `all` is locked.
+    is_leaving: AtomicBool,
     /// The memory budget that all links share.
     pub(crate) budget: Arc<QueueBudget>,
 }
@@ -24,13 +27,13 @@ pub(crate) struct Links {
 struct Registry {
     links: BTreeMap<NodeId, Arc<Link>>,
     closed: bool,
-    leaving: bool,
 }
 
 impl Links {
     /// Creates an empty registry whose links may queue `max_bytes` in total.
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self { all: Mutex::default(), budget: Arc::new(QueueBudget::new(max_bytes)) }
+        let budget = Arc::new(QueueBudget::new(max_bytes));
+        Self { all: Mutex::default(), is_leaving: AtomicBool::new(false), budget }
     }
 
     /// Returns the link to a peer, creating it if necessary. The returned flag is true if the link is new. In
@@ -42,7 +45,7 @@ impl Links {
         }
         // A node can send messages to itself even after it has left.
         let is_own = || core.view.borrow().local().id == *peer;
-        if all.leaving && !is_own() {
+        if self.is_leaving() && !is_own() {
             return Err(SendError::Leaving);
         }
         if let Some(link) = all.links.get(peer) {
@@ -101,7 +104,7 @@ impl Links {
     ///
     /// Returns the number of acknowledged messages and the number of abandoned messages.
     pub(crate) async fn drain(&self, deadline: Instant) -> (u64, u64) {
-        self.lock().leaving = true;
+        self.set_leaving(true);
         let leaving = Leaving(self);
         let links = self.all();
         let queued = || links.iter().map(|link| link.status().queued as u64).sum::<u64>();
@@ -132,12 +135,17 @@ impl Links {
 
     /// Returns whether the node is leaving or has left.
     pub(crate) fn is_leaving(&self) -> bool {
-        self.lock().leaving
+        self.is_leaving.load(SeqCst)
+    }
+
+    fn set_leaving(&self, is_leaving: bool) {
+        let _all = self.lock();
+        self.is_leaving.store(is_leaving, SeqCst);
     }
 
     /// Allows sends to peers again after [`Links::drain`].
     pub(crate) fn open(&self) {
-        self.lock().leaving = false;
+        self.set_leaving(false);
     }
 
     /// Ends all links and prevents new links.
