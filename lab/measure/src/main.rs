@@ -41,6 +41,13 @@
 //!
 //! `large` measures one real node among simulated peers, and requires Linux. See `large.rs`.
 //!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload redis --count 200000 --rounds 9
+//! ```
+//!
+//! `redis` compares keyed actors, topics and shared maps with Redis, and requires `redis-server`. It always
+//! uses the default settings, and runs both with and without encryption.
+//!
 //! CPU time and memory are measured for the whole process. If the receiver is a child process, the CPU time
 //! per message includes both processes.
 
@@ -65,6 +72,7 @@ mod messages;
 mod receiver;
 mod registry;
 mod shared_map;
+mod versus_redis;
 
 use common::access::Access;
 use messages::{Mode, Placement};
@@ -74,13 +82,13 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for each step.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
                      [--entries N (default 100000)] [--case tiny|typical|large|tombstones|ttl|churn (default typical)] \
                      [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--restarts N] [--gone N] \
-                     [--loss PERCENT] [--real] \
+                     [--loss PERCENT] [--real] [--rounds N (default 5)] \
                      [--placement apart|caller-on-node|one-arbiter|processes|processes-one-thread (default apart)]";
 
 struct Options {
@@ -102,6 +110,7 @@ struct Options {
     gone: usize,
     loss: u8,
     is_real: bool,
+    rounds: usize,
 }
 
 fn options() -> Result<Options, lexopt::Error> {
@@ -125,6 +134,7 @@ fn options() -> Result<Options, lexopt::Error> {
         gone: 0,
         loss: 0,
         is_real: false,
+        rounds: 5,
     };
     let (mut churn, mut restarts) = (None, None);
     let mut args = lexopt::Parser::from_env();
@@ -147,6 +157,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("loss") => options.loss = args.value()?.parse()?,
             Long("restarts") => restarts = Some(args.value()?.parse()?),
             Long("gone") => options.gone = args.value()?.parse()?,
+            Long("rounds") => options.rounds = args.value()?.parse()?,
             Long("real") => options.is_real = true,
             Long("placement") => {
                 let name: String = args.value()?.parse()?;
@@ -163,7 +174,7 @@ fn options() -> Result<Options, lexopt::Error> {
             other => return Err(other.unexpected()),
         }
     }
-    let known = ["converge", "steady", "broadcast", "leave", "crash", "all"];
+    let known = ["converge", "steady", "broadcast", "leave", "crash", "all", versus_redis::WORKLOAD];
     let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS, &shared_map::WORKLOADS].concat();
     #[cfg(target_os = "linux")]
     let (known, children) = (
@@ -172,11 +183,15 @@ fn options() -> Result<Options, lexopt::Error> {
     );
     #[cfg(not(target_os = "linux"))]
     let children = [receiver::WORKLOAD, shared_map::flush::HOLDER_WORKLOAD];
+    let children = [&children[..], &versus_redis::CHILD_WORKLOADS].concat();
     if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
         return Err(format!("unknown workload {:?}; expected one of {known:?}", options.workload).into());
     }
     if options.nodes < 2 {
         return Err("--nodes must be at least 2".into());
+    }
+    if options.workload == versus_redis::WORKLOAD && (options.rounds == 0 || options.count == 0) {
+        return Err("--rounds and --count must be at least 1".into());
     }
     options.churn = churn.unwrap_or((options.members / 1000) as u32);
     if options.members < 10 || options.churn > 60_000 || options.loss > 50 {
@@ -226,6 +241,11 @@ async fn run(options: &Options) -> Result<bool, Error> {
     }
     if options.workload == shared_map::flush::HOLDER_WORKLOAD {
         return shared_map::flush::hold(options).await.map(|()| true);
+    }
+    if options.workload == versus_redis::WORKLOAD
+        || versus_redis::CHILD_WORKLOADS.contains(&&*options.workload)
+    {
+        return versus_redis::run(options).await.map(|()| true);
     }
     #[cfg(target_os = "linux")]
     match &*options.workload {

@@ -5,6 +5,7 @@ use actix_memberlist::{PeerMessage, SendError, to_bytes};
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smallvec::{SmallVec, smallvec};
 
 /// The maximum size of a published message, in bytes.
 pub const MAX_PUBLISHED: usize = 20 << 20;
@@ -86,7 +87,7 @@ pub(super) fn publications(
     message: &Bytes,
     longest: usize,
     buffer: &mut BytesMut,
-) -> Result<Vec<Bytes>, SendError> {
+) -> Result<SmallVec<[Bytes; 1]>, SendError> {
     let longest = longest.saturating_sub(MESSAGE_OVERHEAD).max(MAX_SHORT_MESSAGE);
     if message.len() <= longest {
         // The publication's fields precede the encoded message.
@@ -101,7 +102,7 @@ pub(super) fn publications(
         }
         buffer.extend_from_slice(&own);
         buffer.extend_from_slice(message);
-        return Ok(vec![buffer.split().freeze()]);
+        return Ok(smallvec![buffer.split().freeze()]);
     }
     let count = message.len().div_ceil(longest) as u32;
     let pieces = (0..count).map(|index| {

@@ -76,9 +76,16 @@ impl Recent {
     }
 
     /// Adds the next message, and evicts old messages that exceed the limits.
-    pub(super) fn push(&mut self, number: u64, at: Instant, pieces: Vec<Bytes>, trace: Option<TraceContext>) {
+    pub(super) fn push(
+        &mut self,
+        number: u64,
+        at: Instant,
+        pieces: impl IntoIterator<Item = Bytes, IntoIter: ExactSizeIterator>,
+        trace: Option<TraceContext>,
+    ) {
+        let pieces = pieces.into_iter();
         let last = pieces.len().saturating_sub(1);
-        for (i, bytes) in pieces.into_iter().enumerate() {
+        for (i, bytes) in pieces.enumerate() {
             self.count(|all| all + bytes.len() + MESSAGE_OVERHEAD);
             let trace = trace.filter(|_| i == last).map(Box::new);
             self.pieces.push_back(Piece { number, at, ends: i == last, bytes, trace });
