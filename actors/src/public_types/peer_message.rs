@@ -176,11 +176,15 @@ pub(crate) const fn check_numbered<M: PeerMessage>() {
 ///
 /// # Errors
 /// Returns [`SendError::Encode`] if the message cannot be encoded.
-// A short message is copied into an allocation of its exact length.
 pub fn encode<M: PeerMessage>(msg: &M) -> Result<Bytes, SendError> {
     check::<M>();
+    collect_bytes(|bytes| write(msg, bytes))
+}
+
+/// Returns the bytes that `write` produces. A short result takes one allocation, of its exact length.
+pub(crate) fn collect_bytes<E>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<Bytes, E> {
     let mut bytes = take_buffer();
-    write(msg, &mut bytes)?;
+    write(&mut bytes)?;
     if bytes.len() > MAX_RETAINED_BUFFER_BYTES {
         return Ok(bytes.into());
     }

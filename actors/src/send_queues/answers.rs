@@ -11,6 +11,7 @@ use memberlist_protocol::wire::native as codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::public_types::peer_message::collect_bytes;
 use crate::public_types::{AskError, readable};
 use crate::supervisor::catch;
 
@@ -44,19 +45,19 @@ pub(crate) enum HandlerResult {
 impl HandlerResult {
     /// Encodes a handler's result, which must not exceed `max` bytes.
     pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
-        let mut out = Vec::new();
         // serde and `Drop` run application code, which may panic.
         let encoded = catch(|| {
             // `R` may also be a message type, and a message type is described to peers only after its first
             // check. So check the tuple `(R,)` instead of `R` itself.
-            let encoded = codec::encode_payload(&result, &mut out)
-                .and_then(|()| readable::check::<(R,)>(&out).map(drop));
+            let encoded = collect_bytes(|out| {
+                codec::encode_payload(&result, out).and_then(|()| readable::check::<(R,)>(out).map(drop))
+            });
             drop(result);
             encoded
         });
         match encoded {
-            Ok(Ok(())) if out.len() <= max => Self::Reply(out.into()),
-            Ok(Ok(())) => Self::Unfit(format!("reply too large: {} bytes (max {max})", out.len())),
+            Ok(Ok(out)) if out.len() <= max => Self::Reply(out),
+            Ok(Ok(out)) => Self::Unfit(format!("reply too large: {} bytes (max {max})", out.len())),
             Ok(Err(why)) | Err(why) => Self::Unfit(why),
         }
     }

@@ -37,15 +37,25 @@ impl Link {
             return Ok(state.answers);
         }
         state.answers += 1;
-        let next = state.answers;
+        let (next, reply) = (state.answers, state.requests.remove(&request));
         drop(state);
-        self.answer(core, request, how, Bytes::copy_from_slice(payload));
+        self.complete(core, reply, how, Bytes::copy_from_slice(payload));
         Ok(next)
     }
 
     /// Passes an answer to the requester, if the requester is still waiting.
     pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: Bytes) {
         let reply = self.lock().requests.remove(&request);
+        self.complete(core, reply, how, payload);
+    }
+
+    fn complete(
+        &self,
+        core: &Core,
+        reply: Option<Reply<Result<Bytes, AskError>>>,
+        how: AnswerKind,
+        payload: Bytes,
+    ) {
         match reply {
             Some(reply) => {
                 let _ = reply.send(answers::decode(how, payload));
