@@ -20,6 +20,7 @@ use crate::keyed::clock;
 use crate::keyed::envelope::{Caller, Envelope, Load, Outlet, margin};
 use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
+use crate::keyed::runner::Runner;
 use crate::keyed::slot::Phase;
 use crate::state::now;
 
@@ -80,12 +81,15 @@ pub(in crate::keyed) enum Admission {
     Done(Outcome),
     /// The host responds when the outcome is known.
     Held(Arc<Outlet>, Arc<Load>),
+    /// The same for an actor on a worker thread. The host's own thread must send the response, because the
+    /// node delivers further requests on the thread from which a handler's first response comes.
+    HeldForWorker(Arc<Outlet>, Arc<Load>),
     /// The host responds that the outcome will arrive later in an [`Answer`].
     Deferred,
 }
 
 impl<M: PeerMessage> MessageResponse<Host, Request<Deliver<M>>> for Admission {
-    fn handle(self, _: &mut Context<Host>, response: Option<oneshot::Sender<Reply<M::Result>>>) {
+    fn handle(self, ctx: &mut Context<Host>, response: Option<oneshot::Sender<Reply<M::Result>>>) {
         let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
         match self {
             Self::Done(outcome) => respond(Some(outcome)),
@@ -95,6 +99,16 @@ impl<M: PeerMessage> MessageResponse<Host, Request<Deliver<M>>> for Admission {
                     load.held.fetch_sub(1);
                     respond(Some(outcome));
                 });
+            }
+            Self::HeldForWorker(outlet, load) => {
+                load.held.fetch_add(1);
+                let (sender, outcome) = oneshot::channel();
+                outlet.connect(move |outcome| drop(sender.send(outcome)));
+                ctx.spawn(fut::wrap_future(async move {
+                    let outcome = outcome.await.unwrap_or(Outcome::Interrupted);
+                    load.held.fetch_sub(1);
+                    respond(Some(outcome));
+                }));
             }
             Self::Deferred => respond(None),
         }
@@ -119,7 +133,10 @@ impl Host {
         let load = &self.keys.load;
         match outlet.take() {
             Some(outcome) => Admission::Done(outcome),
-            None if load.held.load() < MAX_HELD => Admission::Held(outlet, load.clone()),
+            None if load.held.load() < MAX_HELD => match self.settings.runner {
+                Runner::Local(_) => Admission::Held(outlet, load.clone()),
+                Runner::Threads(_) => Admission::HeldForWorker(outlet, load.clone()),
+            },
             None => {
                 let (node, budget) = (self.inner.node.clone(), load.answer_budget.clone());
                 outlet.connect(move |outcome| {
