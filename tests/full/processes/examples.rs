@@ -364,3 +364,20 @@ fn node_among_simulated_members_joins_and_sees_broadcasts_and_restarts() {
         assert!(line[figure].as_f64() > Some(0.0), "{figure} of {line}");
     }
 }
+
+#[test]
+fn comparison_with_redis_reports_every_figure_with_and_without_encryption() {
+    if Command::new("redis-server").arg("--version").output().is_err() {
+        return eprintln!("redis-server is missing; skipping the comparison with Redis");
+    }
+    let arguments = ["--workload", "redis", "--count", "500", "--rounds", "1"];
+    let output = Command::new(programs::binary("measure")).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
+    let lines: Vec<_> = lines.map(Result::unwrap).collect();
+    let encrypted = lines.iter().filter(|line| line["encrypted"] == true).count();
+    assert_eq!((lines.len(), encrypted), (8, 4));
+    for line in lines {
+        assert!(line["ours"].as_f64() > Some(0.0) && line["redis"].as_f64() > Some(0.0), "{line}");
+    }
+}

@@ -3,6 +3,8 @@
 mod blocking_handlers;
 mod dns;
 mod joining;
+mod keyed_threads;
+mod lent_connections;
 mod membership;
 mod messages;
 mod rejoin_file;
