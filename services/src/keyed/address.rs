@@ -34,6 +34,8 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration:
 /// the message type.
 const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
 
+const NO_HANDLER: NotHandled = NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
+
 /// How often a caller that is waiting for a result checks that the host's node is still a cluster member.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -269,10 +271,12 @@ impl Route {
                     continue;
                 }
                 Err(Failed::Redirected(_)) => NotHandled::Moving,
+                // Until its lease has expired, a host that has stopped remains the owner in the register.
+                Err(Failed::Temporary(NO_HANDLER)) if was_named => NotHandled::Moving,
                 Err(Failed::Temporary(why)) => why,
             };
             let now = Instant::now();
-            let has_no_handler = why == NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
+            let has_no_handler = why == NO_HANDLER;
             no_handler_since = has_no_handler.then(|| no_handler_since.unwrap_or(now));
             let pause = ((now - began) / 4).clamp(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
             if now + pause >= last_try

@@ -92,7 +92,7 @@ impl Services {
     ///
     /// New actors are assigned to the threads in turn, and each actor stays on its thread. Every request
     /// still passes through the current thread, which must not block. This adds two thread switches, so use
-    /// [`KeyedBuilder::start`] unless the handlers compute for more than a few microseconds.
+    /// [`KeyedBuilder::start`] unless the handlers compute for tens of microseconds or more.
     ///
     /// `threads` is limited to the range from 1 to 256. If the clock is paused, as in a `TestCluster`, the
     /// actors run on the current thread, because other threads would not share that clock.
