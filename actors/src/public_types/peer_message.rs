@@ -53,8 +53,9 @@ use crate::supervisor::catch;
 /// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. With
 /// either option, encoding 64 KiB takes less than 1 µs, compared with 76 µs for a `Vec<u8>`.
 ///
-/// Messages are decoded, and responses are encoded, on the node's thread. `Serialize` and `Deserialize` must
-/// therefore only convert the value, and must not block. If either panics, only the affected message is lost.
+/// Messages are decoded, and responses are encoded, on the node's thread or on a thread that runs one of
+/// its connections. `Serialize` and `Deserialize` must therefore only convert the value, and must not block. If
+/// either panics, only the affected message is lost.
 pub trait PeerMessage:
     Message<Result: Serialize + DeserializeOwned + Send> + Serialize + DeserializeOwned + Send + 'static
 {

@@ -19,10 +19,10 @@ pub trait TraceHook: Send + Sync + 'static {
     /// Returns the context of the current span, or `None` outside of a trace. Called by the sender of each message.
     fn inject(&self) -> Option<TraceContext>;
 
-    /// Creates the span in which a message is handled. Called on the node's thread for each message that
-    /// carries a trace context.
+    /// Creates the span in which a message is handled. Called for each message that carries a trace
+    /// context, on the thread that has read the message. That is often the node's thread.
     ///
-    /// Create the span with `parent: None`, so that it does not inherit a span that is current on the node's
+    /// Create the span with `parent: None`, so that it does not inherit a span that is current on that
     /// thread. The span includes the time that the message waits for its handler.
     fn extract(&self, trace: &IncomingTrace<'_>) -> Span;
 }
