@@ -23,7 +23,8 @@ thread_local! {
 }
 
 pub(super) struct MovableStream {
-    stream: TcpStream,
+    /// `None` if the socket was lost while it changed threads.
+    stream: Option<TcpStream>,
     /// The thread that polled the stream last.
     thread: ThreadId,
     /// The thread that created the stream.
@@ -34,39 +35,43 @@ pub(super) struct MovableStream {
 
 impl MovableStream {
     pub(super) fn new(stream: TcpStream) -> Self {
-        Self { stream, thread: thread::id(), home: thread::id(), is_away: false }
+        Self { stream: Some(stream), thread: thread::id(), home: thread::id(), is_away: false }
     }
 
     /// Returns the stream, after registering it with the current arbiter if the thread has changed.
     #[inline]
     fn here(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         let thread = thread::id();
-        if std::mem::replace(&mut self.thread, thread) != thread
-            && cfg!(unix)
-            && Arbiter::try_current().is_some()
-        {
-            match self.register_copy() {
-                Ok(moved) => (self.stream, self.is_away) = (moved, thread != self.home),
-                // The stream must not depend on an arbiter that may be blocked.
-                Err(error) if self.is_away => return Err(error),
-                Err(_) => {}
-            }
+        if std::mem::replace(&mut self.thread, thread) != thread && cfg!(unix) {
+            self.move_to(thread)?;
         }
-        Ok(Pin::new(&mut self.stream))
+        Ok(Pin::new(self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?))
     }
 
-    /// Registers a duplicate of the socket with the current arbiter. If that fails, the original socket is
-    /// intact.
     #[cold]
-    fn register_copy(&self) -> io::Result<TcpStream> {
-        if LACKS_IO.get() {
-            return Err(io::ErrorKind::Unsupported.into());
+    fn move_to(&mut self, thread: ThreadId) -> io::Result<()> {
+        if thread == self.home {
+            // This needs no new file descriptor, because the process may have run out of them.
+            if let Some(stream) = self.stream.take_if(|_| std::mem::take(&mut self.is_away)) {
+                self.stream = Some(TcpStream::from_std(stream.into_std()?)?);
+            }
+        } else if let Some(copy) = self.stream.as_ref().and_then(register_copy) {
+            (self.stream, self.is_away) = (Some(copy), true);
         }
-        let copy = SockRef::from(&self.stream).try_clone()?;
-        let registered = catch(|| TcpStream::from_std(copy.into()));
-        LACKS_IO.set(registered.is_err());
-        registered.map_err(io::Error::other)?
+        Ok(())
     }
+}
+
+/// Registers a duplicate of the socket with the current arbiter. If that fails, the original socket is intact,
+/// and its thread keeps forwarding the wake-ups.
+fn register_copy(stream: &TcpStream) -> Option<TcpStream> {
+    if LACKS_IO.get() || Arbiter::try_current().is_none() {
+        return None;
+    }
+    let copy = SockRef::from(stream).try_clone().ok()?;
+    let registered = catch(|| TcpStream::from_std(copy.into()));
+    LACKS_IO.set(registered.is_err());
+    registered.ok()?.ok()
 }
 
 impl AsyncRead for MovableStream {
@@ -97,7 +102,7 @@ impl AsyncWrite for MovableStream {
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
