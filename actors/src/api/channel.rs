@@ -7,6 +7,7 @@ use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use actix::dev::channel::AddressReceiver;
 use actix::dev::{Envelope, EnvelopeProxy, MessageResponse, ToEnvelope};
@@ -14,12 +15,16 @@ use actix::{Actor, ActorContext, ActorState, Addr, Handler, Message, Recipient};
 use futures_core::Stream;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
+use tokio::task::{JoinSet, yield_now};
 use tracing::{Instrument, Span};
 
 use crate::handlers::{Deadline, without_arbiter};
 use crate::public_types::handler_span::HandlerSpan;
+use crate::runtime::now;
+
+/// The time after which a [`handler_fn`] lets other tasks run, although more messages are waiting.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The capacity of a channel, in messages. It equals the default capacity of an actix mailbox.
 pub(super) const CAPACITY: usize = 16;
@@ -65,9 +70,14 @@ where
     let (recipient, mut receiver) = channel();
     #[expect(clippy::disallowed_methods, reason = "the task catches each panic, and the node logs it")]
     tokio::spawn(async move {
+        let mut yielded = now();
         while let Some(pending) = poll_fn(|cx| receiver.poll_message(cx)).await {
             let _ = AssertUnwindSafe(pending.handle(handler.clone())).catch_unwind().await;
-            // The mailbox never makes this task yield.
+            // The mailbox never makes this task yield, and responses are only sent when it does.
+            if now() >= yielded + TIME_SLICE {
+                yield_now().await;
+                yielded = now();
+            }
             consume_budget().await;
         }
     });

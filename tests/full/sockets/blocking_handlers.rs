@@ -1,15 +1,17 @@
 //! Handlers that block their thread for seconds cause a warning and delay nothing else. These tests run in
 //! real time.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor, Arbiter, AtomicResponse, Context, Handler, Message, System, WrapFuture};
-use actix_memberlist::{Broadcast, MemberEvent, PeerMessage, Replay, Until, UserBytes};
+use actix_memberlist::{Broadcast, MemberEvent, PeerMessage, Replay, Until, UserBytes, handler_fn};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use memberlist_tests::listen::user_bytes;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{local, started};
+use memberlist_tests::loopback::{local, real, started};
 use memberlist_tests::{events, secs};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -150,5 +152,36 @@ fn blocking_handler_logs_a_warning_but_a_slow_handler_does_not() {
         let about = |kind| lines.iter().filter(|line| line.fields.contains(kind)).count();
         assert_eq!((about("blocks/1"), about("takes long/1")), (1, 0), "{lines:?}");
         node.shutdown().await;
+    });
+}
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "bool")]
+struct Numbered(u8);
+
+#[test]
+fn slow_function_sends_its_responses_while_more_requests_wait() {
+    real(async {
+        let node = started(local("node")).await;
+        let (answered, is_answered) = std::sync::mpsc::channel();
+        let is_answered = Arc::new(Mutex::new(is_answered));
+        let handler = async move |Numbered(number)| {
+            std::thread::sleep(Duration::from_millis(2));
+            number < 9 || is_answered.lock().unwrap().recv_timeout(secs(20)).is_ok()
+        };
+        let (created, recipient) = tokio::sync::oneshot::channel();
+        Arbiter::new().spawn_fn(move || drop(created.send(handler_fn(handler))));
+        let _serving = node.serve(recipient.await.unwrap()).unwrap();
+        let peer = node.loopback();
+        // After the first requests, the node delivers on the handler's thread.
+        for _ in 0..3 {
+            peer.ask(&Numbered(0), secs(60)).await.unwrap();
+        }
+        let results = join_all((0..10).map(async |number| {
+            let result = peer.ask(&Numbered(number), secs(60)).await;
+            let _ = answered.send(());
+            result
+        }));
+        assert_eq!(results.await, vec![Ok(true); 10], "the last call should see an earlier response");
     });
 }
