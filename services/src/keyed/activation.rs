@@ -168,10 +168,10 @@ impl Activation {
             StopReason::Lost if self.term.is_some() => self.invalidate_state(Loss::LostLease, String::new()),
             StopReason::Lost => self.invalidate_state(Loss::HostStopped, String::new()),
         }
-        self.limit_end();
         if reason == StopReason::Lost {
             self.lease_end.store(Some(clock::now()));
         }
+        self.limit_end();
     }
 
     /// Sets the deadline by which a stopping actor must finish. Requests in progress may continue until that

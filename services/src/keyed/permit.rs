@@ -67,8 +67,10 @@ impl Permit {
         if is_recent && !services.behind.load(Relaxed) {
             return !was_out_of_touch.load() && self.may_run(now);
         }
+        // Other threads must not skip the check before its result is stored.
+        let may_begin = self.may_begin();
         checked.store(Some(now));
-        self.may_begin()
+        may_begin
     }
 
     /// Returns when the current lease expires, or `None` if there is no lease. An actor whose slot has moved

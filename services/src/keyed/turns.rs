@@ -17,7 +17,14 @@ pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
 /// are never delayed.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
+/// A poll that takes at least this long is slow. After a slow poll, the host stops polling actors itself for
+/// `SLOW_POLL_FACTOR` times as long. Otherwise a single poll of the host could run dozens of slow handlers.
+const SLOW_POLL: Duration = Duration::from_micros(50);
+const SLOW_POLL_FACTOR: u32 = 8;
+
 thread_local! {
+    /// The start and the end of the period after the latest slow poll.
+    static AFTER_SLOW_POLL: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// The start time and the latest possible end time of the current pause, during which no actor on this
     /// thread is polled.
@@ -30,6 +37,9 @@ thread_local! {
 pub(super) fn record_poll(began: Instant) {
     let now = now();
     let took = now.saturating_duration_since(began);
+    if took >= SLOW_POLL {
+        AFTER_SLOW_POLL.set(Some((now, now + took * SLOW_POLL_FACTOR)));
+    }
     if took >= MIN_PAUSE {
         let blocked_for = BLOCKED_FOR.take() + took;
         if blocked_for < TIME_SLICE {
@@ -38,6 +48,14 @@ pub(super) fn record_poll(began: Instant) {
             CURRENT_PAUSE.set(Some((now, now + blocked_for)))
         }
     }
+}
+
+/// Returns whether the handlers on this thread have recently been so quick that a host may run them in its own
+/// task.
+pub(super) fn are_handlers_quick() -> bool {
+    let period = AFTER_SLOW_POLL.get().filter(|(start, end)| (*start..*end).contains(&now()));
+    AFTER_SLOW_POLL.set(period);
+    period.is_none()
 }
 
 /// Returns how long an actor must wait before calling this function again, or `None` if it may run now.

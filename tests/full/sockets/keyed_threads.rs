@@ -1,14 +1,17 @@
-//! Keyed actors on several threads.
+//! Keyed actors on several threads, and how they share the host's thread.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Barrier, Mutex};
 use std::thread::{self, ThreadId};
+use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, PeerMessage, Until, cluster_test};
 use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, MemoryRegister, Services};
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::secs;
 use serde::{Deserialize, Serialize};
@@ -20,6 +23,7 @@ enum Increment {
     Plain,
     /// Blocks the actor's thread until a second thread reaches the barrier.
     AtBarrier,
+    Slowly,
     AndPanic,
     AndStopThread,
 }
@@ -32,10 +36,11 @@ struct SavedCount(u64);
 struct Shared {
     barrier: Barrier,
     threads: Mutex<HashSet<ThreadId>>,
+    handled: AtomicUsize,
 }
 
 fn shared() -> Arc<Shared> {
-    Arc::new(Shared { barrier: Barrier::new(2), threads: Mutex::default() })
+    Arc::new(Shared { barrier: Barrier::new(2), threads: Mutex::default(), handled: AtomicUsize::new(0) })
 }
 
 struct Counter {
@@ -55,9 +60,11 @@ impl Handler<Increment> for Counter {
         match request {
             Increment::Plain => {}
             Increment::AtBarrier => _ = self.shared.barrier.wait(),
+            Increment::Slowly => thread::sleep(Duration::from_micros(200)),
             Increment::AndPanic => panic!("the test asked for a panic"),
             Increment::AndStopThread => _ = Arbiter::current().stop(),
         }
+        self.shared.handled.fetch_add(1, SeqCst);
         self.count += 1;
         self.count
     }
@@ -183,10 +190,41 @@ fn hung_thread_takes_its_host_out_of_service_until_it_recovers() {
             wait_until("the watchdog", || keyed.at("hangs").node().is_none()).await;
             shared.barrier.wait();
         };
-        // The outcome of this request depends on whether the host has been replaced by then.
-        let _ = join(increment(&keyed, "hangs", Increment::AtBarrier), recovery).await;
-        assert_eq!(increment(&keyed, "hangs", Increment::Plain).await, Ok(1), "the old actor should be gone");
+        let hangs = increment(&keyed, "hangs", Increment::AtBarrier);
+        let queued = join_all((0..40).map(|_| increment(&keyed, "hangs", Increment::Plain)));
+        // The outcome of the hanging request depends on whether the host has been replaced by then.
+        let (_, queued, ()) = join3(hangs, queued, recovery).await;
+        let counts: BTreeSet<_> = queued.into_iter().map(Result::unwrap).collect();
+        assert!(counts.into_iter().eq(1..=40), "a new actor should handle the requests that had not begun");
         wait_until("the report", || keyed.stats().unwrap().restarts >= 1).await;
+    });
+}
+
+#[test]
+fn slow_handlers_on_the_host_thread_let_timers_run() {
+    real(async {
+        let (node, shared) = (started(local("host")).await, shared());
+        let keyed = counters(&Services::start(&node).await.unwrap(), &shared).start().unwrap();
+        // The callers are on another thread, so that requests keep arriving.
+        let (done, mut is_done) = tokio::sync::oneshot::channel();
+        Arbiter::new().spawn(async move {
+            let caller = async |key| {
+                for _ in 0..4 {
+                    increment(&keyed, key, Increment::Slowly).await.unwrap();
+                }
+            };
+            join_all((0..1000).map(caller)).await;
+            done.send(()).unwrap();
+        });
+        let mut most_between_timers = 0;
+        while is_done.try_recv() == Err(tokio::sync::oneshot::error::TryRecvError::Empty) {
+            let before = shared.handled.load(SeqCst);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            most_between_timers = most_between_timers.max(shared.handled.load(SeqCst) - before);
+        }
+        assert_eq!(shared.handled.load(SeqCst), 4000);
+        // tokio polls 61 tasks between two checks of its timers.
+        assert!(most_between_timers <= 4 * 61, "{most_between_timers} handlers ran between two timers");
     });
 }
 

@@ -17,7 +17,7 @@ use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
 use crate::keyed::runner::{EndReport, LocalTask};
 use crate::keyed::slot::{Loss, Phase, SlotAction};
-use crate::keyed::{clock, lock};
+use crate::keyed::{clock, lock, turns};
 
 /// The maximum number of keys with an actor or queued requests on one host.
 const MAX_KEYS: usize = 1_000_000;
@@ -151,9 +151,9 @@ impl Host {
         let (expires, entry) = (envelope.expires, self.keys.get_or_add(slot, &key));
         entry.queue.push(envelope);
         match (&entry.task, &entry.activation) {
-            (Some(task), _) => task.poll_now(),
-            (None, Some(activation)) => activation.wake(),
-            (None, None) => {}
+            (Some(task), _) if turns::are_handlers_quick() => task.poll_now(),
+            (_, Some(activation)) => activation.wake(),
+            (_, None) => {}
         }
         if entry.queue.is_empty() {
             return;

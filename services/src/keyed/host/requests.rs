@@ -89,7 +89,7 @@ pub(in crate::keyed) enum Admission {
 }
 
 impl<M: PeerMessage> MessageResponse<Host, Request<Deliver<M>>> for Admission {
-    fn handle(self, ctx: &mut Context<Host>, response: Option<oneshot::Sender<Reply<M::Result>>>) {
+    fn handle(self, _: &mut Context<Host>, response: Option<oneshot::Sender<Reply<M::Result>>>) {
         let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
         match self {
             Self::Done(outcome) => respond(Some(outcome)),
@@ -104,11 +104,13 @@ impl<M: PeerMessage> MessageResponse<Host, Request<Deliver<M>>> for Admission {
                 load.held.fetch_add(1);
                 let (sender, outcome) = oneshot::channel();
                 outlet.connect(move |outcome| drop(sender.send(outcome)));
-                ctx.spawn(fut::wrap_future(async move {
+                // The task must outlive the host, which refuses its queued requests when it is dropped.
+                #[expect(clippy::disallowed_methods, reason = "the task runs no application code")]
+                actix::spawn(async move {
                     let outcome = outcome.await.unwrap_or(Outcome::Interrupted);
                     load.held.fetch_sub(1);
                     respond(Some(outcome));
-                }));
+                });
             }
             Self::Deferred => respond(None),
         }
