@@ -193,6 +193,9 @@ fn options() -> Result<Options, lexopt::Error> {
     if options.workload == versus_redis::WORKLOAD && (options.rounds == 0 || options.count == 0) {
         return Err("--rounds and --count must be at least 1".into());
     }
+    if options.workload == versus_redis::WORKLOAD && options.size > versus_redis::MAX_SIZE {
+        return Err(format!("--size must be at most {} for this workload", versus_redis::MAX_SIZE).into());
+    }
     options.churn = churn.unwrap_or((options.members / 1000) as u32);
     if options.members < 10 || options.churn > 60_000 || options.loss > 50 {
         return Err("--members must be at least 10, --churn at most 60000, and --loss at most 50".into());

@@ -22,7 +22,10 @@ pub(crate) const WORKLOAD: &str = "redis";
 /// The workload names for the child processes.
 pub(crate) const CHILD_WORKLOADS: [&str; 2] = [library::SERVER_WORKLOAD, redis::SUBSCRIBER_WORKLOAD];
 
-/// The number of calls that are awaited at once.
+/// The maximum size of a value, in bytes, with which all keys fit into a shared map's default budget.
+pub(crate) const MAX_SIZE: usize = 4096;
+
+/// The number of calls that are awaited concurrently.
 const CONCURRENT_CALLS: u64 = 64;
 
 /// The number of calls from which a latency is calculated, unless `--count` is lower.

@@ -26,7 +26,7 @@ pub trait Shareable: Serialize + DeserializeOwned + 'static {}
 impl<T: Serialize + DeserializeOwned + 'static> Shareable for T {}
 
 pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendError> {
-    // Most keys and values fit, which saves several reallocations.
+    // This capacity saves several reallocations for a typical key or value.
     let mut bytes = Vec::with_capacity(256);
     native::encode_payload(&value, &mut bytes).map_err(SendError::Encode)?;
     Ok(bytes)
