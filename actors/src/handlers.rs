@@ -51,7 +51,7 @@ pub(crate) use self::deadline::Deadline;
 pub(crate) use self::flow_control::PausedKinds;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
-pub(crate) use self::route::read;
+pub(crate) use self::route::{Forward, read};
 pub(crate) use self::table::HandlerTable;
 pub(crate) use self::uploads::StartedUpload;
 pub(crate) use self::window::without_arbiter;

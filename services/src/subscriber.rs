@@ -107,6 +107,11 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         drop(order);
         inbox.flush();
     }
+
+    /// Returns whether the subscriber is still far from missing messages.
+    pub(crate) fn keeps_up(&self) -> bool {
+        self.0.waiting.load(SeqCst) < MAX_PENDING / 4
+    }
 }
 
 impl<M: Send + Sync + 'static> Inbox<M> {

@@ -134,21 +134,27 @@ impl Cluster {
     pub fn serve_in_place<M: PeerMessage<Result = ()>>(
         &self,
         number: u64,
-        call: impl FnMut(FromPeer<M>) + Send + 'static,
+        mut call: impl FnMut(FromPeer<M>) + Send + 'static,
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
+        let call = move |message| {
+            call(message);
+            true
+        };
         self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
     }
 
     /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. An
     /// envelope is a message that wraps an encoded application message, and `kind` names the type of that
     /// inner message. The handler's tracing spans are linked to the publisher's span.
+    ///
+    /// `call` returns whether the subscribers keep up. If they do not, no connection runs on their thread.
     #[doc(hidden)]
     pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
         &self,
         number: u64,
         (topic, kind): (Arc<str>, &'static str),
-        call: impl FnMut(FromPeer<M>) + Send + 'static,
+        call: impl FnMut(FromPeer<M>) -> bool + Send + 'static,
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
         let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };

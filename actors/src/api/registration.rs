@@ -9,7 +9,7 @@ use memberlist_protocol::wire::shared_state::MAX_KEY;
 use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
-use crate::handlers::HandlerRegistration;
+use crate::handlers::{Forward, HandlerRegistration};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
@@ -146,11 +146,7 @@ impl Registration {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::requests(number, at, to))
     }
 
-    pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
-        at: u64,
-        label: SpanLabel,
-        call: Box<dyn FnMut(FromPeer<M>) + Send>,
-    ) -> Self {
+    pub(crate) fn in_place<M: PeerMessage<Result = ()>>(at: u64, label: SpanLabel, call: Forward<M>) -> Self {
         peer_message::check::<M>();
         let message = move |_: &Arc<NodeShared>, number| {
             ToDelegates::Serve(HandlerRegistration::in_place(number, at, label, call))

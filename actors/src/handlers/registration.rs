@@ -5,20 +5,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use actix::Recipient;
+use actix_rt::Arbiter;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::pump::{self, HandlerLabel};
 use super::queue::{Handled, HandlerQueue};
-use super::route::{Route, check_same_type, to_function, to_queue};
+use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue};
 use super::{Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
 use crate::public_types::upload::Upload;
 use crate::public_types::{Sender, UserBytes};
-use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
 use crate::runtime::trace_hook::SpanLabel;
+use crate::runtime::{Core, thread};
 
 /// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration(Box<Register>);
@@ -92,7 +93,7 @@ impl HandlerRegistration {
             let queue = HandlerQueue::new(to, handlers.table.excess(core));
             let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
             let at = HandlerName { kind: M::KIND, number: at };
-            let route = Route { number, name: at, of, queue: Some(queue.clone()), registrar: None, deliver };
+            let route = Route { number, name: at, of, queue: Some(queue.clone()), recipients: None, deliver };
             if !handlers.table.add(core, route) {
                 return None;
             }
@@ -107,15 +108,17 @@ impl HandlerRegistration {
         number: u64,
         at: u64,
         label: SpanLabel,
-        call: Box<dyn FnMut(FromPeer<M>) + Send>,
+        call: Forward<M>,
     ) -> Self {
         let of = MessageType::of::<M>();
-        let registrar =
-            actix_rt::Arbiter::try_current().map(|arbiter| (crate::runtime::thread::id(), arbiter));
+        let thread = Arbiter::try_current().map(|arbiter| (thread::id(), arbiter));
+        let recipients = Arc::new(Recipients { thread, are_behind: false.into() });
         Self(Box::new(move |handlers, core| {
             let name = HandlerName { kind: M::KIND, number: at };
-            let deliver = to_function(Mutex::new(call), label);
-            handlers.table.add(core, Route { number, name, of, queue: None, registrar, deliver });
+            let deliver = to_function(Mutex::new(call), recipients.clone(), label);
+            handlers
+                .table
+                .add(core, Route { number, name, of, queue: None, recipients: Some(recipients), deliver });
             None
         }))
     }

@@ -1,5 +1,7 @@
 //! Routes typed messages to their handlers. Messages are decoded here, on the thread that has read them.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::thread::ThreadId;
 
@@ -34,10 +36,19 @@ pub(crate) struct Route {
     /// The handler's queue. `None` if the handler is a function inside this library, which is called
     /// directly.
     pub(super) queue: Option<Arc<dyn MessageQueue>>,
-    /// The arbiter that registered a function. The actors to which the function forwards messages usually run
-    /// there.
-    pub(super) registrar: Option<(ThreadId, ArbiterHandle)>,
+    /// Set if the handler is a function.
+    pub(super) recipients: Option<Arc<Recipients>>,
     pub(crate) deliver: Box<Deliver>,
+}
+
+/// A library function that forwards a message to actors. It returns whether those actors keep up.
+pub(crate) type Forward<M> = Box<dyn FnMut(FromPeer<M>) -> bool + Send>;
+
+/// What is known about the actors to which a function forwards its messages.
+pub(super) struct Recipients {
+    /// The arbiter that registered the function, on which the actors usually run.
+    pub(super) thread: Option<(ThreadId, ArbiterHandle)>,
+    pub(super) are_behind: AtomicBool,
 }
 
 /// Decodes a message and passes it to the handler.
@@ -51,7 +62,15 @@ impl Route {
 
     /// Returns the application thread that processes the messages, if it is known.
     pub(super) fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
-        self.queue.as_ref().map_or(self.registrar.as_ref(), |queue| queue.thread())
+        match &self.recipients {
+            Some(recipients) => recipients.thread.as_ref(),
+            None => self.queue.as_ref()?.thread(),
+        }
+    }
+
+    /// Returns whether the handler has a backlog, and cannot ask its senders to pause.
+    pub(super) fn is_behind(&self) -> bool {
+        self.recipients.as_ref().is_some_and(|recipients| recipients.are_behind.load(Relaxed))
     }
 }
 
@@ -94,7 +113,8 @@ where
 
 /// Returns a function that decodes an `M` and passes it directly to a library function.
 pub(super) fn to_function<M: PeerMessage<Result = ()>>(
-    call: Mutex<Box<dyn FnMut(FromPeer<M>) + Send>>,
+    call: Mutex<Forward<M>>,
+    recipients: Arc<Recipients>,
     label: SpanLabel,
 ) -> Box<Deliver> {
     Box::new(move |route, core, arrived| {
@@ -107,7 +127,8 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
         let call = |msg| {
             let span = arrived.span(core, &label);
             let _guards = (span.get().map(tracing::Span::enter), span.offer());
-            lock(&call)(FromPeer { from, msg });
+            let keep_up = lock(&call)(FromPeer { from, msg });
+            recipients.are_behind.store(!keep_up, Relaxed);
         };
         if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
             return refused(arrived.answer, Receipt::Undecodable);

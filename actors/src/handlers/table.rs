@@ -152,9 +152,13 @@ impl HandlerTable {
     ) -> Result<Receipt, IncomingMessage<'a>> {
         let routes = self.read();
         let route = routes.find(arrived.name).filter(|route| route.is_open());
-        if let Some(user) = user {
-            let thread = route.and_then(|route| route.thread());
-            user.note(thread.map(|(id, _)| *id), arrived.bytes.len(), || Some(thread?.1.clone()));
+        match user {
+            Some(user) if route.is_some_and(|route| route.is_behind()) => user.note_backlog(),
+            Some(user) => {
+                let thread = route.and_then(|route| route.thread());
+                user.note(thread.map(|(id, _)| *id), arrived.bytes.len(), || Some(thread?.1.clone()));
+            }
+            None => {}
         }
         let Some(route) = route else {
             let is_untyped = arrived.name.kind.is_empty();

@@ -13,7 +13,8 @@
 //!
 //! The node's task keeps polling the connection until the arbiter has accepted the offer. Afterwards it only
 //! checks that the arbiter keeps using the connection. An arbiter that is idle, blocked or stopped fails that
-//! check, so it delays the connection by at most two check intervals.
+//! check, so it delays the connection by at most two check intervals. The arbiter also returns the connection
+//! if a topic's subscribers fall behind.
 
 use std::future::poll_fn;
 use std::panic::resume_unwind;
@@ -160,7 +161,7 @@ fn poll_return<'a, E>(
     cx: &mut Context<'_>,
 ) -> Poll<MutexGuard<'a, Loan<E>>> {
     let is_due = check.as_ref().is_some_and(|check| check.is_elapsed());
-    // The node's thread must not wait for the borrower, which the operating system may have suspended.
+    // Waiting for the lock at every check would stall the node's thread for as long as the borrower is busy.
     let locked = match loan.try_lock() {
         Ok(loan) => Some(loan),
         Err(TryLockError::Poisoned(loan)) => Some(loan.into_inner()),
@@ -205,8 +206,10 @@ impl<E: LinkEnd> Borrower<E> {
             Ok(Poll::Ready(result)) => Poll::Ready(Ok(result)),
             Err(panic) => Poll::Ready(Err(panic)),
         };
-        let has_ended = polled.is_ready();
+        let has_backlog = connection.end.main_user(|user| user.has_backlog());
+        let has_ended = polled.is_ready() || has_backlog;
         match (polled, &mut *place) {
+            (Poll::Pending, _) if has_backlog => (*place, *offer) = (Place::Home, *offer + 1),
             (Poll::Pending, Place::Lent { is_used, .. }) => {
                 *is_used = *is_used || connection.end.main_user(MainUser::take_active) == Some(thread::id());
                 return Poll::Pending;

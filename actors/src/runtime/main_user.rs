@@ -26,6 +26,8 @@ pub(crate) struct MainUser {
     arbiter: Option<ArbiterHandle>,
     /// Whether the main user has sent or handled a message since the last call to `take_active`.
     is_active: bool,
+    /// Whether the latest message was for a handler with a backlog.
+    has_backlog: bool,
 }
 
 impl MainUser {
@@ -50,6 +52,16 @@ impl MainUser {
         } else {
             *self = Self { thread, ..Self::default() };
         }
+    }
+
+    /// Records a message for a handler that has a backlog and no flow control. Such a handler needs its thread
+    /// for itself, or else it would fall further behind and lose messages.
+    pub(crate) fn note_backlog(&mut self) {
+        *self = Self { has_backlog: true, ..Self::default() };
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.has_backlog
     }
 
     /// Returns the main user's thread, if there is a main user and it has been active since the last call.

@@ -184,8 +184,8 @@ impl SequenceState {
 }
 
 impl<M: PeerMessage + Sync> Hub<M> {
-    /// Passes a message to all subscribers.
-    fn fan_out(&mut self, m: FromPeer<Publication<M>>) {
+    /// Passes a message to all subscribers. Returns false if one of them has a long backlog.
+    fn fan_out(&mut self, m: FromPeer<Publication<M>>) -> bool {
         let (at, first) = match &m.msg {
             Publication::Message(at, _) | Publication::Piece { at, .. } => (*at, None),
             Publication::Last { first, at } => (*at, Some(*first)),
@@ -202,11 +202,11 @@ impl<M: PeerMessage + Sync> Hub<M> {
             Publication::Piece { index, left, bytes, .. } => {
                 match received.add(at.number, index, left, &bytes) {
                     Some(whole) => from_bytes(&whole).ok(),
-                    None => return,
+                    None => return true,
                 }
             }
         };
-        let Some(mut missed) = received.note(at, first) else { return };
+        let Some(mut missed) = received.note(at, first) else { return true };
         // A message that cannot be decoded counts as missed.
         missed = missed.saturating_add(u64::from(first.is_none() && message.is_none()));
         let mut subscribers = self.subscribers.lock();
@@ -219,6 +219,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         for (_, subscriber) in &subscribers.all {
             subscriber.deliver(&m.from, missed, message.as_ref(), is_old);
         }
+        subscribers.all.iter().all(|(_, subscriber)| subscriber.keeps_up())
     }
 }
 

@@ -8,8 +8,9 @@ use actix::prelude::*;
 use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::network::faulty::Faulty;
 use actix_memberlist::{
-    AskError, Cause, Cluster, ClusterBuilder, Key, NotSent, Peer, PeerMessage, Until, handler_fn,
+    AskError, Cause, Cluster, ClusterBuilder, Key, NotSent, Peer, PeerMessage, Until, channel, handler_fn,
 };
+use actix_memberlist_services::{Services, TopicEvent};
 use memberlist_full_tests::certificates::Authority;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::ms;
@@ -238,5 +239,35 @@ fn lent_connection_rejects_unknown_kinds_and_finds_new_handlers() {
         assert_eq!(refused, Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))));
         pair.lend_receiving_end().await;
         pair.assert_unrelated_handler_and_pings_work().await;
+    });
+}
+
+#[test]
+fn connection_leaves_the_thread_of_a_subscriber_that_falls_behind() {
+    real(async {
+        let pair = Pair::start(|builder| builder, Receiver::default()).await;
+        let publisher = Services::start(&pair.sender).await.unwrap();
+        let subscriber = Services::start(&pair.receiver).await.unwrap();
+        let (recipient, mut events) = channel();
+        let _subscription = subscriber.topic::<Probe>("probes").subscribe(recipient).unwrap();
+        let topic = publisher.topic::<Probe>("probes");
+        wait_until("the subscriber", || !topic.presence().is_empty()).await;
+        let mut next_message = async || {
+            topic.publish(&Probe::default()).unwrap().await;
+            match events.recv().await.unwrap() {
+                (TopicEvent::Message(message), _) => message,
+                (TopicEvent::Missed(count), _) => panic!("{count} messages were missed"),
+            }
+        };
+        while next_message().await.decoded_on != current_thread() {}
+
+        // A message counts as pending until the subscriber drops it.
+        let mut backlog = Vec::new();
+        for _ in 0..2000 {
+            backlog.push(next_message().await);
+        }
+        assert!(backlog[1100..].iter().all(|message| message.decoded_on != current_thread()));
+        drop(backlog);
+        while next_message().await.decoded_on != current_thread() {}
     });
 }
