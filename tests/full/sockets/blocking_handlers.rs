@@ -179,7 +179,9 @@ fn slow_function_sends_its_responses_while_more_requests_wait() {
         }
         let results = join_all((0..10).map(async |number| {
             let result = peer.ask(&Numbered(number), secs(60)).await;
-            let _ = answered.send(());
+            if number == 7 {
+                answered.send(()).unwrap();
+            }
             result
         }));
         assert_eq!(results.await, vec![Ok(true); 10], "the last call should see an earlier response");
