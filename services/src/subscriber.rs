@@ -110,7 +110,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
 
     /// Returns whether the subscriber is still far from missing messages.
     pub(crate) fn keeps_up(&self) -> bool {
-        self.0.waiting.load(SeqCst) < MAX_PENDING / 4
+        self.0.waiting.load(SeqCst) < MAX_PENDING / 8
     }
 }
 

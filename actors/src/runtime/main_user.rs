@@ -17,6 +17,10 @@ const PENALTY: u32 = 8;
 /// node's thread copies them while the application's thread does other work.
 const MAX_MESSAGE_SIZE: usize = 4096;
 
+/// The number of messages after a backlog during which there is no main user. A handler that has only just
+/// caught up would otherwise fall behind again.
+const IGNORED_AFTER_BACKLOG: u32 = 8192;
+
 /// Tracks which thread uses a connection most.
 #[derive(Default)]
 pub(crate) struct MainUser {
@@ -26,8 +30,8 @@ pub(crate) struct MainUser {
     arbiter: Option<ArbiterHandle>,
     /// Whether the main user has sent or handled a message since the last call to `take_active`.
     is_active: bool,
-    /// Whether the latest message was for a handler with a backlog.
-    has_backlog: bool,
+    /// The number of messages that are still ignored because of a recent backlog.
+    ignored: u32,
 }
 
 impl MainUser {
@@ -40,6 +44,10 @@ impl MainUser {
         len: usize,
         arbiter: impl FnOnce() -> Option<ArbiterHandle>,
     ) {
+        if self.has_backlog() {
+            self.ignored -= 1;
+            return;
+        }
         let thread = thread.filter(|_| len <= MAX_MESSAGE_SIZE);
         if thread.is_some() && thread == self.thread {
             self.score = (self.score + 1).min(MAX_SCORE);
@@ -57,11 +65,12 @@ impl MainUser {
     /// Records a message for a handler that has a backlog and no flow control. Such a handler needs its thread
     /// for itself, or else it would fall further behind and lose messages.
     pub(crate) fn note_backlog(&mut self) {
-        *self = Self { has_backlog: true, ..Self::default() };
+        *self = Self { ignored: IGNORED_AFTER_BACKLOG, ..Self::default() };
     }
 
+    /// Returns whether a handler has recently had a backlog.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.has_backlog
+        self.ignored > 0
     }
 
     /// Returns the main user's thread, if there is a main user and it has been active since the last call.
@@ -76,7 +85,7 @@ impl MainUser {
 
     /// Resets the score, so that a connection with little traffic does not change threads for each message.
     pub(crate) fn reset(&mut self) {
-        *self = Self::default();
+        *self = Self { ignored: self.ignored, ..Self::default() };
     }
 }
 
