@@ -674,7 +674,7 @@ fn cost_of_a_message_from_its_bytes_to_its_handler() {
                     |_, _| Some(|msg, _: &HandlerSpan| msg),
                     label,
                 );
-                let route = Route { number: 1, name, of, queue: Some(queue), deliver };
+                let route = Route { number: 1, name, of, queue: Some(queue), recipients: None, deliver };
                 node.handlers.table.write().insert(route);
             }
             let (left, done) = (Arc::<AtomicUsize>::default(), Arc::<Notify>::default());
