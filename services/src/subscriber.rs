@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, ThreadId};
 
 use actix::{Message, Recipient};
 use actix_memberlist::NodeId;
@@ -68,12 +70,16 @@ struct Inbox<M: Send + Sync + 'static> {
     /// A lock that keeps the subscriber's events in order. It is held while events are sent. If `flush`
     /// cannot acquire the lock, it leaves the reporting of missed messages to the thread that holds the lock.
     order: Mutex<()>,
+    /// The thread that opened the subscriber's hub, on which the node may run the topic's connections.
+    hub_thread: ThreadId,
+    /// Whether the latest message was handled on another thread than `hub_thread`.
+    is_elsewhere: AtomicBool,
 }
 
 impl<M: Send + Sync + 'static> Subscriber<M> {
-    pub(crate) fn new(to: Recipient<TopicEvent<M>>) -> Self {
-        let (waiting, missed, order) = Default::default();
-        Self(Arc::new(Inbox { to, waiting, missed, order }))
+    pub(crate) fn new(to: Recipient<TopicEvent<M>>, hub_thread: ThreadId) -> Self {
+        let (waiting, missed, order, is_elsewhere) = Default::default();
+        Self(Arc::new(Inbox { to, waiting, missed, order, hub_thread, is_elsewhere }))
     }
 
     /// Sends a retained message to a new subscriber, after reporting any missed messages. The limit on
@@ -108,9 +114,9 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         inbox.flush();
     }
 
-    /// Returns whether the subscriber is still far from missing messages.
-    pub(crate) fn keeps_up(&self) -> bool {
-        self.0.waiting.load(SeqCst) < MAX_PENDING / 8
+    /// Returns whether the subscriber runs on its hub's thread, and is still far from missing messages.
+    pub(crate) fn keeps_up_on_hub_thread(&self) -> bool {
+        !self.0.is_elsewhere.load(Relaxed) && self.0.waiting.load(SeqCst) < MAX_PENDING / 8
     }
 }
 
@@ -143,6 +149,7 @@ impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
 
 impl<M: Send + Sync + 'static> Drop for PendingGuard<M> {
     fn drop(&mut self) {
+        self.0.is_elsewhere.store(thread::current().id() != self.0.hub_thread, Relaxed);
         if self.0.waiting.fetch_sub(1, SeqCst) == MAX_PENDING / 2 + 1 {
             self.0.flush();
         }

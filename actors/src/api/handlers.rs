@@ -148,7 +148,8 @@ impl Cluster {
     /// envelope is a message that wraps an encoded application message, and `kind` names the type of that
     /// inner message. The handler's tracing spans are linked to the publisher's span.
     ///
-    /// `call` returns whether the subscribers keep up. If they do not, no connection runs on their thread.
+    /// `call` returns whether the subscribers run on the current thread and keep up. Only then may a connection
+    /// run on that thread.
     #[doc(hidden)]
     pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
         &self,

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, ThreadId};
 
 use actix::Recipient;
 use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
@@ -75,12 +76,14 @@ struct SubscriberList<M: Send + Sync + 'static> {
     all: Vec<(u64, Subscriber<M>)>,
     /// The retained messages, which are replayed to new subscribers.
     kept: Kept,
+    /// The thread that opened the hub.
+    thread: ThreadId,
 }
 
 impl<M: PeerMessage + Sync> Subscribers<M> {
     fn add(&self, to: Recipient<TopicEvent<M>>) -> u64 {
         let mut subscribers = self.lock();
-        let (number, subscriber) = (subscribers.next, Subscriber::new(to));
+        let (number, subscriber) = (subscribers.next, Subscriber::new(to, subscribers.thread));
         for kept in subscribers.kept.all() {
             let message = kept.bytes.and_then(|bytes| from_bytes(bytes).ok());
             let unread = u64::from(kept.bytes.is_some() && message.is_none());
@@ -94,7 +97,7 @@ impl<M: PeerMessage + Sync> Subscribers<M> {
 
 impl<M: Send + Sync + 'static> Subscribers<M> {
     fn new(kept: Kept) -> Self {
-        Self(Mutex::new(SubscriberList { next: 0, all: Vec::new(), kept }))
+        Self(Mutex::new(SubscriberList { next: 0, all: Vec::new(), kept, thread: thread::current().id() }))
     }
 
     fn lock(&self) -> MutexGuard<'_, SubscriberList<M>> {
@@ -184,7 +187,7 @@ impl SequenceState {
 }
 
 impl<M: PeerMessage + Sync> Hub<M> {
-    /// Passes a message to all subscribers. Returns false if one of them has a long backlog.
+    /// Passes a message to all subscribers. Returns whether they all keep up on the thread that opened the hub.
     fn fan_out(&mut self, m: FromPeer<Publication<M>>) -> bool {
         let (at, first) = match &m.msg {
             Publication::Message(at, _) | Publication::Piece { at, .. } => (*at, None),
@@ -219,7 +222,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         for (_, subscriber) in &subscribers.all {
             subscriber.deliver(&m.from, missed, message.as_ref(), is_old);
         }
-        subscribers.all.iter().all(|(_, subscriber)| subscriber.keeps_up())
+        subscribers.all.iter().all(|(_, subscriber)| subscriber.keeps_up_on_hub_thread())
     }
 }
 
