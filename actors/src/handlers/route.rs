@@ -44,7 +44,7 @@ pub(crate) struct Route {
 /// A library function that forwards a message to actors. It returns whether those actors keep up.
 pub(crate) type Forward<M> = Box<dyn FnMut(FromPeer<M>) -> bool + Send>;
 
-/// What is known about the actors to which a function forwards its messages.
+/// The thread and state of the actors to which a function forwards its messages.
 pub(super) struct Recipients {
     /// The arbiter that registered the function, on which the actors usually run.
     pub(super) thread: Option<(ThreadId, ArbiterHandle)>,
