@@ -14,6 +14,10 @@ use memberlist_full_tests::programs;
 use self::replicas::{Deployment, KEY, Replica, wait_until};
 use self::traffic::Client;
 
+/// actix-server logs this line if it accepts a connection just after its workers have stopped. Readiness probes
+/// continue until the port closes, so they can cause it. If the connection were a client's, that client would fail.
+const CONNECTION_WHILE_STOPPING: &str = "ERROR actix_server::accept: No workers";
+
 /// Ends the traffic when it is dropped, so that a failed deploy does not leave the test hanging.
 struct StopTraffic<'a>(&'a AtomicBool);
 
@@ -60,13 +64,21 @@ fn deploys_under_traffic_cause_no_error_and_lose_nothing() {
     let is_done = AtomicBool::new(false);
     let client = Client { addr: deployment.balancer.addr(), is_done: &is_done };
     let _replicas = thread::scope(|scope| {
-        let _stop = StopTraffic(&is_done);
-        scope.spawn(|| client.use_sessions());
-        scope.spawn(|| client.fill_carts("ann"));
-        scope.spawn(|| client.fill_carts("bob"));
-        scope.spawn(|| client.exceed_rate_limits());
-        scope.spawn(|| client.change_flags());
-        deploy_in_three_ways(&deployment, replicas)
+        let stop = StopTraffic(&is_done);
+        let clients = [
+            scope.spawn(|| client.use_sessions()),
+            scope.spawn(|| client.fill_carts("ann")),
+            scope.spawn(|| client.fill_carts("bob")),
+            scope.spawn(|| client.exceed_rate_limits()),
+            scope.spawn(|| client.change_flags()),
+        ];
+        let replicas = deploy_in_three_ways(&deployment, replicas);
+        drop(stop);
+        // A client's own panic message may be far up in the log, so it is repeated at the end.
+        let panics = clients.into_iter().filter_map(|client| client.join().err());
+        let failures: Vec<_> = panics.map(|panic| panic.downcast::<String>()).collect();
+        assert!(failures.is_empty(), "clients failed: {failures:?}");
+        replicas
     });
 
     let runs = deployment.finished_jobs().len();
@@ -74,7 +86,9 @@ fn deploys_under_traffic_cause_no_error_and_lose_nothing() {
     let finished = deployment.finished_jobs();
     assert!(finished.windows(2).all(|pair| pair[1] == pair[0] + 1), "skipped or repeated runs: {finished:?}");
     for words in ["ERROR", "were lost", "lost messages to remote Recipients", "has not stopped in time"] {
-        assert_eq!(deployment.log_lines_with(words), [""; 0]);
+        let mut lines = deployment.log_lines_with(words);
+        lines.retain(|line| !line.ends_with(CONNECTION_WHILE_STOPPING));
+        assert_eq!(lines, [""; 0]);
     }
 }
 

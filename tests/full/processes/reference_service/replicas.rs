@@ -76,7 +76,11 @@ impl Deployment {
             .stderr(Stdio::piped());
         let (stdout, log) = (self.stdout.clone(), self.log.clone());
         let mut process = Process::reading(&mut command, move |line| append(&stdout, line));
-        read_lines(process.stderr.take().unwrap(), move |line| append(&log, format!("{name}: {line}")));
+        read_lines(process.stderr.take().unwrap(), move |line| {
+            // The test harness shows this output if the test fails.
+            eprintln!("{name}: {line}");
+            append(&log, format!("{name}: {line}"))
+        });
         process
     }
 
@@ -90,13 +94,6 @@ impl Deployment {
 
     pub fn log_lines_with(&self, words: &str) -> Vec<String> {
         self.log.lock().unwrap().iter().filter(|line| line.contains(words)).cloned().collect()
-    }
-}
-
-impl Drop for Deployment {
-    /// The test harness shows the log if the test has failed.
-    fn drop(&mut self) {
-        eprintln!("{}", self.log_lines_with("").join("\n"));
     }
 }
 
