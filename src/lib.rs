@@ -23,6 +23,8 @@ pub mod config;
 pub mod detector;
 mod display;
 pub mod gossip;
+#[doc(hidden)]
+pub mod internal;
 pub mod keyring;
 pub mod link;
 pub mod membership;

@@ -30,12 +30,12 @@
 //! name n1
 //! ```
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::Rng;
 
+use crate::internal::SortedSet;
 use crate::membership::member::MAX_FIRST_INCARNATION;
 use crate::membership::{MemberState, Name, NodeId, View};
 use crate::wire::packet::{Labels, MAX_LABELS};
@@ -179,7 +179,7 @@ impl Snapshot {
                 n => n,
             };
             peers.extend(present.iter().map(|m| Peer { addr: m.addr, name: m.id.shared_name().clone() }));
-            let mut taken: BTreeSet<_> = peers.iter().map(|peer| peer.addr).collect();
+            let mut taken: SortedSet<_> = peers.iter().map(|peer| peer.addr).collect();
             taken.insert(local.addr);
             let missed = last.into_iter().flat_map(|last| &last.peers).filter(|peer| {
                 view.get(&peer.name).is_none_or(|m| m.state == MemberState::Dead && m.id != local.id)

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::btree_map;
 
 use crate::metrics::InboxMetrics;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, QUEUE, REPLICATOR, STATE, TRANSPORT};
@@ -76,15 +77,14 @@ impl Mailboxes {
 
     /// Returns the metrics of each inbox, keyed by the name of its actor.
     pub(crate) fn metrics(&self) -> BTreeMap<&'static str, InboxMetrics> {
-        [
+        btree_map([
             (STATE, self.state.metrics()),
             (QUEUE, self.queue.metrics()),
             (DETECTOR, self.detector.metrics()),
             (TRANSPORT, self.transport.metrics()),
             (DELEGATES, self.delegates.metrics()),
             (REPLICATOR, self.replicator.metrics()),
-        ]
-        .into()
+        ])
     }
 }
 

@@ -6,6 +6,7 @@ mod events;
 pub(crate) mod fanout;
 pub(crate) mod handle;
 mod handlers;
+mod hooks;
 pub(crate) mod key_rotation;
 pub(crate) mod member_states;
 pub(crate) mod node;

@@ -4,7 +4,6 @@
 //! answer a probe, the actor notifies NodeState.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use std::time::{Duration, Instant};
 use actix::{Actor, Context, StreamHandler};
 use bytes::Bytes;
 use memberlist_protocol::detector::probe::{Action, Detector, PingFailure, ProbeDropReason, TooManyPings};
+use memberlist_protocol::internal::{SortedMap, btree_map};
 use memberlist_protocol::membership::{Evidence, Member, MemberState, NodeId};
 use memberlist_protocol::wire::message::Ack;
 
@@ -39,7 +39,7 @@ pub(crate) struct DetectorNode {
     pub(crate) detector: Rc<RefCell<Detector>>,
     /// The action to take when each on-demand ping completes, keyed by the ping's sequence number. On-demand
     /// pings are those sent outside the regular probe rounds.
-    pub(crate) pings: RefCell<BTreeMap<u32, AfterPing>>,
+    pub(crate) pings: RefCell<SortedMap<u32, AfterPing>>,
 }
 
 deref_to!(DetectorNode.node: Rc<NodeLocal>);
@@ -129,7 +129,7 @@ impl FailureDetector {
                 let (detector, view) = (detector.borrow(), node.view.borrow());
                 let stats =
                     |member: &Arc<Member>| Some((member.id.clone(), detector.members().stats(&member.id)?));
-                let _ = reply.send(view.all().filter_map(stats).collect());
+                let _ = reply.send(btree_map(view.all().filter_map(stats)));
             }
             ToDetector::LowerHealth => detector.borrow_mut().doubt(1),
         }

@@ -14,13 +14,13 @@
 //! serde implementations, and the messages' `Drop` implementations. Panics in that code are caught.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -49,6 +49,7 @@ mod window;
 
 pub(crate) use self::deadline::Deadline;
 pub(crate) use self::flow_control::PausedKinds;
+pub(crate) use self::queue::Handled;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
 pub(crate) use self::route::{Forward, read};
@@ -134,7 +135,7 @@ impl<'a> IncomingMessage<'a> {
 #[derive(Default)]
 pub(crate) struct Handlers {
     pub(crate) table: Arc<HandlerTable>,
-    uploads: RefCell<BTreeMap<HandlerName<'static>, Rc<UploadRoute>>>,
+    uploads: RefCell<SortedMap<HandlerName<'static>, Rc<UploadRoute>>>,
     pub(crate) remote_types: RemoteTypes,
 }
 

@@ -13,11 +13,11 @@ pub(crate) mod resolve;
 pub(crate) mod seed;
 pub(crate) mod snapshot;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::sync::reconnect::Seeds;
 use tokio::sync::{Notify, watch};
@@ -44,9 +44,9 @@ pub(crate) struct JoiningNode {
     seeds: Mutex<Seeds>,
     /// The names of the members that the rejoin file listed at startup. This field is set only if the node
     /// tries to rejoin the cluster through those members.
-    pub(crate) last_run: OnceLock<BTreeSet<Name>>,
+    pub(crate) last_run: OnceLock<SortedSet<Name>>,
     /// The names of the members in the rejoin file.
-    remembered: Mutex<BTreeSet<Name>>,
+    remembered: Mutex<SortedSet<Name>>,
     /// Notified when an operator declares that a member listed in the rejoin file is permanently gone.
     pub(crate) forgotten: Notify,
     /// The source address of the most recent ping that was meant for this node's previous instance. The
@@ -87,7 +87,7 @@ impl JoiningNode {
         lock(&self.seeds)
     }
 
-    pub(crate) fn remembered(&self) -> MutexGuard<'_, BTreeSet<Name>> {
+    pub(crate) fn remembered(&self) -> MutexGuard<'_, SortedSet<Name>> {
         lock(&self.remembered)
     }
 }

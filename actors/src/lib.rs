@@ -74,6 +74,8 @@ mod compat;
 mod delegates;
 mod failure_detector;
 mod handlers;
+#[doc(hidden)]
+pub mod internal;
 mod joining;
 pub mod metrics;
 pub mod network;

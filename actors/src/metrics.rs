@@ -5,6 +5,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use memberlist_protocol::internal::btree_map;
 use memberlist_protocol::wire::message::Message;
 
 use crate::metrics::actor_names::{
@@ -102,17 +103,16 @@ impl Counters {
     /// Returns a snapshot of all counters. Values that `Counters` does not track, such as queue lengths, are
     /// left at their defaults and must be filled in afterwards.
     pub(crate) fn read(&self) -> Metrics {
-        let by_kind = |counters: &[AtomicU64]| Message::NAMES.into_iter().zip(values(counters)).collect();
+        let by_kind = |counters: &[AtomicU64]| btree_map(Message::NAMES.into_iter().zip(values(counters)));
         let [suspicions_own, suspicions_heard] = self.accusers.by_evidence();
         Metrics {
-            lanes: lanes::NAMES
-                .into_iter()
-                .zip(self.lanes.each_ref().map(lanes::LaneCounters::read))
-                .collect(),
+            lanes: btree_map(
+                lanes::NAMES.into_iter().zip(self.lanes.each_ref().map(lanes::LaneCounters::read)),
+            ),
             messages_sent: by_kind(&self.sent),
             messages_received: by_kind(&self.received),
-            dropped: Reason::queues().map(|(name, _)| name).zip(values(&self.dropped)).collect(),
-            restarts: ACTORS.into_iter().zip(values(&self.restarts)).collect(),
+            dropped: btree_map(Reason::queues().map(|(name, _)| name).zip(values(&self.dropped))),
+            restarts: btree_map(ACTORS.into_iter().zip(values(&self.restarts))),
             suspicions_own,
             suspicions_heard,
             accusers: self.accusers.names(),
@@ -120,13 +120,12 @@ impl Counters {
             jobs: self.jobs.read(),
             schedules: self.schedules.read(),
             other_accusers: self.accusers.others(),
-            suspicion_time: [
+            suspicion_time: btree_map([
                 ("refuted", self.suspicion_refuted.read()),
                 ("dead", self.suspicion_dead.read()),
                 ("left", self.suspicion_left.read()),
-            ]
-            .into(),
-            spread_time: [("news", self.spread_news.read()), ("user", self.spread_user.read())].into(),
+            ]),
+            spread_time: btree_map([("news", self.spread_news.read()), ("user", self.spread_user.read())]),
             ..self.read_table()
         }
     }

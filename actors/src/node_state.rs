@@ -7,7 +7,7 @@
 //! [`View`]: memberlist_protocol::membership::view::View
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,6 +16,7 @@ use std::time::Instant;
 use actix::{Actor, Context, StreamHandler};
 use memberlist_protocol::detector::reachability::Reachability;
 use memberlist_protocol::gossip::Piggyback;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::accusation::AccusationOutcome;
 use memberlist_protocol::membership::admission::AdmissionControl;
 use memberlist_protocol::membership::table::{Change, Decision, Members, MembershipAction, UpdateDropReason};
@@ -58,7 +59,7 @@ pub(crate) struct MembershipState {
     unpublished: Vec<(u64, Change)>,
     /// The start times of the unresolved suspicions, keyed by member name. Used for the metrics on how long
     /// suspicions last.
-    suspected: BTreeMap<Name, Suspected>,
+    suspected: SortedMap<Name, Suspected>,
     /// The version of the membership table from which the last published view was built.
     published: u64,
     schedule: PushPullSchedule,
@@ -90,7 +91,7 @@ impl MembershipState {
             own_state: OwnState::default(),
             merging: VecDeque::new(),
             unpublished: Vec::new(),
-            suspected: BTreeMap::new(),
+            suspected: SortedMap::new(),
         }
     }
 

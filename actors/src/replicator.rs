@@ -13,11 +13,11 @@
 //! outstanding work, so no work is lost if the actor or a task panics.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, Context, Handler, StreamHandler};
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::Name;
 
 use crate::actor_messages::ToReplicator;
@@ -37,6 +37,7 @@ mod holders;
 mod job;
 pub(crate) mod legacy;
 mod options;
+pub(crate) mod peer_call;
 mod persistence;
 mod pull;
 mod push;
@@ -66,8 +67,8 @@ pub(crate) use self::replication::ReplicatorNode;
 pub(crate) struct ReplicatorState {
     /// The open maps, keyed by their IDs (`Replica::number`). Each map is stored with the time at which the
     /// actor must next process it.
-    maps: BTreeMap<u64, (Rc<Replication>, Option<Instant>)>,
-    numbers: BTreeMap<Name, u64>,
+    maps: SortedMap<u64, (Rc<Replication>, Option<Instant>)>,
+    numbers: SortedMap<Name, u64>,
     broadcasts: Broadcasts,
 }
 

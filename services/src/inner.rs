@@ -1,11 +1,11 @@
 //! The registry state that all handles share, and the side effects of changing it.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::SortedMap;
 use actix_memberlist::{MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
@@ -36,7 +36,7 @@ pub(crate) struct Inner {
     /// The hubs of the topics that have local subscribers. Lock order: `hubs` before `state`.
     pub(crate) hubs: Mutex<Hubs>,
     /// The message types of the actors on this node, by KIND.
-    pub(crate) types: Mutex<BTreeMap<&'static str, MessageType>>,
+    pub(crate) types: Mutex<SortedMap<&'static str, MessageType>>,
     pub(crate) turn: AtomicUsize,
     pub(crate) stopped: StoppedActors,
     /// Whether this node may have missed registry changes while it had no contact with its peers.

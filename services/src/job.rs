@@ -1,6 +1,5 @@
 //! Singleton jobs: application futures that run only on the node that has claimed the job's name.
 
-use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -8,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::SortedSet;
 use actix_memberlist::metrics::JobMetrics;
 use actix_memberlist::{BeforeLeave, Cluster, NodeId, Stopped};
 use futures_util::FutureExt;
@@ -163,7 +163,7 @@ pub(crate) struct Jobs {
     /// are dropped.
     pub(crate) running: watch::Sender<()>,
     /// The names of the jobs that are scheduled on this node.
-    scheduled: Mutex<BTreeSet<Arc<str>>>,
+    scheduled: Mutex<SortedSet<Arc<str>>>,
 }
 
 impl Jobs {
@@ -194,7 +194,7 @@ impl Jobs {
         leave.as_ref().is_some_and(|leave| leave.node == node.view().local().id && now() < leave.cancelled_at)
     }
 
-    pub(crate) fn scheduled(&self) -> MutexGuard<'_, BTreeSet<Arc<str>>> {
+    pub(crate) fn scheduled(&self) -> MutexGuard<'_, SortedSet<Arc<str>>> {
         self.scheduled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,5 @@
 //! An actix `Recipient` for the actors of a name, implemented by a local actor that forwards messages.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,6 +12,7 @@ use actix::dev::channel::{AddressReceiver, channel};
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::fut::wrap_future;
 use actix::prelude::*;
+use actix_memberlist::internal::SortedMap;
 use actix_memberlist::{AskError, NodeId, PeerMessage, Stopped, TracedAddr, TracedMailbox};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
@@ -167,7 +167,7 @@ struct Losses {
     name: Box<str>,
     kind: &'static str,
     /// For each failure category, the time of its last log line and the number of messages lost since then.
-    last: Mutex<BTreeMap<&'static str, (Instant, u64)>>,
+    last: Mutex<SortedMap<&'static str, (Instant, u64)>>,
 }
 
 impl Losses {

@@ -19,7 +19,6 @@
 //! that, the timeout is three times the median round-trip time. An indirect ping is retried once if the
 //! helper does not respond. Each helper gets its own sequence number, so its response counts only once.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,6 +31,7 @@ use crate::config::Config;
 use crate::detector::awareness::Awareness;
 use crate::detector::round_trip::{MemberRoundTrips, RoundTrip};
 use crate::gossip::Piggyback;
+use crate::internal::SortedMap;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Ack, Dead, Message, Nack, Ping, Suspect};
@@ -110,7 +110,7 @@ pub struct Detector {
     next_probe: [Option<Instant>; 2],
     /// The round in progress, indexed by [`ProbeKind`].
     rounds: [Option<ProbeRound>; 3],
-    expected: BTreeMap<u32, ExpectedAnswer>,
+    expected: SortedMap<u32, ExpectedAnswer>,
     late: LatePings,
     relays: RelayedPings,
     checks: LivenessChecks,
@@ -143,7 +143,7 @@ impl Detector {
             closes: Closes::default(),
             next_probe,
             rounds: [None, None, None],
-            expected: BTreeMap::new(),
+            expected: SortedMap::new(),
             late: LatePings::default(),
             relays: RelayedPings::default(),
             checks: LivenessChecks::default(),
@@ -461,8 +461,8 @@ impl Detector {
     fn sequence(&mut self, expected: ExpectedAnswer, rng: &mut impl Rng) -> u32 {
         loop {
             let seq = rng.random();
-            if let std::collections::btree_map::Entry::Vacant(place) = self.expected.entry(seq) {
-                place.insert(expected);
+            if !self.expected.contains_key(&seq) {
+                self.expected.insert(seq, expected);
                 return seq;
             }
         }

@@ -1,8 +1,8 @@
 //! Round-trip time estimation, using TCP's algorithm (RFC 6298, section 2) and a median.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::internal::SortedMap;
 use crate::membership::NodeId;
 
 /// Maximum number of members for which individual round-trip and loss statistics are kept.
@@ -100,7 +100,7 @@ impl MemberProbes {
 pub struct MemberRoundTrips {
     /// The statistics of each member, keyed by its instance ID instead of its name to save memory in large
     /// clusters.
-    members: BTreeMap<u64, MemberProbes>,
+    members: SortedMap<u64, MemberProbes>,
 }
 
 impl MemberRoundTrips {
@@ -129,7 +129,7 @@ impl MemberRoundTrips {
     fn member(&mut self, id: &NodeId) -> &mut MemberProbes {
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&id.run()) {
             // Instance IDs are random, so evicting the next key evicts a random member.
-            let next = self.members.range(id.run()..).next().or_else(|| self.members.first_key_value());
+            let next = self.members.iter_from(&id.run()).next().or_else(|| self.members.first_key_value());
             let next = next.map(|(run, _)| *run);
             next.and_then(|run| self.members.remove(&run));
         }

@@ -3,8 +3,7 @@
 //! A sender can forge the origin of a broadcast. The filter therefore tracks members and unknown origins in
 //! separate caches, so that forged origins cannot evict the entries of real members.
 
-use std::collections::BTreeMap;
-
+use crate::internal::SortedMap;
 use crate::membership::NodeId;
 use crate::util::number_window::NumberWindow;
 
@@ -74,15 +73,15 @@ impl DuplicateFilter {
 /// An LRU cache that maps each origin node to the broadcast sequence numbers that have been seen from it.
 #[derive(Debug)]
 struct KnownOrigins {
-    windows: BTreeMap<NodeId, (u64, SeenNumbers)>,
-    by_age: BTreeMap<u64, NodeId>,
+    windows: SortedMap<NodeId, (u64, SeenNumbers)>,
+    by_age: SortedMap<u64, NodeId>,
     age: u64,
     max: usize,
 }
 
 impl KnownOrigins {
     fn new(max: usize) -> Self {
-        Self { windows: BTreeMap::new(), by_age: BTreeMap::new(), age: 0, max }
+        Self { windows: SortedMap::new(), by_age: SortedMap::new(), age: 0, max }
     }
 
     fn take(&mut self, origin: &NodeId) -> Option<SeenNumbers> {

@@ -3,11 +3,11 @@
 //! The payload is often still in flight, so the node waits briefly. It then requests the payload from each
 //! announcing member in turn.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
+use crate::internal::SortedMap;
 use crate::membership::NodeId;
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::relay::BroadcastId;
@@ -26,7 +26,7 @@ const REQUESTS_PER_ANNOUNCER: usize = 3;
 #[derive(Debug)]
 pub struct MissingBroadcasts {
     timeout: Duration,
-    missing: BTreeMap<BroadcastId, Missing>,
+    missing: SortedMap<BroadcastId, Missing>,
     due: TimerQueue<BroadcastId>,
 }
 
@@ -40,7 +40,7 @@ impl MissingBroadcasts {
     /// Creates an empty set of missing broadcasts. After a broadcast is announced, this node waits `timeout`
     /// for it to arrive. The node waits the same time after each request for the broadcast.
     pub fn new(timeout: Duration) -> Self {
-        Self { timeout, missing: BTreeMap::new(), due: TimerQueue::default() }
+        Self { timeout, missing: SortedMap::new(), due: TimerQueue::default() }
     }
 
     /// Records that `announcer` has the broadcast `id`, which this node is missing.
@@ -127,6 +127,9 @@ mod tests {
             missing.note(id(number), &NodeId::new("a", 1), now);
             missing.note(id(0), &NodeId::new("b", number), now);
         }
-        assert_eq!((missing.missing.len(), missing.missing[&id(0)].announcers.len()), (MAX, MAX_ANNOUNCERS));
+        assert_eq!(
+            (missing.missing.len(), missing.missing.get(&id(0)).unwrap().announcers.len()),
+            (MAX, MAX_ANNOUNCERS)
+        );
     }
 }

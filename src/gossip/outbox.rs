@@ -1,10 +1,10 @@
 //! The outbox for relayed broadcasts. It groups the messages of one event loop iteration by destination peer,
 //! so that messages for the same peer share packets.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::gossip::ring::Segment;
+use crate::internal::SortedMap;
 use crate::membership::NodeId;
 use crate::wire::message::{Ack, Message, UserBroadcast};
 use crate::wire::native;
@@ -32,7 +32,7 @@ pub(super) struct Outgoing {
 
 /// The pending messages for all peers.
 #[derive(Debug, Default)]
-pub(super) struct Outbox(BTreeMap<Receiver, Outgoing>);
+pub(super) struct Outbox(SortedMap<Receiver, Outgoing>);
 
 impl Outbox {
     pub(super) fn to(&mut self, receiver: Receiver) -> &mut Outgoing {

@@ -4,11 +4,11 @@
 //! (SWIM, section 4.1). Entries with the fewest transmissions are sent first.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::internal::SortedMap;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
 old_names!(gossip::queue);
@@ -135,8 +135,8 @@ crate::debug_as_display!(TooLarge);
 /// of entry names, and `B` is the body type.
 #[derive(Debug)]
 pub struct BroadcastQueue<T, K = Arc<str>, B = Box<[u8]>> {
-    entries: BTreeMap<SendOrder, Entry<T, K, B>>,
-    names: BTreeMap<K, SendOrder>,
+    entries: SortedMap<SendOrder, Entry<T, K, B>>,
+    names: SortedMap<K, SendOrder>,
     next: u64,
     bytes: usize,
     /// Packet space that the queued entries need, in bytes, indexed by origin.
@@ -169,8 +169,8 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
     /// maximum size of one entry, and is capped at 65,534 bytes.
     pub fn new(max_entries: usize, max_bytes: usize, max_len: usize) -> Self {
         Self {
-            entries: BTreeMap::new(),
-            names: BTreeMap::new(),
+            entries: SortedMap::new(),
+            names: SortedMap::new(),
             next: 0,
             bytes: 0,
             room: [0; 2],
@@ -243,7 +243,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         let mut from = SendOrder::first(source, 0, LEN_SENTINEL);
         loop {
             let room = packer.room().saturating_sub(spare).saturating_sub(PART_OVERHEAD);
-            let Some((&rank, _)) = self.entries.range(from..).next() else { break };
+            let Some((&rank, _)) = self.entries.iter_from(&from).next() else { break };
             if rank.source() != source || room == 0 {
                 break;
             }
@@ -268,14 +268,14 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
             }
         }
         if self.is_empty() {
-            // An emptied `BTreeMap` keeps one node allocated. Free it, because the queue is usually empty.
-            (self.entries, self.names) = (BTreeMap::new(), BTreeMap::new());
+            // An emptied map keeps one allocation. Free it, because the queue is usually empty.
+            (self.entries, self.names) = (SortedMap::new(), SortedMap::new());
         }
     }
 
     /// Empties the queue and reports every entry as sent. Call this when the node has no peers to send to.
     pub fn finish(&mut self, mut ended: impl FnMut(T, BroadcastOutcome)) {
-        (self.bytes, self.room, self.names) = (0, [0; 2], BTreeMap::new());
+        (self.bytes, self.room, self.names) = (0, [0; 2], SortedMap::new());
         for (_, entry) in std::mem::take(&mut self.entries) {
             ended(entry.ticket, BroadcastOutcome::Sent);
         }
@@ -303,7 +303,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
     /// Describes the next broadcast from `source` that would be sent. Returns its transmission count, its
     /// length in bytes, and its sequence number in the queue.
     pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
-        let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LEN_SENTINEL)..).next()?;
+        let (&rank, _) = self.entries.iter_from(&SendOrder::first(source, 0, LEN_SENTINEL)).next()?;
         (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))
     }
 

@@ -12,7 +12,6 @@
 //! an announced broadcast requests it. If still no relay arrives, the relays have missed that part of the
 //! ring, and the member relays the broadcast itself.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +24,7 @@ use super::queue::BroadcastOutcome;
 use super::ring::{Ring, Segment, place};
 use super::stream_fallback::StreamFallback;
 use crate::config::Config;
+use crate::internal::SortedMap;
 use crate::membership::{Member, NodeId, View};
 use crate::util::rate_limit::TokenBucket;
 use crate::util::timer_queue::TimerQueue;
@@ -79,15 +79,15 @@ pub struct Relays<T> {
     /// is known to be high.
     ack_timeout: Duration,
     ring: Ring,
-    open: BTreeMap<BroadcastId, OpenRelay<T>>,
+    open: SortedMap<BroadcastId, OpenRelay<T>>,
     /// Number of broadcasts in `open` that originate from this node.
     own: usize,
     /// Maps the sequence number of each unacknowledged relay to its broadcast.
-    expected: BTreeMap<u32, BroadcastId>,
+    expected: SortedMap<u32, BroadcastId>,
     repeats: TimerQueue<BroadcastId>,
     /// The broadcasts that the next call to [`Self::send`] will relay, grouped by ring segment. Broadcasts
     /// for the same segment go to the same members and share packets.
-    fresh: BTreeMap<Segment, Vec<BroadcastId>>,
+    fresh: SortedMap<Segment, Vec<BroadcastId>>,
     /// Broadcasts that reached this node by a route other than the relay tree, each with a deadline. If no
     /// relay message for such a broadcast arrives by the deadline, this node relays the broadcast itself.
     adopted: TimerQueue<BroadcastId>,
@@ -123,11 +123,11 @@ impl<T> Relays<T> {
         Self {
             ack_timeout,
             ring: Ring::default(),
-            open: BTreeMap::new(),
+            open: SortedMap::new(),
             own: 0,
-            expected: BTreeMap::new(),
+            expected: SortedMap::new(),
             repeats: TimerQueue::default(),
-            fresh: BTreeMap::new(),
+            fresh: SortedMap::new(),
             adopted: TimerQueue::default(),
             unannounced: Vec::new(),
             announce_at: None,

@@ -10,11 +10,12 @@
 //! therefore always streaming to it, and it receives about 4 × [`SPAN`] copies of each broadcast regardless
 //! of cluster size. The fallback expires automatically once UDP works again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
+use crate::internal::SortedMap;
 use crate::membership::NodeId;
 use crate::wire::relay::BroadcastId;
 
@@ -43,9 +44,9 @@ pub struct StreamFallback<T> {
     /// those that have since been discarded.
     first: u64,
     /// Maps the ID of each retained broadcast to its index in the sequence of all broadcasts ever retained.
-    numbers: BTreeMap<BroadcastId, u64>,
+    numbers: SortedMap<BroadcastId, u64>,
     bytes: usize,
-    members: BTreeMap<NodeId, FallbackMember>,
+    members: SortedMap<NodeId, FallbackMember>,
 }
 
 #[derive(Debug)]
@@ -77,9 +78,9 @@ impl<T> StreamFallback<T> {
             max_bytes: config.max_user_broadcast_bytes,
             recent: VecDeque::new(),
             first: 0,
-            numbers: BTreeMap::new(),
+            numbers: SortedMap::new(),
             bytes: 0,
-            members: BTreeMap::new(),
+            members: SortedMap::new(),
         }
     }
 

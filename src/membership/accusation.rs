@@ -1,10 +1,11 @@
 //! Records who reported a member as suspect or dead, on what evidence, and with what outcome. Operators use
 //! this history to find out why a member was removed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use crate::internal::SortedMap;
 use crate::membership::{Name, NodeId};
 
 old_names!(membership::accusation);
@@ -190,7 +191,7 @@ const MAX_MEMBERS: usize = 1024;
 /// A bounded history of recent accusations, by member.
 #[derive(Clone, Debug, Default)]
 pub struct AccusationHistory {
-    members: BTreeMap<Name, MemberAccusations>,
+    members: SortedMap<Name, MemberAccusations>,
     /// Member names in the order in which they were first accused. This order determines which member is
     /// evicted when the history is full.
     order: VecDeque<Name>,

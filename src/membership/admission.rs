@@ -1,9 +1,9 @@
 //! Admission control, which lets the application accept or reject joining nodes. A node that is waiting for a
 //! decision does not delay other work.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::internal::SortedMap;
 use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::Remembered;
@@ -43,11 +43,11 @@ pub struct PendingNewcomer {
 /// Tracks pending admission requests and recent rejections, up to `max` of each.
 #[derive(Debug)]
 pub struct AdmissionControl {
-    waiting: BTreeMap<Name, PendingNewcomer>,
+    waiting: SortedMap<Name, PendingNewcomer>,
     timeouts: TimerQueue<Name>,
     /// The incarnation at which each node was rejected. An entry is removed when its timer in `expiries`
     /// fires.
-    refused: BTreeMap<NodeId, u32>,
+    refused: SortedMap<NodeId, u32>,
     expiries: TimerQueue<NodeId>,
     max: usize,
     next: u64,
@@ -57,9 +57,9 @@ impl AdmissionControl {
     /// Creates an admission controller that tracks at most `max` pending requests and `max` rejections.
     pub fn new(max: usize) -> Self {
         Self {
-            waiting: BTreeMap::new(),
+            waiting: SortedMap::new(),
             timeouts: TimerQueue::default(),
-            refused: BTreeMap::new(),
+            refused: SortedMap::new(),
             expiries: TimerQueue::default(),
             max,
             next: 1,

@@ -12,6 +12,7 @@
 
 use std::fmt;
 use std::hash::Hasher;
+use std::slice;
 use std::sync::Arc;
 
 use rand::seq::SliceRandom;
@@ -54,6 +55,33 @@ pub struct MemberMap {
     max_page_len: usize,
     counts: [usize; 4],
     digest: u32,
+}
+
+/// Iterates over the members and their fingerprints. Two nested `flat_map`s would do the same, but each of
+/// their many callers would compile them again.
+struct Records<'a> {
+    shelves: slice::Iter<'a, Arc<[Page]>>,
+    pages: slice::Iter<'a, Page>,
+    entries: slice::Iter<'a, Entry>,
+}
+
+impl<'a> Iterator for Records<'a> {
+    type Item = (u32, &'a Arc<Member>);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            if let Some(entry) = self.entries.next() {
+                if let Some(member) = &entry.member {
+                    return Some((entry.fingerprint, member));
+                }
+            } else if let Some(page) = self.pages.next() {
+                self.entries = page.iter();
+            } else {
+                self.pages = self.shelves.next()?.iter();
+            }
+        }
+    }
 }
 
 impl MemberMap {
@@ -177,8 +205,7 @@ impl MemberMap {
     /// Nodes that agree on these values compute the same fingerprint. If they disagree, the probability that
     /// their fingerprints still match is 1 in 2^32.
     pub(crate) fn fingerprinted(&self) -> impl Iterator<Item = (u32, &Arc<Member>)> {
-        let entries = self.pages().flat_map(|page| page.iter());
-        entries.filter_map(|entry| Some((entry.fingerprint, entry.member.as_ref()?)))
+        Records { shelves: self.shelves.iter(), pages: [].iter(), entries: [].iter() }
     }
 
     /// Compares this map with `old`, an earlier clone of it. Returns two lists: the removed records and the

@@ -6,8 +6,9 @@
 //! pings is either the member or could impersonate it anyway. Later messages from the ack's source address
 //! are therefore attributed to the member.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+
+use crate::internal::SortedMap;
 
 /// Maximum number of members for which an alternative source address is remembered. If a member's entry is
 /// evicted, the member's next message triggers a ping that verifies the address again.
@@ -16,7 +17,7 @@ const MAX_ENTRIES: usize = 16_384;
 /// The source addresses of members that send from an address other than their advertised address.
 #[derive(Debug, Default)]
 pub struct SenderAddresses {
-    others: BTreeMap<SocketAddr, IpAddr>,
+    others: SortedMap<SocketAddr, IpAddr>,
 }
 
 impl SenderAddresses {

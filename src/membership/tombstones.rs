@@ -1,9 +1,9 @@
 //! Tombstones, which remember the last incarnation of a removed member for some time. Without them, a stale
 //! update from a slow node would bring the member back.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::internal::SortedMap;
 use crate::membership::NodeId;
 use crate::util::timer_queue::TimerQueue;
 
@@ -12,7 +12,7 @@ use crate::util::timer_queue::TimerQueue;
 pub struct Tombstones {
     max: usize,
     retention: Duration,
-    entries: BTreeMap<NodeId, u32>,
+    entries: SortedMap<NodeId, u32>,
     /// Time at which each tombstone was last set.
     order: TimerQueue<NodeId>,
 }
@@ -20,7 +20,7 @@ pub struct Tombstones {
 impl Tombstones {
     /// Creates an empty set that keeps at most `max` tombstones, each for `retention`.
     pub fn new(max: usize, retention: Duration) -> Self {
-        Self { max, retention, entries: BTreeMap::new(), order: TimerQueue::default() }
+        Self { max, retention, entries: SortedMap::new(), order: TimerQueue::default() }
     }
 
     /// Creates or refreshes the tombstone for `id` at `incarnation`.

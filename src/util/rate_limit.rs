@@ -6,9 +6,9 @@
 //! | [`KeyedRateLimit`] | one event per key and interval |
 //! | [`LogRateLimit`] | a few log lines per category and interval, and counts the suppressed lines |
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::internal::SortedMap;
 use crate::util::timer_queue::TimerQueue;
 
 /// A token bucket that allows a fixed number of events per second, with bursts of up to one second's worth.
@@ -96,14 +96,14 @@ pub struct LogRateLimit<const N: usize> {
     interval: Duration,
     /// The rate-limiting state of each log category. This is a map rather than an array, because most
     /// categories are never logged.
-    windows: BTreeMap<usize, LogWindow>,
+    windows: SortedMap<usize, LogWindow>,
 }
 
 impl<const N: usize> LogRateLimit<N> {
     /// Creates a rate limiter with the given interval length. Each log category has its own interval, which
     /// starts when the first line in that category is logged.
     pub fn new(interval: Duration) -> Self {
-        Self { interval, windows: BTreeMap::new() }
+        Self { interval, windows: SortedMap::new() }
     }
 
     /// Decides whether a line in log category `kind` may be logged at `now`, given a limit of `most` lines

@@ -1,19 +1,20 @@
 //! A timer queue with one timer per key.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
+
+use crate::internal::{SortedMap, SortedSet};
 
 /// A queue of timers ordered by deadline, with at most one timer per key. Timers with equal deadlines are
 /// ordered by key.
 #[derive(Clone, Debug)]
 pub struct TimerQueue<K> {
-    timers: BTreeMap<K, Instant>,
-    order: BTreeSet<(Instant, K)>,
+    timers: SortedMap<K, Instant>,
+    order: SortedSet<(Instant, K)>,
 }
 
 impl<K> Default for TimerQueue<K> {
     fn default() -> Self {
-        Self { timers: BTreeMap::new(), order: BTreeSet::new() }
+        Self { timers: SortedMap::new(), order: SortedSet::new() }
     }
 }
 
@@ -78,8 +79,8 @@ impl<K: Ord + Clone> TimerQueue<K> {
         Some(key)
     }
 
-    /// Frees the queue's memory if the queue is empty. An emptied `BTreeMap` would otherwise keep an
-    /// allocation for 11 entries. That memory adds up, because most queues are empty in an idle cluster.
+    /// Frees the queue's memory if the queue is empty. An emptied map would otherwise keep one
+    /// allocation. That memory adds up, because most queues are empty in an idle cluster.
     fn shrink(&mut self) {
         if self.is_empty() {
             *self = Self::default();

@@ -22,7 +22,6 @@
 //! into records. Each direction numbers its records separately, and a record's number is its nonce.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use aes_gcm::aead::AeadInOut;
 use aes_gcm::aes::cipher::typenum::U12;
@@ -33,6 +32,7 @@ use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use super::WireError;
+use crate::internal::SortedMap;
 use crate::keyring::{Key, KeyId};
 
 mod replay;
@@ -149,7 +149,7 @@ pub struct Encryption {
     /// primary key.
     own: Option<(u64, Cipher)>,
     counter: u64,
-    senders: BTreeMap<u64, Sender>,
+    senders: SortedMap<u64, Sender>,
     /// The number of cluster members in `senders`, as counted at the last eviction of replay windows.
     member_senders: usize,
     opened: u64,
@@ -166,7 +166,7 @@ impl Encryption {
     /// be decrypted.
     pub fn new(keys: &[Key]) -> Self {
         let roots = keys.iter().map(DerivationKey::of).collect();
-        Self { roots, own: None, counter: 0, senders: BTreeMap::new(), member_senders: 0, opened: 0 }
+        Self { roots, own: None, counter: 0, senders: SortedMap::new(), member_senders: 0, opened: 0 }
     }
 
     /// Replaces the keys. Replay windows and counters are kept.

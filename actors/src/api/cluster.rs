@@ -16,13 +16,13 @@ use memberlist_protocol::membership::{NodeId, View, canonical};
 use memberlist_protocol::wire::packet::Labels;
 use tokio::sync::oneshot;
 
-use crate::actor_messages::{AfterPing, ToDelegates, ToDetector};
+use crate::actor_messages::{AfterPing, ToDetector};
 use crate::api::fanout::Select;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
 use crate::api::peer::Peer;
 use crate::api::requests::LeaveReport;
-use crate::metrics::{JobMetrics, KeyedMetrics, Metrics, ScheduleMetrics};
+use crate::metrics::Metrics;
 use crate::public_types::errors::ConfigError;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message;
@@ -32,7 +32,6 @@ use crate::public_types::{
     AskError, Condition, JoinError, JoinState, Joined, MemberEvent, SendError, Stopped, UpdateError,
 };
 use crate::runtime::refused_peers::RefusedPeer;
-use crate::runtime::rewritten_sources::SourceProblems;
 use crate::security::Keyring;
 use crate::send_queues::datagrams::{Target, UntypedDatagram};
 use crate::supervisor::lock;
@@ -282,13 +281,6 @@ impl Cluster {
         self.node().view()
     }
 
-    /// Calls `look` with the current view, which is cheaper than cloning it. `look` must be quick and must not
-    /// call the node, because the node cannot publish a new view in the meantime. Used by the services crate.
-    #[doc(hidden)]
-    pub fn with_view<R>(&self, look: impl FnOnce(&View) -> R) -> R {
-        look(&self.node().view.borrow())
-    }
-
     /// Returns whether this node is the [oldest](View::oldest) member, has joined, and [is in contact with
     /// its peers](Self::is_in_touch).
     ///
@@ -356,34 +348,6 @@ impl Cluster {
         self.node().inject_trace()
     }
 
-    /// Returns whether the node has a trace hook. The services crate skips its tracing work if there is no
-    /// hook.
-    #[doc(hidden)]
-    pub fn has_trace_hook(&self) -> bool {
-        self.node().trace_hook.is_some()
-    }
-
-    /// Returns the metrics of the keyed actors that are hosted under `name`. The services crate uses the
-    /// returned handle to update these metrics.
-    #[doc(hidden)]
-    pub fn keyed_metrics(&self, name: &str) -> Arc<Mutex<KeyedMetrics>> {
-        self.node().counters.keyed.entry(name)
-    }
-
-    /// Returns the metrics of the job called `name`. The services crate uses the returned handle to update
-    /// these metrics.
-    #[doc(hidden)]
-    pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
-        self.node().counters.jobs.entry(name)
-    }
-
-    /// Returns the metrics of the scheduled job called `name`. The services crate uses the returned handle to
-    /// update these metrics.
-    #[doc(hidden)]
-    pub fn schedule_metrics(&self, name: &str) -> Arc<Mutex<ScheduleMetrics>> {
-        self.node().counters.schedules.entry(name)
-    }
-
     /// Sets this node's opaque metadata, like `NodeMeta` in HashiCorp memberlist. Prefer
     /// [`set_tags`](Self::set_tags).
     ///
@@ -439,23 +403,6 @@ impl Cluster {
         self.node().ping(name, addr).await
     }
 
-    /// Returns whether a connection to `addr` can be opened on this node's network within `timeout`. The
-    /// connection is closed without sending data. Used by `doctor`.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub async fn can_connect(&self, addr: SocketAddr, timeout: Duration) -> Result<bool, Stopped> {
-        let (endpoint, (reply, answer)) = (self.node().endpoint.clone(), oneshot::channel());
-        // An endpoint may be called only from the node's thread.
-        self.spawn(async move {
-            let dialing = endpoint.upgrade().map(|endpoint| endpoint.dial_without_handshake(addr));
-            let Some(dialing) = dialing else { return };
-            let _ = reply.send(matches!(tokio::time::timeout(timeout, dialing).await, Ok(Ok(_))));
-        })?;
-        answer.await.map_err(|_| Stopped)
-    }
-
     /// Returns the round-trip time and the loss rate of this node's recent probes, per member. Members that
     /// have not been probed yet are omitted.
     ///
@@ -481,12 +428,6 @@ impl Cluster {
     #[doc(alias = "flapping")]
     pub fn on_probation_at(&self) -> Option<String> {
         self.node().on_probation_at().map(|name| name.to_string())
-    }
-
-    /// Returns the problems that suggest a proxy which rewrites source addresses. Used by `doctor`.
-    #[doc(hidden)]
-    pub fn source_problems(&self) -> SourceProblems {
-        self.node().rewritten.problems(crate::runtime::now())
     }
 
     /// Returns this node's encryption keys, or `None` if the node was started without a key.
@@ -644,19 +585,6 @@ impl Cluster {
     /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
         Peer::new(self.with_view(|view| view.local().id.clone()), self.node().clone()).at(0)
-    }
-
-    /// Spawns a task on the node's thread. Prefer `tokio::spawn` with a [`WeakCluster`], because a task that
-    /// blocks this thread stalls the node.
-    ///
-    /// The task is cancelled when the node stops. If the task panics, the panic is logged and counted, and
-    /// the task is not restarted.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
-        self.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
     }
 
     /// Returns whether the node was started in [TCP-only mode](crate::ClusterBuilder::tcp_only).

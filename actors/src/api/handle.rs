@@ -1,11 +1,11 @@
 //! The state shared by all handles to a node.
 
-use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 
 use actix::{Addr, Recipient};
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
@@ -32,7 +32,7 @@ pub(crate) struct HandleNode {
     /// flapping or in another reported state.
     pub(super) member_states: Mutex<MemberStates>,
     /// The keys of the `Shared` values attached to this node.
-    pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
+    pub(super) shared_values: Mutex<SortedSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
     pub(crate) replicas: Arc<Replicas>,
     /// The address of the `Replicator` actor. Opening the first shared map takes the address and leaves

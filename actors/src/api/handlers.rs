@@ -1,7 +1,5 @@
 //! Registration of the application's message handlers and shared states.
 
-use std::sync::Arc;
-
 use actix::{Addr, Recipient};
 
 use crate::api::cluster::Cluster;
@@ -9,10 +7,8 @@ use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
 use crate::api::subscription::Subscription;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
-use crate::public_types::trace_hook::SpanRelation;
 use crate::public_types::upload::Upload;
-use crate::public_types::{SendError, ShareError, SharedState, Stopped, UserBytes, peer_message};
-use crate::runtime::trace_hook::SpanLabel;
+use crate::public_types::{SendError, ShareError, SharedState, Stopped, UserBytes};
 
 impl Cluster {
     /// Registers an actor as the handler for messages of type `M`. This is the usual way to receive messages.
@@ -76,92 +72,6 @@ impl Cluster {
         self.node().register(Registration::requests(0, to))
     }
 
-    /// Registers a handler under the numeric ID `number`, so that several actors can handle the same message
-    /// type. Prefer `Services::register`, which addresses actors by name.
-    ///
-    /// The handler receives the messages sent through [`Peer::at`](crate::Peer::at) with the same ID, and has
-    /// its own queue. The message's `KIND` must be at most 46 bytes long.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn serve_at<M: PeerMessage>(&self, number: u64, to: Recipient<M>) -> Result<Subscription, Stopped> {
-        peer_message::check_numbered::<M>();
-        self.node().register(Registration::messages(number, None, to))
-    }
-
-    /// Registers a [numbered handler](Cluster::serve_at) that receives each message as a [`Request`]. Prefer
-    /// [`serve_requests`](Cluster::serve_requests) or `Services::register`.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn serve_requests_at<M: PeerMessage>(
-        &self,
-        number: u64,
-        to: Recipient<Request<M>>,
-    ) -> Result<Subscription, Stopped> {
-        peer_message::check_numbered::<M>();
-        self.node().register(Registration::requests(number, to))
-    }
-
-    /// Registers a [numbered handler](Cluster::serve_at) with a name. The node logs the name if the actor
-    /// panics or blocks its thread. Prefer `Services::register`.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn serve_named<M: PeerMessage>(
-        &self,
-        number: u64,
-        name: impl Into<Arc<str>>,
-        to: Recipient<M>,
-    ) -> Result<Subscription, Stopped> {
-        peer_message::check_numbered::<M>();
-        self.node().register(Registration::messages(number, Some(name.into()), to))
-    }
-
-    /// Registers a function as a [numbered handler](Cluster::serve_at) that runs on the thread that has read
-    /// the message. Prefer [`serve`](Cluster::serve) with [`handler_fn`](crate::handler_fn).
-    ///
-    /// Messages reach the function without passing through a queue or a mailbox. This method is intended for
-    /// libraries that only forward messages. The function must not block. If the message has a span, the
-    /// function runs inside that span.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn serve_in_place<M: PeerMessage<Result = ()>>(
-        &self,
-        number: u64,
-        mut call: impl FnMut(FromPeer<M>) + Send + 'static,
-    ) -> Result<Subscription, Stopped> {
-        peer_message::check_numbered::<M>();
-        let call = move |message| {
-            call(message);
-            true
-        };
-        self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
-    }
-
-    /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. An
-    /// envelope is a message that wraps an encoded application message, and `kind` names the type of that
-    /// inner message. The handler's tracing spans are linked to the publisher's span.
-    ///
-    /// `call` returns whether the subscribers run on the current thread and keep up. Only then may a connection
-    /// run on that thread.
-    #[doc(hidden)]
-    pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
-        &self,
-        number: u64,
-        (topic, kind): (Arc<str>, &'static str),
-        call: impl FnMut(FromPeer<M>) -> bool + Send + 'static,
-    ) -> Result<Subscription, Stopped> {
-        peer_message::check_numbered::<M>();
-        let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
-        self.node().register(Registration::in_place(number, label, Box::new(call)))
-    }
-
     /// Registers an actor as the handler for [uploads](crate::Peer::upload) whose head (the message sent
     /// before the body) has type `M`. Prefer this to [`serve`](Self::serve) for data that should be streamed
     /// rather than held in memory.
@@ -174,22 +84,6 @@ impl Cluster {
     /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_upload<M: PeerMessage>(&self, to: Recipient<Upload<M>>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::uploads(0, to))
-    }
-
-    /// Registers an upload handler under the numeric ID `number`. The handler receives the uploads sent by
-    /// [`Peer::upload_at`](crate::Peer::upload_at) with the same ID. Prefer
-    /// [`serve_upload`](Cluster::serve_upload), and identify the destination in the upload's head message.
-    ///
-    /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn serve_upload_at<M: PeerMessage>(
-        &self,
-        number: u64,
-        to: Recipient<Upload<M>>,
-    ) -> Result<Subscription, Stopped> {
-        peer_message::check_numbered::<M>();
-        self.node().register(Registration::uploads(number, to))
     }
 
     /// Registers a handler for untyped bytes, like `NotifyMsg` in HashiCorp memberlist. Prefer

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use memberlist_protocol::internal::sort_by_key;
 use memberlist_protocol::membership::{MemberState, Name, View};
 use memberlist_protocol::wire::state::Refusal;
 
@@ -71,7 +72,7 @@ impl HandleNode {
         if view.count(MemberState::Dead) > 0 {
             let is_dead = |state, name: &str| state == MemberState::Dead && !view.is_on_probation(name);
             let mut dead: Vec<_> = view.all().filter(|member| is_dead(member.state, member.name())).collect();
-            dead.sort_by_key(|member| Reverse(member.since));
+            sort_by_key(&mut dead, |member| Reverse(member.since));
             let correlated = dead.chunk_by(|late, early| {
                 late.since.saturating_duration_since(early.since) <= CORRELATION_INTERVAL
             });

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use memberlist_protocol::link::{Carrier, Lane, Limits};
+use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -65,15 +65,7 @@ impl Peer {
         Self { id, number: 0, datagrams: true, trace: TraceSource::Hook, node }
     }
 
-    /// Returns a handle that sends to the member's [numbered handler](crate::Cluster::serve_at). Prefer
-    /// `Services::find`, which addresses actors by name.
-    ///
-    /// The number 0 selects the handler that was registered with [`Cluster::serve`](crate::Cluster::serve).
-    /// All messages from the returned handle use the link, never datagrams. Upload handlers are numbered
-    /// separately; see [`upload_at`](Self::upload_at).
-    #[must_use]
-    #[doc(hidden)]
-    pub fn at(&self, number: u64) -> Self {
+    pub(super) fn with_number(&self, number: u64) -> Self {
         Self { number, datagrams: false, ..self.clone() }
     }
 
@@ -198,25 +190,6 @@ impl Peer {
         self.queue::<M>(peer_message::encode(msg)?)
     }
 
-    /// Sends a message that was already encoded with [`to_bytes`](crate::to_bytes). This lets the caller
-    /// encode a message once and send the same bytes to several peers. Prefer
-    /// [`Cluster::send_all`](crate::Cluster::send_all), which also encodes only once.
-    ///
-    /// The bytes must be an encoded `M`, because the peer compares `M` with the message type that its handler
-    /// expects.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`send`](Self::send).
-    #[doc(hidden)]
-    pub fn send_encoded<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        // The bytes may come from another type that has the same encoding. In that case, `M` may not be
-        // registered yet.
-        if readable::is_new::<M>() {
-            MessageType::of::<M>();
-        }
-        self.queue::<M>(bytes)
-    }
-
     /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
     ///
     /// # Errors
@@ -330,23 +303,7 @@ impl Peer {
         self.upload_to(0, head, body).await
     }
 
-    /// Streams a body to the member's [numbered upload handler](crate::Cluster::serve_upload_at). Prefer
-    /// [`upload`](Self::upload), and identify the destination in the `head` message.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`upload`](Self::upload).
-    #[doc(hidden)]
-    pub async fn upload_at<M: PeerMessage>(
-        &self,
-        number: u64,
-        head: &M,
-        body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-    ) -> Result<M::Result, AskError> {
-        peer_message::check_numbered::<M>();
-        self.upload_to(number, head, body).await
-    }
-
-    async fn upload_to<M: PeerMessage>(
+    pub(super) async fn upload_to<M: PeerMessage>(
         &self,
         number: u64,
         head: &M,
@@ -411,19 +368,6 @@ impl Peer {
     #[doc(hidden)]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
         self.queue_reported("", Lane::Ordered, None, bytes)
-    }
-
-    /// Returns the maximum size, in bytes, of a message that is delivered in order within its [`Lane`]. A
-    /// larger message uses a separate connection, and later messages may overtake it.
-    ///
-    /// The result is the smaller of this node's and the peer's
-    /// [`Config::max_ordered_size`](crate::Config::max_ordered_size). Until the peer's setting is known, the
-    /// local setting is returned. Applications should rely on that setting rather than call this method.
-    #[doc(hidden)]
-    pub fn max_ordered(&self) -> usize {
-        let own = Limits::of(&self.node.config).over(Carrier::Main);
-        let theirs = self.node.links.get(&self.id).and_then(|link| link.limits());
-        theirs.map_or(own, |theirs| own.min(theirs.over(Carrier::Main)))
     }
 
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see

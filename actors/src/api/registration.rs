@@ -4,15 +4,17 @@
 use std::sync::Arc;
 
 use actix::{Addr, Message, Recipient};
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::shared_state::MAX_KEY;
 
 use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
+use crate::handlers::Handled;
 use crate::handlers::{Forward, HandlerRegistration};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
-use crate::public_types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
+use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
 use crate::public_types::upload::Upload;
 use crate::public_types::{
     LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, SharedState, UserBytes, peer_message,
@@ -138,8 +140,13 @@ impl Registration {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::from_peer(number, at, to))
     }
 
-    pub(crate) fn messages_maybe_from<M: PeerMessage>(to: Recipient<MaybeFromPeer<M>>) -> Self {
-        Self::handler::<M, _>(to, false, HandlerRegistration::maybe_from_peer)
+    /// Creates a registration for a handler that receives messages of type `M` as a variant of `T`; see
+    /// [`HandlerRegistration::variant`].
+    pub(crate) fn variant<M: PeerMessage, T: Handled, V: FnOnce(M) -> T + 'static>(
+        to: Recipient<T>,
+        variant: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
+    ) -> Self {
+        Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::variant(number, to, variant))
     }
 
     pub(crate) fn requests<M: PeerMessage>(at: u64, to: Recipient<Request<M>>) -> Self {

@@ -7,11 +7,12 @@
 //! A member that is dead during the change would be unable to rejoin afterwards. So if any member knows of a
 //! dead member, the change fails before or at its first step. Nothing has been removed at that point.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use memberlist_protocol::internal::{SortedMap, SortedSet, btree_map};
 use memberlist_protocol::keyring::{EncryptionMode, Key};
 use memberlist_protocol::membership::{Member, MemberState, NodeId};
 use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
@@ -68,7 +69,7 @@ impl Rollout {
             step: Self::NOT_STARTED,
             members: 1,
             acknowledged: 0,
-            failed: [(local, why.to_owned())].into(),
+            failed: btree_map([(local, why.to_owned())]),
         }
     }
 }
@@ -135,7 +136,7 @@ struct Step<'a> {
     deadline: Instant,
     report: Rollout,
     /// The members that have applied the command.
-    applied: BTreeSet<NodeId>,
+    applied: SortedSet<NodeId>,
     /// Whether this rotation step is in its verification pass, which queries every member's status again.
     /// This pass is needed because a member may have restarted since it applied the step's command.
     verifying: bool,
@@ -144,7 +145,7 @@ struct Step<'a> {
     settled: bool,
     pending: Vec<PendingAnswer<'a, Answer<RotationStatus>>>,
     /// For each member that has not applied the command, the earliest time at which to retry.
-    retry_at: BTreeMap<NodeId, Instant>,
+    retry_at: SortedMap<NodeId, Instant>,
 }
 
 impl<'a> Step<'a> {

@@ -1,7 +1,8 @@
 //! Methods that open shared maps, sets, cells and counters. The returned handles are typed views of local
 //! replicas, which the `Replicator` actor keeps in sync with other nodes.
 
-use actix::Addr;
+use actix::{Addr, Recipient};
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
 
 use crate::api::cluster::Cluster;
@@ -9,7 +10,8 @@ use crate::api::registration::Registration;
 use crate::public_types::message_type::shape;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{Replay, SendError, ShareError};
-use crate::replicator::{MapOptions, Replicator, legacy, wire};
+use crate::replicator::peer_call::PeerCall;
+use crate::replicator::{MapOptions, Replicator, wire};
 
 mod cell;
 mod counter;
@@ -174,15 +176,31 @@ impl Cluster {
 /// Returns the handler and subscriber registrations that the `Replicator` actor needs. The node registers
 /// them only when the first map is opened. A node without maps therefore has no replication overhead.
 fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
+    fn without_sender<M: PeerMessage>(to: &Recipient<PeerCall>, variant: fn(M) -> PeerCall) -> Registration {
+        Registration::variant(to.clone(), move |_| Some(variant))
+    }
+    fn with_sender<M: PeerMessage>(
+        to: &Recipient<PeerCall>,
+        variant: fn(NodeId, M) -> PeerCall,
+    ) -> Registration {
+        Registration::variant(to.clone(), move |from| {
+            let from = from?.clone();
+            Some(move |msg| variant(from, msg))
+        })
+    }
+    let to = replicator.clone().recipient();
     [
-        Registration::messages::<wire::Greet>(0, None, replicator.clone().recipient()),
-        Registration::messages::<wire::Fetch>(0, None, replicator.clone().recipient()),
-        Registration::messages::<wire::Push>(0, None, replicator.clone().recipient()),
-        Registration::messages::<wire::Confirm>(0, None, replicator.clone().recipient()),
-        Registration::messages_from::<wire::Announce>(0, replicator.clone().recipient()),
-        Registration::messages_from::<legacy::Changes>(0, replicator.clone().recipient()),
-        Registration::messages_maybe_from::<legacy::Pull>(replicator.clone().recipient()),
-        Registration::messages_from::<legacy::HandOver>(0, replicator.clone().recipient()),
+        without_sender(&to, PeerCall::Greet),
+        without_sender(&to, PeerCall::Fetch),
+        without_sender(&to, PeerCall::Push),
+        without_sender(&to, PeerCall::Confirm),
+        with_sender(&to, PeerCall::Announce),
+        with_sender(&to, PeerCall::Changes),
+        Registration::variant(to.clone(), |from| {
+            let from = from.cloned();
+            Some(|pull| PeerCall::Pull(from, pull))
+        }),
+        with_sender(&to, PeerCall::HandOver),
         Registration::events(replicator.clone().recipient(), Replay::None),
         Registration::share(replicator),
     ]

@@ -1,6 +1,5 @@
 //! Configures a builder from the environment variables that `memberlist agent` also reads.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt::{self, Display};
 use std::fs::File;
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use memberlist_protocol::config::address::{BindAddr, Seed};
 use memberlist_protocol::config::{ConfigError, Preset, parse};
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::keyring::Key;
 use memberlist_protocol::membership::check_name;
 use memberlist_protocol::util::secrets::without_secrets;
@@ -136,7 +136,7 @@ pub(super) fn name_variable(error: ConfigError) -> ConfigError {
 /// A parser for environment variables. It holds the variables that have not been read yet, and the errors
 /// found so far.
 struct Variables {
-    unread: BTreeMap<String, OsString>,
+    unread: SortedMap<String, OsString>,
     problems: Vec<(&'static str, String)>,
 }
 

@@ -12,8 +12,6 @@ use std::time::Instant;
 
 use actix::MailboxError;
 use actix_rt::ArbiterHandle;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::task::unconstrained;
 
 use super::blocked;
@@ -22,9 +20,8 @@ use super::window::{RequestWindow, is_late};
 use crate::metrics::DropReason;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::restarts::report_panic;
-use crate::runtime::tasks::SendTask;
 use crate::runtime::{Core, LogLine, Subject, log, now};
-use crate::send_queues::answers::{Answer, HandlerResult};
+use crate::send_queues::answers::{Answer, HandlerResult, IntoHandlerResult};
 use crate::supervisor::catch;
 
 /// Identifies a handler in log lines.
@@ -79,17 +76,17 @@ pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Arc<HandlerQueue
     let _ = queue.thread.set((thread, arbiter.clone()));
     // Expire requests on the timer thread, because the handler may block the thread that it shares with the
     // pump.
-    let expiry_task = report_panic(core.clone(), "deadlines", pump.expiry_task());
-    let expiry_task = core.timers.spawn(Box::pin(expiry_task));
+    let expiry_task = report_panic(core.clone(), "deadlines", Box::pin(pump.expiry_task()));
+    let expiry_task = core.timers.spawn(expiry_task);
     let is_busy = Box::new(pump.window.is_busy());
-    let warn_if_blocked = blocked::warn(about, core.clone(), arbiter.clone(), is_busy);
-    let warn_if_blocked = core.timers.spawn(Box::pin(report_panic(core.clone(), "blocked", warn_if_blocked)));
-    let task: SendTask = Box::pin(report_panic(core, "pump", async move {
+    let warn_if_blocked = Box::pin(blocked::warn(about, core.clone(), arbiter.clone(), is_busy));
+    let warn_if_blocked = core.timers.spawn(report_panic(core.clone(), "blocked", warn_if_blocked));
+    let task = Box::pin(async move {
         let _watchdogs = (expiry_task, warn_if_blocked);
         unconstrained(poll_fn(|cx| pump.poll(cx))).await;
-    }));
+    });
     // If the arbiter has stopped, the task is dropped, which ends the pump.
-    arbiter.spawn(task);
+    arbiter.spawn(report_panic(core, "pump", task));
     let relay = Relay(queue);
     poll_fn(|cx| relay.0.poll_relay(cx)).await;
 }
@@ -224,18 +221,12 @@ impl<T: Handled> Drop for HandlerPump<T> {
 
 /// Sends a request's result to the requester, if the requester is waiting for a response.
 #[inline]
-fn end<R: Serialize + DeserializeOwned + 'static>(
-    core: &Core,
-    request: Request,
-    result: Result<R, MailboxError>,
-) {
+fn end<R: IntoHandlerResult>(core: &Core, request: Request, result: Result<R, MailboxError>) {
     match (result, request.answer) {
         (Ok(_), None) if !needs_drop::<R>() => {}
         // The result's `Drop` is application code, which may panic.
         (Ok(result), None) => drop(catch(|| drop(result))),
-        (Ok(result), Some(answer)) => {
-            answer.send(HandlerResult::encode(result, core.config.max_message_size))
-        }
+        (Ok(result), Some(answer)) => answer.send(result.into_handler_result(core.config.max_message_size)),
         // The request has already been cancelled and counted.
         (Err(MailboxError::Timeout), _) => {}
         // The handler skipped the expired request before the expiry task ran.

@@ -12,13 +12,11 @@ use std::time::Instant;
 use actix::{Message, Recipient};
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::thread;
-use crate::send_queues::answers::Answer;
+use crate::send_queues::answers::{Answer, IntoHandlerResult};
 use crate::supervisor::{catch, lock};
 
 /// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
@@ -61,12 +59,9 @@ impl ExcessBytes {
 }
 
 /// A message type that can be delivered to a handler, and whose result can be sent back to a peer.
-pub(super) trait Handled:
-    Message<Result: Serialize + DeserializeOwned + Send> + Send + 'static
-{
-}
+pub(crate) trait Handled: Message<Result: IntoHandlerResult + Send> + Send + 'static {}
 
-impl<T: Message<Result: Serialize + DeserializeOwned + Send> + Send + 'static> Handled for T {}
+impl<T: Message<Result: IntoHandlerResult + Send> + Send + 'static> Handled for T {}
 
 /// A handler's queue, with the message type erased.
 pub(super) trait MessageQueue: Send + Sync {

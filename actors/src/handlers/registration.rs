@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use actix::Recipient;
 use actix_rt::Arbiter;
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::pump::{self, HandlerLabel};
@@ -14,7 +15,7 @@ use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_
 use super::{Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
-use crate::public_types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
+use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
 use crate::public_types::upload::Upload;
 use crate::public_types::{Sender, UserBytes};
 use crate::runtime::tasks::LocalTask;
@@ -31,7 +32,9 @@ type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
 /// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
 /// sender and deadline, and returns a closure that does the wrapping. It returns `None` if the wrapper type
 /// requires the sender's name but the name is unknown.
-pub(super) type Wrap<W> = fn(&Sender, Option<Instant>) -> Option<W>;
+pub(super) trait Wrap<W>: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static {}
+
+impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> Wrap<W> for F {}
 
 impl HandlerRegistration {
     /// Creates a registration for a handler of all untyped messages.
@@ -63,13 +66,16 @@ impl HandlerRegistration {
         })
     }
 
-    /// Creates a registration for a handler of messages of type `M`. The handler receives each message
-    /// together with the sender's ID, if that ID is known. The handler also receives messages from unverified
-    /// senders.
-    pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
-        Self::queued(number, 0, None, to, |from, _| {
-            let from = from.id().cloned();
-            Some(|msg, _: &HandlerSpan| MaybeFromPeer { from, msg })
+    /// Creates a registration for a handler that receives messages of type `M` as a variant of `T`. `variant`
+    /// returns the conversion for a sender, or `None` to refuse that sender.
+    pub(crate) fn variant<M: PeerMessage, T: Handled, V: FnOnce(M) -> T + 'static>(
+        number: u64,
+        to: Recipient<T>,
+        variant: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
+    ) -> Self {
+        Self::queued(number, 0, None, to, move |from, _| {
+            let convert = variant(from.id())?;
+            Some(|msg, _: &HandlerSpan| convert(msg))
         })
     }
 
@@ -82,7 +88,13 @@ impl HandlerRegistration {
         })
     }
 
-    fn queued<M, T, W>(number: u64, at: u64, name: Option<Arc<str>>, to: Recipient<T>, wrap: Wrap<W>) -> Self
+    fn queued<M, T, W>(
+        number: u64,
+        at: u64,
+        name: Option<Arc<str>>,
+        to: Recipient<T>,
+        wrap: impl Wrap<W>,
+    ) -> Self
     where
         M: PeerMessage,
         T: Handled,

@@ -3,10 +3,10 @@
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
@@ -51,10 +51,10 @@ impl UnlinkedMessage {
 pub(crate) struct RemoteTypes {
     /// The cached schemas, keyed by message KIND and type fingerprint. Senders that use the same fingerprint
     /// share an entry.
-    schemas: RefCell<BTreeMap<Box<str>, RemoteType>>,
+    schemas: RefCell<SortedMap<Box<str>, RemoteType>>,
     /// The messages that are buffered until their schema arrives. One schema request is in flight for each
     /// key in this map.
-    held: RefCell<BTreeMap<LookupKey, Vec<UnlinkedMessage>>>,
+    held: RefCell<SortedMap<LookupKey, Vec<UnlinkedMessage>>>,
     held_bytes: Cell<usize>,
 }
 

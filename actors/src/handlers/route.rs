@@ -75,7 +75,11 @@ impl Route {
 }
 
 /// Returns a function that decodes an `M`, wraps it with `wrap`, and queues it for the handler.
-pub(super) fn to_queue<M, T, W>(queue: Arc<HandlerQueue<T>>, wrap: Wrap<W>, label: SpanLabel) -> Box<Deliver>
+pub(super) fn to_queue<M, T, W>(
+    queue: Arc<HandlerQueue<T>>,
+    wrap: impl Wrap<W>,
+    label: SpanLabel,
+) -> Box<Deliver>
 where
     M: PeerMessage,
     T: Handled,

@@ -1,10 +1,10 @@
 //! The table of message handlers. The node's thread changes the table, and any thread that reads from a link
 //! delivers messages through it.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::Waker;
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
@@ -34,9 +34,9 @@ pub(crate) struct HandlerTable {
 pub(super) struct Routes {
     /// The handlers for typed messages, keyed by message KIND and handler number. Only the local application
     /// can add entries, so a peer cannot make this map grow.
-    pub(super) typed: BTreeMap<HandlerName<'static>, Arc<Route>>,
+    pub(super) typed: SortedMap<HandlerName<'static>, Arc<Route>>,
     /// The name of each typed handler, keyed by the ID of its subscription.
-    names: BTreeMap<u64, HandlerName<'static>>,
+    names: SortedMap<u64, HandlerName<'static>>,
     bytes: Vec<(u64, Arc<HandlerQueue<UserBytes>>)>,
     /// The total number of typed handlers that have been added since the node started.
     registrations: u64,
@@ -59,7 +59,7 @@ impl Routes {
     }
 
     fn find<'a>(&'a self, name: HandlerName<'a>) -> Option<&'a Arc<Route>> {
-        let typed: &BTreeMap<HandlerName<'a>, _> = &self.typed;
+        let typed: &SortedMap<HandlerName<'a>, _> = &self.typed;
         typed.get(&name)
     }
 

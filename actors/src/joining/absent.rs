@@ -4,10 +4,10 @@
 //! and has not seen it since. A missing member that had left has the state `Left`. A missing member that
 //! was alive has the state `Dead`, but is not reported as dead, because it may have left in the meantime.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::{Member, MemberState, View};
 
 use crate::node_context::NodeShared;
@@ -42,7 +42,7 @@ pub(crate) fn missing(node: &NodeShared, view: &View) -> Vec<Arc<Member>> {
     let has_survived = |member: &&Arc<Member>| {
         member.state == MemberState::Dead && view.get(member.name()).is_some_and(|now| now.id == member.id)
     };
-    let witnessed: BTreeSet<_> = missing.iter().filter(has_survived).map(|member| member.since).collect();
+    let witnessed: SortedSet<_> = missing.iter().filter(has_survived).map(|member| member.since).collect();
     remove_replaced(&mut missing, view);
     missing.retain(|member| {
         view.get(member.name()).is_none()
@@ -58,9 +58,11 @@ fn remove_replaced(members: &mut Vec<Arc<Member>>, view: &View) {
         return;
     }
     let recency = |member: &Member| (member.state.is_present(), member.since);
-    let mut latest: BTreeMap<_, _> = members.iter().map(|member| (member.addr, None)).collect();
+    let mut latest: SortedMap<_, _> = members.iter().map(|member| (member.addr, None)).collect();
     for member in view.all() {
-        latest.entry(member.addr).and_modify(|latest| *latest = Some(recency(member)).max(*latest));
+        if let Some(latest) = latest.get_mut(&member.addr) {
+            *latest = Some(recency(member)).max(*latest);
+        }
     }
     members.retain(|member| latest.get(&member.addr).is_none_or(|latest| *latest <= Some(recency(member))));
 }

@@ -1,9 +1,9 @@
 //! Tracks the results of join attempts: whether the node has found its cluster, and the errors if it has not.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::{Accusation, MemberState, View};
 
 use crate::joining::discover::pace::pause_alone;
@@ -35,8 +35,8 @@ pub(crate) struct Attempts(Mutex<AttemptsState>);
 #[derive(Default)]
 struct AttemptsState {
     searches: bool,
-    untried: BTreeSet<JoinRequester>,
-    failed: BTreeMap<JoinRequester, Vec<(String, JoinError)>>,
+    untried: SortedSet<JoinRequester>,
+    failed: SortedMap<JoinRequester, Vec<(String, JoinError)>>,
     /// True if the node has found its cluster. This is the case if any of the following holds:
     ///
     /// - The node reached a seed.

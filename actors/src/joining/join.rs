@@ -1,13 +1,13 @@
 //! Joins a cluster. Parses and resolves the seeds, and then runs a push/pull with all of their addresses
 //! concurrently.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use memberlist_protocol::config::address::DEFAULT_PORT;
+use memberlist_protocol::internal::{SortedSet, sort_by_key};
 use memberlist_protocol::membership::{MemberState, NodeId, View, canonical};
 use memberlist_protocol::snapshot::Peer;
 use memberlist_protocol::sync::reconnect::SeedIdentity;
@@ -51,15 +51,15 @@ struct Joining {
     /// Limits the number of slow connection attempts that are in flight.
     waiting: Semaphore,
     /// The addresses of current members. The join does not dial these addresses.
-    known: BTreeSet<SocketAddr>,
+    known: SortedSet<SocketAddr>,
     /// The addresses that the seeds have resolved to so far.
-    resolved: Mutex<BTreeSet<SocketAddr>>,
+    resolved: Mutex<SortedSet<SocketAddr>>,
     requester: JoinRequester,
 }
 
 impl Joining {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
-        let mut known = BTreeSet::new();
+        let mut known = SortedSet::new();
         // A node that is still searching skips no address. It may have learnt of its seeds from another
         // joining node, while the seeds do not know it yet.
         if requester != JoinRequester::Program && !node.attempts.is_searching() {
@@ -72,7 +72,7 @@ impl Joining {
         Self { node, resolving, dialling, waiting, known, resolved, requester }
     }
 
-    fn into_resolved(self) -> BTreeSet<SocketAddr> {
+    fn into_resolved(self) -> SortedSet<SocketAddr> {
         self.resolved.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -90,7 +90,7 @@ impl Joining {
                 (vec![addr], SeedIdentity::Member(name))
             }
         };
-        lock(&self.resolved).extend(&addrs);
+        lock(&self.resolved).extend(addrs.iter().copied());
         let all = addrs.len();
         addrs.retain(|addr| !self.known.contains(addr));
         let own = self.node.view.borrow().local().addr;
@@ -189,7 +189,7 @@ pub(crate) async fn join_and_list_addrs(
     node: Arc<JoiningNode>,
     seeds: Vec<String>,
     requester: JoinRequester,
-) -> (Result<Joined, JoinError>, BTreeSet<SocketAddr>) {
+) -> (Result<Joined, JoinError>, SortedSet<SocketAddr>) {
     let parsed = seeds.iter().map(|seed| parse(seed, node.seed_port)).collect();
     let joining = Joining::new(node, requester);
     (join_parsed(&joining, seeds, parsed).await, joining.into_resolved())
@@ -204,7 +204,7 @@ pub(crate) async fn retry_seeds(
     seeds: &[String],
     requester: JoinRequester,
     limit: Duration,
-) -> (Vec<NodeId>, BTreeSet<SocketAddr>) {
+) -> (Vec<NodeId>, SortedSet<SocketAddr>) {
     let mut joining = Joining::new(node.clone(), requester);
     // A suspect may have crashed and restarted already.
     for suspect in node.view.borrow().alive().filter(|member| member.state == MemberState::Suspect) {
@@ -260,7 +260,7 @@ async fn join_parsed(
             }
         }
     }
-    joined.reached.sort();
+    sort_by_key(&mut joined.reached, NodeId::clone);
     joined.reached.dedup();
     // If this node is itself a seed, it can stop searching, because its peers will contact it.
     let searched = found || oneself.is_some() || joined.failed.is_empty();
@@ -338,7 +338,7 @@ async fn any_reached(
     }
     // A refusal is more informative than an unreachable address.
     let mut errors: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
-    errors.sort_by_key(|error| match error {
+    sort_by_key(&mut errors, |error| match error {
         JoinError::Refused(_) => 0,
         JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => 1,
         JoinError::Oneself => 3,

@@ -1,9 +1,9 @@
 //! Resolves seeds that are given as host names. Names are resolved during a join, and again later in case a
 //! host has moved.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::{Name, canonical};
 use memberlist_protocol::sync::reconnect::SeedIdentity;
 use rand::seq::IndexedRandom;
@@ -61,7 +61,7 @@ pub(crate) async fn resolve_seed_again(
     };
     let mut addrs = look_up(node, &host, port).await?;
     let view = node.view.borrow().clone();
-    let known: BTreeSet<_> = view.alive().map(|member| member.addr).collect();
+    let known: SortedSet<_> = view.alive().map(|member| member.addr).collect();
     addrs.retain(|addr| *addr != view.local().addr && !known.contains(addr) && node.config.allows(addr.ip()));
     let mut shared_rng = lock(&node.shared_rng);
     Ok(addrs.choose(&mut *shared_rng).map(|addr| (*addr, None)))

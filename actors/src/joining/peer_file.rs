@@ -13,12 +13,12 @@
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::{SortedMap, sort_by_key};
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, MemberState, NodeId, View, canonical, check_name};
 
@@ -73,7 +73,7 @@ pub(super) struct PeerFile {
     /// The contents of the file, or `None` if the file is unusable.
     saved: RefCell<Option<Vec<Entry>>>,
     /// The listed times on both clocks. Converting a time only once keeps it from drifting.
-    times: RefCell<BTreeMap<Instant, u64>>,
+    times: RefCell<SortedMap<Instant, u64>>,
 }
 
 impl PeerFile {
@@ -158,7 +158,7 @@ fn select(node: &NodeShared, view: &View) -> Vec<(State, Instant, Arc<Member>)> 
         let peers = view.alive().filter(|member| member.id != local.id);
         selected.extend(peers.map(|member| (state, local.since, member.clone())));
     }
-    selected.sort_by_cached_key(|(state, since, member)| (*state, Reverse(*since), member.id.clone()));
+    sort_by_key(&mut selected, |(state, since, member)| (*state, Reverse(*since), member.id.clone()));
     selected.truncate(MAX_ENTRIES);
     selected
 }

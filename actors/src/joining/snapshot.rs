@@ -2,7 +2,6 @@
 //! members.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::snapshot::{LabelChange, Peer, Snapshot, SnapshotError};
@@ -282,7 +282,7 @@ impl RestoredSnapshot {
             discover::spawn_search(node, joining.clone(), source, requester, rng);
         }
         *lock(&joining.missing) = self.missing;
-        *joining.remembered() = self.last.iter().flat_map(|(last, _)| names(&last.peers)).collect();
+        *joining.remembered() = self.last.as_ref().map(|(last, _)| names(&last.peers)).unwrap_or_default();
         let (last, rng) = (RefCell::new(self.last), RefCell::new(shared_rng));
         if self.file != FileOwner::This {
             node.counters.rejoin_failing.store(1, Relaxed);
@@ -300,7 +300,7 @@ impl RestoredSnapshot {
     }
 }
 
-fn names(peers: &[Peer]) -> BTreeSet<Name> {
+fn names(peers: &[Peer]) -> SortedSet<Name> {
     peers.iter().map(|peer| peer.name.clone()).collect()
 }
 

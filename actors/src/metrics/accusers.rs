@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 
+use memberlist_protocol::internal::btree_map;
 use memberlist_protocol::membership::{Accusation, Evidence, Name};
 
 use super::{LabelledCounters, up};
@@ -53,7 +54,7 @@ impl Accusers {
     /// Returns the number of suspicions for each kind of evidence. The first map counts suspicions that this
     /// node raised, and the second counts suspicions that peers raised.
     pub(super) fn by_evidence(&self) -> [BTreeMap<&'static str, u64>; 2] {
-        [&self.own, &self.heard].map(|counters| KINDS.into_iter().zip(super::values(counters)).collect())
+        [&self.own, &self.heard].map(|counters| btree_map(KINDS.into_iter().zip(super::values(counters))))
     }
 
     pub(super) fn names(&self) -> BTreeMap<Name, u64> {

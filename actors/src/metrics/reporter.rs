@@ -1,9 +1,9 @@
 //! Exports histograms to the `metrics` facade. The facade expects individual values, but a node keeps only
 //! bucket counts.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::Name;
 use metrics::{Label, gauge, histogram};
 
@@ -30,7 +30,7 @@ const MAX_VALUES_PER_CALL: u64 = 100_000;
 #[derive(Debug)]
 pub struct Reporter {
     labels: Vec<Label>,
-    reported: Mutex<BTreeMap<(&'static str, Vec<Label>), Reported>>,
+    reported: Mutex<SortedMap<(&'static str, Vec<Label>), Reported>>,
     /// The shared maps that were open at the previous call to `record`.
     open_maps: Mutex<Vec<Name>>,
     /// The scheduled jobs that had an upcoming run when `record` was last called.

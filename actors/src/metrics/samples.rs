@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use memberlist_protocol::internal::btree_map;
 use memberlist_protocol::membership::Name;
 
 use super::{Counters, Histogram, InboxMetrics, LaneMetrics};
@@ -58,7 +59,7 @@ pub fn histograms() -> BTreeMap<&'static str, Vec<f64>> {
         Value::Histogram(histogram) => Some((sample.name, histogram.bounds)),
         _ => None,
     });
-    bounds.collect()
+    btree_map(bounds)
 }
 
 /// The value of a metric.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use memberlist_protocol::internal::{SortedMap, btree_map};
 use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
@@ -74,7 +75,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ByName<T>(Mutex<BTreeMap<Name, Arc<Mutex<T>>>>);
+pub(crate) struct ByName<T>(Mutex<SortedMap<Name, Arc<Mutex<T>>>>);
 
 impl<T: Clone + Default> ByName<T> {
     pub(crate) fn entry(&self, name: &str) -> Arc<Mutex<T>> {
@@ -84,7 +85,7 @@ impl<T: Clone + Default> ByName<T> {
     }
 
     pub(crate) fn read(&self) -> BTreeMap<Name, T> {
-        lock(&self.0).iter().map(|(name, metrics)| (name.clone(), lock(metrics).clone())).collect()
+        btree_map(lock(&self.0).iter().map(|(name, metrics)| (name.clone(), lock(metrics).clone())))
     }
 }
 

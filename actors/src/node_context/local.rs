@@ -2,7 +2,6 @@
 //! survives actor restarts.
 
 use std::cell::{OnceCell, RefCell, RefMut};
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,6 +16,7 @@ use tokio::sync::Semaphore;
 use crate::network::Endpoint;
 use crate::node_context::held_packets::HeldPackets;
 use crate::node_context::shared::NodeShared;
+use crate::runtime::tasks::LocalTask;
 use crate::runtime::{Latest, Restarts, now};
 use crate::security::keyring::CurrentCredentials;
 use crate::send_queues::delivery::QueuedBroadcast;
@@ -113,9 +113,13 @@ impl NodeLocal {
 
     /// Spawns a task that is cancelled when the node stops. A panic in the task is caught and reported.
     pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// Not generic, so that it is compiled only once.
+    fn spawn_boxed(&self, name: &'static str, mut task: LocalTask) {
         let mut closing = self.closing.follow();
         if let Some(supervisor) = self.supervisor.get() {
-            let mut task = Box::pin(task);
             supervisor.spawn(name, async move {
                 tokio::select! {
                     biased;
@@ -135,7 +139,7 @@ impl NodeLocal {
     /// outlive the node to finish delivering them.
     ///
     /// The future is boxed to avoid monomorphizing the runtime's task code for each event type.
-    pub(crate) fn spawn_pump(&self, pump: Pin<Box<dyn Future<Output = ()>>>) {
+    pub(crate) fn spawn_pump(&self, pump: LocalTask) {
         let Some(supervisor) = self.supervisor.get() else { return };
         self.pumps.modify(|running| *running += 1);
         let running = RunningPump(self.pumps.clone());

@@ -2,12 +2,12 @@
 //! This state outlives connections.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::link::{
     Carrier, ConnectionId, Hello, InvalidAck, Lane, LinkReceiver, LinkSender, Received, ReceivedRange,
     StaleConnection,
@@ -110,7 +110,7 @@ pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Re
 /// by its address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
-    all: RefCell<BTreeMap<(NodeId, bool), Arc<Inbound>>>,
+    all: RefCell<SortedMap<(NodeId, bool), Arc<Inbound>>>,
 }
 
 impl Inbounds {

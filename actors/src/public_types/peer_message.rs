@@ -89,17 +89,6 @@ impl<M: PeerMessage> Message for FromPeer<M> {
     type Result = M::Result;
 }
 
-/// A message with its sender, like [`FromPeer`]. Unlike `FromPeer`, this message is delivered even if the
-/// sender's address cannot be verified. `from` is `None` in that case.
-pub(crate) struct MaybeFromPeer<M> {
-    pub(crate) from: Option<NodeId>,
-    pub(crate) msg: M,
-}
-
-impl<M: Message> Message for MaybeFromPeer<M> {
-    type Result = M::Result;
-}
-
 /// A message with its sender and deadline, for handlers registered with
 /// [`Cluster::serve_requests`](crate::Cluster::serve_requests).
 #[derive(Clone, Debug, PartialEq, Eq)]

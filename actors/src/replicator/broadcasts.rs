@@ -2,11 +2,11 @@
 //! used if many members have the map open. They are also used if any member runs version 0.1.2, because that
 //! version does not announce which maps it has open.
 
-use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use memberlist_protocol::internal::SortedMap;
 
 use super::job::Turn;
 use super::legacy::{Changes, MapChanges};
@@ -28,7 +28,7 @@ const OVERHEAD: usize = 12;
 #[derive(Default)]
 pub(super) struct Broadcasts {
     /// The maps that have writes to broadcast, keyed by their IDs (`Replica::number`).
-    due: BTreeMap<u64, Weak<Replication>>,
+    due: SortedMap<u64, Weak<Replication>>,
     /// The broadcasts that were sent in the last round. Each broadcast is stored with the maps whose writes
     /// it contains.
     sent: Vec<(Spread, Vec<Weak<Replication>>)>,
@@ -102,9 +102,9 @@ impl Broadcasts {
     /// maps to which those writes belong.
     fn take_changes(&mut self) -> (Changes, Vec<Weak<Replication>>) {
         let (mut changes, mut maps, mut size) = (Vec::new(), Vec::new(), 0);
-        while let Some(entry) = self.due.first_entry() {
-            let Some(map) = entry.get().upgrade() else {
-                entry.remove();
+        while let Some((_, first)) = self.due.first_key_value() {
+            let Some(map) = first.upgrade() else {
+                self.due.pop_first();
                 continue;
             };
             let Some(room) = map.page_size(usize::MAX).checked_sub(size) else { break };
@@ -126,7 +126,7 @@ impl Broadcasts {
             if !is_done {
                 break;
             }
-            entry.remove();
+            self.due.pop_first();
         }
         (Changes(changes), maps)
     }

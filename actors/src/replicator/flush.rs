@@ -1,11 +1,11 @@
 //! Waits until other members have received this node's writes to a shared map. An explicit flush uses this
 //! module. So does the handoff that precedes closing the map or leaving the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::NodeId;
 use tokio::time::{sleep_until, timeout_at};
 
@@ -134,9 +134,9 @@ impl Replication {
     /// Returns true once a successor has all of this node's entries. Returns false if no member can take
     /// them.
     async fn find_successor(&self, ending: Ending) -> bool {
-        let (mut requests, mut asking) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut requests, mut asking) = (FuturesUnordered::new(), SortedSet::new());
         // Asking a holder that is leaving or has refused would give the same answer again.
-        let (mut retry_at, mut declined) = (BTreeMap::<NodeId, Instant>::new(), BTreeSet::new());
+        let (mut retry_at, mut declined) = (SortedMap::<NodeId, Instant>::new(), SortedSet::new());
         let mut next_search = (ending == Ending::Leave).then(now);
         loop {
             retry_at.retain(|_, time| *time > now());

@@ -1,9 +1,10 @@
 //! Tracks the *holders* of a map, which are the other members that have the map open. For each holder, this
 //! module records which of this node's writes the holder has received.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{NodeId, View, check_name};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
@@ -32,7 +33,7 @@ const MAX_COMPARED: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Holders {
-    pub(super) all: BTreeMap<NodeId, Holder>,
+    pub(super) all: SortedMap<NodeId, Holder>,
     /// A cache of type comparisons. Each entry pairs the fingerprint of a peer's key and value types with a
     /// flag. The flag is true if those types are compatible with this node's types.
     compared: VecDeque<(u32, bool)>,

@@ -33,7 +33,7 @@ pub struct MapOptions {
     pub(super) budget: Budget,
     pub(super) file: Option<File>,
     pub(super) allows_other_types: bool,
-    pub(super) accepts_future_writes: bool,
+    pub(crate) accepts_future_writes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,15 +106,6 @@ impl MapOptions {
     /// members stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
-    }
-
-    /// Accepts writes whose timestamps are far in the future, instead of deferring them.
-    ///
-    /// The services crate uses this option for values where the content, not the timestamp, resolves
-    /// conflicts. Those values must be visible even on a node whose clock is behind.
-    #[doc(hidden)]
-    pub fn accept_future_writes(self) -> Self {
-        Self { accepts_future_writes: true, ..self }
     }
 
     pub(crate) fn check(&self) -> Result<(), ShareError> {

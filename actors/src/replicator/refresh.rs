@@ -1,10 +1,10 @@
 //! Refreshes a map on demand. A refresh fetches missing writes from every reachable member that has the map
 //! open. A node refreshes a map before it takes over a scheduled job.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use futures_util::StreamExt;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
@@ -17,7 +17,7 @@ impl Replication {
     /// Fetches missing writes from all reachable members that have, or may have, the map open. The returned
     /// report lists a member as confirmed if this node has received all of that member's writes.
     pub(super) async fn refresh(&self, deadline: Instant) -> FlushReport {
-        let mut sources: BTreeMap<NodeId, Result<(), MissingReason>> = BTreeMap::new();
+        let mut sources: SortedMap<NodeId, Result<(), MissingReason>> = SortedMap::new();
         let mut report = FlushReport::empty(self.replica.sync_state());
         let pull_from_all = async {
             // Repeat, because a response can reveal further holders.

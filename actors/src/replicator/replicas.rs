@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use memberlist_protocol::internal::{SortedMap, btree_map};
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::schema::Schema;
 use tokio::sync::oneshot;
@@ -32,7 +33,7 @@ const MAX_ATTEMPTS: usize = 3;
 
 pub(crate) struct Replicas {
     common: Arc<Common>,
-    by_name: Mutex<BTreeMap<Name, Arc<Replica>>>,
+    by_name: Mutex<SortedMap<Name, Arc<Replica>>>,
 }
 
 /// A guard that makes all maps refuse writes until it is dropped.
@@ -136,7 +137,7 @@ impl Replicas {
     }
 
     pub(crate) fn metrics(&self) -> BTreeMap<Name, MapMetrics> {
-        self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())).collect()
+        btree_map(self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())))
     }
 
     /// Disables local writes, and hands off all maps to other members. Returns a guard and a list of map

@@ -2,11 +2,11 @@
 //! and starts any tasks that are needed.
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::{Notify, Semaphore};
@@ -93,7 +93,7 @@ pub(super) struct Search {
     pub(super) began: Option<Instant>,
     /// The members that have not yet answered whether they have the map open. A member that runs version
     /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
-    pub(super) unasked: BTreeMap<NodeId, Instant>,
+    pub(super) unasked: SortedMap<NodeId, Instant>,
     pub(super) greetings: Job,
 }
 

@@ -1,7 +1,6 @@
 //! Opens a map: reads its file, finds the members that have the map open, and fetches their entries. Once the
 //! map is open, this module asks each newly joined member whether it also has the map open.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
 use std::rc::Rc;
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
@@ -212,7 +212,7 @@ impl Replication {
             self.announce();
         }
         let (mut findings, mut asked, mut pulls) =
-            (Findings::default(), BTreeSet::new(), FuturesUnordered::new());
+            (Findings::default(), SortedSet::new(), FuturesUnordered::new());
         let (mut deadline, mut holders_asked) = (None, 0);
         loop {
             let has_asked_enough = asked.len() >= MAX_ASKED && self.holders.borrow().are_many();

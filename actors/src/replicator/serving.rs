@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use actix::{Context, Handler, MessageResult, ResponseActFuture, fut};
+use memberlist_protocol::internal::sort_by_key;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::native;
 
@@ -12,7 +13,6 @@ use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::{Announce, Confirm, Fetch, Fetched, Greet, Greeting, Instance, Push, Receipt};
 use crate::metrics::DropReason;
-use crate::public_types::peer_message::{FromPeer, MaybeFromPeer};
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
 
@@ -26,10 +26,8 @@ const MESSAGE_OVERHEAD: usize = 1024;
 /// The size of one item in `Greeting::holders`, excluding the node name, in bytes.
 const INSTANCE_OVERHEAD: usize = 12;
 
-impl Handler<Greet> for Replicator {
-    type Result = Option<Greeting>;
-
-    fn handle(&mut self, greet: Greet, _: &mut Context<Self>) -> Option<Greeting> {
+impl Replicator {
+    pub(super) fn on_greet(&self, greet: Greet) -> Option<Greeting> {
         let (map, from, peer) = (self.find(&greet.name)?, greet.from.id(), greet.profile);
         let is_compatible = map.learn_profile(&from, &peer).is_none();
         let profile = map.profile();
@@ -55,27 +53,19 @@ impl Handler<Greet> for Replicator {
         }
         Some(Greeting { profile, checksum, holders })
     }
-}
 
-impl Handler<FromPeer<Announce>> for Replicator {
-    type Result = ();
-
-    fn handle(&mut self, FromPeer { from, msg }: FromPeer<Announce>, _: &mut Context<Self>) {
+    pub(super) fn on_announce(&self, from: &NodeId, msg: &Announce) {
         let Some(map) = self.find(&msg.name) else { return };
-        if let Some(mut holder) = map.learn(&from) {
+        if let Some(mut holder) = map.learn(from) {
             holder.set_opening(msg.opening, map.log_end());
         }
         let is_greeter = map.holders.borrow().is_one_of(GREETER_COUNT, &self.node.shared);
         if is_greeter {
-            map.pull_later(&from);
+            map.pull_later(from);
         }
     }
-}
 
-impl Handler<Fetch> for Replicator {
-    type Result = ResponseActFuture<Self, Option<Fetched>>;
-
-    fn handle(&mut self, fetch: Fetch, _: &mut Context<Self>) -> Self::Result {
+    pub(super) fn on_fetch(&self, fetch: Fetch) -> ResponseActFuture<Self, Option<Fetched>> {
         let map = self.find(&fetch.name).filter(|map| map.replica.number == fetch.opening);
         self.answer_with_page(map, move |map| {
             let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
@@ -93,58 +83,38 @@ impl Handler<Fetch> for Replicator {
             Some(Fetched { oversized: u16::try_from(count - page.writes.len()).unwrap_or(u16::MAX), page })
         })
     }
-}
 
-impl Handler<Push> for Replicator {
-    type Result = MessageResult<Push>;
-
-    fn handle(&mut self, push: Push, _: &mut Context<Self>) -> Self::Result {
+    pub(super) fn on_push(&self, push: Push) -> Receipt {
         let (Some(map), from) = (self.find(&push.name), push.from.id()) else {
-            return MessageResult(Receipt::NotOpen);
+            return Receipt::NotOpen;
         };
-        MessageResult(match map.accepts_types(&from, push.fingerprint) {
+        match map.accepts_types(&from, push.fingerprint) {
             Ok(()) => {
                 map.merge_pushed(&from, push.writes).refusal().map_or(Receipt::Merged, Receipt::Refused)
             }
             Err(reason) => Receipt::Refused(reason),
-        })
+        }
     }
-}
 
-impl Handler<Confirm> for Replicator {
-    type Result = ResponseActFuture<Self, Receipt>;
-
-    fn handle(&mut self, confirm: Confirm, _: &mut Context<Self>) -> Self::Result {
+    pub(super) fn on_confirm(&self, confirm: Confirm) -> ResponseActFuture<Self, Receipt> {
         let map = self.find(&confirm.name);
         Box::pin(fut::wrap_future(async move {
             let Some(map) = map else { return Receipt::NotOpen };
             map.take_over(&confirm.from.id()).await
         }))
     }
-}
 
-impl Handler<FromPeer<Changes>> for Replicator {
-    type Result = ();
-
-    fn handle(&mut self, FromPeer { from, msg }: FromPeer<Changes>, _: &mut Context<Self>) {
+    pub(super) fn on_changes(&self, from: &NodeId, msg: Changes) {
         for changes in msg.0 {
             if let Some(map) = self.find(&changes.name)
-                && map.accepts_types(&from, changes.fingerprint).is_ok()
+                && map.accepts_types(from, changes.fingerprint).is_ok()
             {
-                map.merge_pushed(&from, changes.writes);
+                map.merge_pushed(from, changes.writes);
             }
         }
     }
-}
 
-impl Handler<MaybeFromPeer<Pull>> for Replicator {
-    type Result = ResponseActFuture<Self, Pulled>;
-
-    fn handle(
-        &mut self,
-        MaybeFromPeer { from, msg: pull }: MaybeFromPeer<Pull>,
-        _: &mut Context<Self>,
-    ) -> Self::Result {
+    pub(super) fn on_pull(&self, from: Option<NodeId>, pull: Pull) -> ResponseActFuture<Self, Pulled> {
         // Version 0.1.2 pulls only from the first holder that responds. So a copy must not serve pages while
         // it is still being filled.
         let map = self.find(&pull.name).filter(|map| map.replica.is_open());
@@ -162,15 +132,11 @@ impl Handler<MaybeFromPeer<Pull>> for Replicator {
             Pulled::Page(replica.fingerprint, page)
         })
     }
-}
 
-impl Handler<FromPeer<HandOver>> for Replicator {
-    type Result = ResponseActFuture<Self, Vec<String>>;
-
-    fn handle(&mut self, FromPeer { from, msg }: FromPeer<HandOver>, _: &mut Context<Self>) -> Self::Result {
+    pub(super) fn on_hand_over(&self, from: NodeId, msg: &HandOver) -> ResponseActFuture<Self, Vec<String>> {
         let mut maps: Vec<_> =
             msg.0.iter().filter_map(|(name, checksum)| Some((self.find(name)?, *checksum))).collect();
-        maps.sort_by_key(|(map, _)| map.replica.number);
+        sort_by_key(&mut maps, |(map, _)| map.replica.number);
         maps.dedup_by_key(|(map, _)| map.replica.number);
         Box::pin(fut::wrap_future(async move {
             let mut taken = Vec::new();

@@ -4,7 +4,6 @@
 //! peer ([`LogLine::of`]), one line is written for each of the first few subjects. Further lines are counted
 //! for a minute and then reported in a summary. Text from untrusted sources is escaped and truncated.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fmt::{Display, Write};
 use std::sync::atomic::AtomicU64;
@@ -12,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::util::rate_limit::LogRateLimit;
 use memberlist_protocol::util::text::Shown;
@@ -229,7 +229,7 @@ struct LogState {
     throttle: LogRateLimit<LINES>,
     /// The subjects, such as peers, that log lines have mentioned in the current rate-limit interval. The
     /// subjects are grouped by log line category, and the map key is the category's index.
-    subjects: BTreeMap<usize, Subjects>,
+    subjects: SortedMap<usize, Subjects>,
 }
 
 impl LogState {
@@ -257,7 +257,7 @@ impl Logs {
         Self {
             node,
             view,
-            state: Mutex::new(LogState { throttle: LogRateLimit::new(INTERVAL), subjects: BTreeMap::new() }),
+            state: Mutex::new(LogState { throttle: LogRateLimit::new(INTERVAL), subjects: SortedMap::new() }),
             wake: Notify::new(),
             left_out: AtomicU64::new(0),
         }
@@ -429,8 +429,8 @@ pub(crate) fn difference(before: &Member, after: &Member) -> impl Display {
         parts.push(format!("meta {} -> {} bytes", before.meta.len(), after.meta.len()));
     }
     if before.tags != after.tags {
-        let keys: BTreeSet<_> = before.tags.keys().chain(after.tags.keys()).collect();
-        let keys = keys.into_iter().filter(|key| before.tags.get(*key) != after.tags.get(*key));
+        let keys: SortedSet<_> = before.tags.keys().chain(after.tags.keys()).collect();
+        let keys = keys.iter().copied().filter(|key| before.tags.get(*key) != after.tags.get(*key));
         let keys: Vec<Name> = keys.map(|key| key.as_str().into()).collect();
         parts.push(format!("tags {}", names(&keys)));
     }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::sort_by_key;
 use memberlist_protocol::util::text;
 
 use crate::runtime::{Subject, now};
@@ -116,7 +117,7 @@ impl RefusedPeers {
         known.retain(|entry| now.saturating_duration_since(entry.peer.last) < RETENTION);
         let mut peers: Vec<_> = known.iter().map(|entry| entry.peer.clone()).collect();
         drop(known);
-        peers.sort_by_key(|peer| std::cmp::Reverse(peer.times));
+        sort_by_key(&mut peers, |peer| std::cmp::Reverse(peer.times));
         peers
     }
 

@@ -12,6 +12,7 @@ use memberlist_protocol::restart::{PanicHistory, RestartDecision, RestartEscalat
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
+use super::tasks::SendTask;
 use super::{Core, LogLine, log, logs, now};
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::BACKGROUND;
@@ -87,9 +88,11 @@ impl Restarts {
 /// Runs a task. If the task panics, this function logs and counts the panic, but does not restart the task.
 ///
 /// Use this function for non-restartable tasks on threads that the node's supervisor does not manage.
-pub(crate) async fn report_panic(core: Arc<Core>, task: &'static str, future: impl Future<Output = ()>) {
-    if let Err(panic) = CatchPanic(Box::pin(future)).await {
-        core.counters.drop(DropReason::Panicked);
-        log!(core, LogLine::Panicked(task), error, task, panic = %logs::text(panic), "task panicked");
-    }
+pub(crate) fn report_panic(core: Arc<Core>, task: &'static str, future: SendTask) -> SendTask {
+    Box::pin(async move {
+        if let Err(panic) = CatchPanic(future).await {
+            core.counters.drop(DropReason::Panicked);
+            log!(core, LogLine::Panicked(task), error, task, panic = %logs::text(panic), "task panicked");
+        }
+    })
 }

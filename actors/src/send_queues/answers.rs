@@ -42,6 +42,24 @@ pub(crate) enum HandlerResult {
     Unfit(String),
 }
 
+/// What a handler can return: a value to encode, or a result that the handler has encoded itself.
+pub(crate) trait IntoHandlerResult {
+    /// Returns the encoded result, which must not exceed `max` bytes.
+    fn into_handler_result(self, max: usize) -> HandlerResult;
+}
+
+impl<R: Serialize + DeserializeOwned + 'static> IntoHandlerResult for R {
+    fn into_handler_result(self, max: usize) -> HandlerResult {
+        HandlerResult::encode(self, max)
+    }
+}
+
+impl IntoHandlerResult for HandlerResult {
+    fn into_handler_result(self, _: usize) -> HandlerResult {
+        self
+    }
+}
+
 impl HandlerResult {
     /// Encodes a handler's result, which must not exceed `max` bytes.
     pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {

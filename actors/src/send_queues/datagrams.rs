@@ -7,13 +7,14 @@
 //! to that peer for a few milliseconds. If this queue fills up as a result, senders get an error. Pings
 //! bypass this queue, so user traffic never delays them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Instant;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::util::timer_queue::TimerQueue;
 use memberlist_protocol::wire::bundle::{Bundler, part_len};
@@ -72,7 +73,7 @@ type Key = (SocketAddr, u64);
 #[derive(Default)]
 struct DatagramQueue {
     /// The non-empty queues, by node.
-    nodes: BTreeMap<Key, NodeQueue>,
+    nodes: SortedMap<Key, NodeQueue>,
     /// The destination nodes that have queued packets and are not paused, in round-robin order.
     ready: VecDeque<Key>,
     /// The destination nodes that have asked this node to pause sending, ordered by the time at which each

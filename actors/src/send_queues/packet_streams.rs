@@ -3,11 +3,11 @@
 //!
 //! This module decides which streams exist. Transport [runs](crate::transport) each of them in a task.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{Member, NodeId};
 
 mod stream;
@@ -32,7 +32,7 @@ const MAX_WATCH_BACKOFF: u32 = 32;
 #[derive(Default)]
 pub(crate) struct PacketStreams {
     /// The stream for each address and purpose. An older stream stays open for reading until it is idle.
-    current: BTreeMap<(SocketAddr, Purpose), Rc<PacketStream>>,
+    current: SortedMap<(SocketAddr, Purpose), Rc<PacketStream>>,
     /// The streams that Transport has yet to dial.
     undialled: Vec<Rc<PacketStream>>,
     /// Each dialled stream holds a clone, so the reference count is the number of those streams.
@@ -98,7 +98,8 @@ impl PacketStreams {
 
     /// Returns the streams to `addr`, whatever their purpose.
     pub(crate) fn to(&self, addr: SocketAddr) -> impl Iterator<Item = &Rc<PacketStream>> {
-        self.current.range((addr, Purpose::Packets)..=(addr, Purpose::Watch)).map(|(_, stream)| stream)
+        let streams = self.current.iter_from(&(addr, Purpose::Packets));
+        streams.take_while(move |((other, _), _)| *other == addr).map(|(_, stream)| stream)
     }
 
     fn all(&self) -> impl Iterator<Item = &Rc<PacketStream>> {

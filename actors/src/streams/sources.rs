@@ -5,10 +5,11 @@
 //! their streams are served in turn. Loopback streams are not limited, because all processes on the host
 //! share the loopback address.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use memberlist_protocol::internal::SortedMap;
 use tokio::sync::Semaphore;
 
 use crate::network::Connection;
@@ -27,7 +28,7 @@ struct SourceStreams {
 
 /// The incoming streams, grouped by source address.
 pub(crate) struct StreamSources {
-    by: BTreeMap<IpAddr, SourceStreams>,
+    by: SortedMap<IpAddr, SourceStreams>,
     /// The source addresses that have a queued stream and have dropped below their stream limit. The
     /// addresses are served in this order.
     ready: VecDeque<IpAddr>,
@@ -54,7 +55,7 @@ impl StreamSources {
     /// Creates an empty tracker. Each address may have `max` streams served concurrently and may use
     /// `max_memory` KiB. At most `max_waiting` streams may be queued across all addresses.
     pub(crate) fn new(max: usize, max_waiting: usize, max_memory: usize) -> Self {
-        Self { by: BTreeMap::new(), ready: VecDeque::new(), waiting: 0, max, max_waiting, max_memory }
+        Self { by: SortedMap::new(), ready: VecDeque::new(), waiting: 0, max, max_waiting, max_memory }
     }
 
     /// Returns the IP address whose limit applies to a stream from `from`. Returns `None` for loopback

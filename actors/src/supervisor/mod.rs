@@ -235,18 +235,23 @@ impl Supervisor {
         };
         // Commands are handled before reports, so the child is known before its first panic.
         let _ = self.commands.send(Box::new(Command::Add(slot)));
-        spawn(&self.process, shell.run());
+        // Boxed, so that the runtime's task code is not compiled for each kind of child.
+        let run: Pin<Box<dyn Future<Output = ()>>> = Box::pin(shell.run());
+        spawn(&self.process, run);
         addr
     }
 
     /// Runs a task on the current arbiter. If the task panics, the supervisor reports [`Event::TaskPanicked`]
     /// but does not restart the task.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// Not generic, so that the runtime's task code is compiled only once.
+    fn spawn_boxed(&self, name: &'static str, task: Pin<Box<dyn Future<Output = ()>>>) {
         let reports = self.reports.clone();
-        // Box the task outside the async block. Otherwise the future would reserve space for it twice.
-        let task = CatchPanic(Box::pin(task));
         spawn(&self.process, async move {
-            if let Err(panic) = task.await {
+            if let Err(panic) = CatchPanic(task).await {
                 let _ = reports.send(Box::new(Report::TaskPanicked { task: name, panic }));
             }
         });

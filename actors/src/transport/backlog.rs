@@ -5,13 +5,14 @@
 //! queue stays full for 10 ms, messages for that handler are dropped. Members that send too much are asked to
 //! pause.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::message::Direct;
 use tokio::sync::Mutex;
@@ -80,7 +81,7 @@ pub(crate) struct Backlog {
     retries: u8,
     pub(super) waker: Option<Waker>,
     /// The time at which each member was last asked to pause sending user datagrams.
-    asked: BTreeMap<NodeId, Instant>,
+    asked: SortedMap<NodeId, Instant>,
     /// The members to which a pause request is about to be sent.
     asking: Vec<Arc<Member>>,
     /// A lock that ensures that only one sender is verified at a time. This keeps packets in order, and lets

@@ -1,10 +1,10 @@
 //! Handles for sending requests to keyed actors, and the routing of a request to its key's host.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use actix_memberlist::internal::SortedMap;
 use actix_memberlist::{
     AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, ReadinessCheck, SendError, to_bytes,
 };
@@ -69,7 +69,7 @@ struct Route {
     hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
     invalid_name: Option<&'static str>,
     /// For each message `KIND`, the last time that a warning about a missing handler was logged.
-    warned: Mutex<BTreeMap<&'static str, Instant>>,
+    warned: Mutex<SortedMap<&'static str, Instant>>,
 }
 
 impl fmt::Debug for Keyed {

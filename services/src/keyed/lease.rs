@@ -7,8 +7,9 @@
 //! The host sent its call before the register changed, and the peer received its response after the change.
 //! Their clocks therefore need not be synchronized.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::SortedSet;
 
 use super::placement::{HostId, NumberHistory, Offer, Placement, Rule};
 
@@ -78,7 +79,7 @@ pub(super) struct Lease {
     granted: Instant,
     /// The hosts in the placement that are known to have announced their readiness. A host is added when its
     /// announcement appears in the local registry.
-    offered: BTreeSet<HostId>,
+    offered: SortedSet<HostId>,
 }
 
 impl Lease {
@@ -94,7 +95,7 @@ impl Lease {
             differs_since: None,
             offers_changed: now,
             granted: now,
-            offered: BTreeSet::new(),
+            offered: SortedSet::new(),
         }
     }
 

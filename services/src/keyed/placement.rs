@@ -5,12 +5,13 @@
 //! determines the owners in recent versions, which matters because those owners may still be running actors.
 //! A node that has missed some versions therefore still knows which hosts to wait for.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::hash::Hasher;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::NodeId;
+use actix_memberlist::internal::SortedSet;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
@@ -201,7 +202,7 @@ impl Placement {
         for listed in hosts.iter_mut().filter(|listed| offers.binary_search(&listed.offer).is_err()) {
             listed.until.get_or_insert(number);
         }
-        let stay: BTreeSet<_> = self.listed().collect();
+        let stay: SortedSet<_> = self.listed().collect();
         let new = offers.iter().filter(|offer| !stay.contains(offer));
         hosts.extend(new.map(|offer| Listed {
             offer: offer.clone(),
@@ -242,7 +243,7 @@ impl Placement {
     /// `oldest`. The registry lags behind the register, so it may still show a withdrawn host as ready.
     pub(super) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
-        let resigned: BTreeSet<_> = resigned.map(|listed| &listed.offer.host).collect();
+        let resigned: SortedSet<_> = resigned.map(|listed| &listed.offer.host).collect();
         offers.iter().filter(|offer| !resigned.contains(&offer.host)).cloned().collect()
     }
 
@@ -258,13 +259,13 @@ impl Placement {
     /// Computes the slot owners for every placement version from [`oldest`](Self::oldest) onwards.
     pub(super) fn owners(&self, rule: Rule) -> Owners {
         let changes = self.hosts.iter().flat_map(|listed| [Some(listed.from), listed.until]).flatten();
-        let changes: BTreeSet<u64> = changes.chain([0]).map(|number| number.max(self.oldest)).collect();
+        let changes: SortedSet<u64> = changes.chain([0]).map(|number| number.max(self.oldest)).collect();
         let at = |number: u64| {
             let hosts =
                 self.hosts.iter().filter(|listed| listed.is_at(number)).map(|listed| &listed.offer.host);
             Rendezvous::new(hosts.take(if rule == Rule::Hashed { usize::MAX } else { 1 }))
         };
-        Owners(changes.into_iter().map(|number| (number, at(number))).collect())
+        Owners(changes.iter().copied().map(|number| (number, at(number))).collect())
     }
 }
 

@@ -1,6 +1,5 @@
 //! The statistics, metrics and warnings of one host.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::Cluster;
+use actix_memberlist::internal::SortedMap;
 use actix_memberlist::metrics::KeyedMetrics;
 
 use super::clock;
@@ -33,10 +33,10 @@ pub(super) struct Reporter {
     written_off: Arc<AtomicU64>,
     node: Box<str>,
     name: Box<str>,
-    warned: BTreeMap<&'static str, Instant>,
+    warned: SortedMap<&'static str, Instant>,
     /// The lost actor states that have not been logged yet, grouped by reason. Each value holds the number of
     /// states and the details of the first loss.
-    unlogged: BTreeMap<Loss, (usize, String)>,
+    unlogged: SortedMap<Loss, (usize, String)>,
     next_loss_log: Instant,
 }
 
@@ -49,8 +49,8 @@ impl Reporter {
             node: node.view().local().name().into(),
             name: name.into(),
             written_off: Arc::default(),
-            warned: BTreeMap::new(),
-            unlogged: BTreeMap::new(),
+            warned: SortedMap::new(),
+            unlogged: SortedMap::new(),
             next_loss_log: clock::now(),
         };
         // Create each counter at zero, because an alert on an increase would miss a counter that first

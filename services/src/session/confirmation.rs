@@ -1,9 +1,9 @@
 //! Waits until every reachable replica has received this replica's writes.
 
-use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use actix_memberlist::internal::SortedSet;
 use actix_memberlist::{Cluster, FlushReport, MemberState, MissingReason, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +24,7 @@ pub(super) struct Confirmations {
     ///
     /// The failure detector does not notice a single broken link between two replicas. Without this set,
     /// every write on both replicas would fail.
-    unresponsive: Mutex<BTreeSet<NodeId>>,
+    unresponsive: Mutex<SortedSet<NodeId>>,
 }
 
 impl Confirmations {

@@ -12,7 +12,6 @@
 //!                           └─► no ack yet ───────► nack; a late ack is still forwarded
 //! ```
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +21,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::{Action, Actions, Detector, ExpectedAnswer, ProbeDropReason, member_at};
 use crate::gossip::Piggyback;
+use crate::internal::SortedMap;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, Suspect};
@@ -90,9 +90,9 @@ enum RelayStep {
 /// The pings that this node has in flight on behalf of peers, keyed by sequence number.
 #[derive(Debug, Default)]
 pub(super) struct RelayedPings {
-    all: BTreeMap<u32, RelayedPing>,
+    all: SortedMap<u32, RelayedPing>,
     /// Number of pings in flight for each requesting peer, keyed by the peer's address.
-    of: BTreeMap<SocketAddr, usize>,
+    of: SortedMap<SocketAddr, usize>,
     timers: TimerQueue<u32>,
 }
 

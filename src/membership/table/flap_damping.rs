@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use smallvec::SmallVec;
 
 use crate::config::Config;
+use crate::internal::SortedMap;
 use crate::membership::{Member, MemberState, Name, NodeId};
 use crate::wire::message::Alive;
 
@@ -120,7 +121,7 @@ pub(super) struct FlapDamping {
     probation: Duration,
     window: Duration,
     limit: usize,
-    known: BTreeMap<Name, FlapRecord>,
+    known: SortedMap<Name, FlapRecord>,
     /// The time at which each member's probation ends, by member name.
     probations: Arc<BTreeMap<Name, Instant>>,
     /// The flapping members that were readmitted without probation, each with the end of its report.

@@ -11,9 +11,9 @@
 //! responds, the suspicion is treated as fully confirmed. Otherwise, the claim is treated as stale and has no
 //! effect.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::internal::SortedMap;
 use crate::membership::{Name, NodeId};
 use crate::wire::message::Alive;
 
@@ -24,7 +24,7 @@ const MAX_CLAIMS: usize = 256;
 /// For each contested name, the most recent alive message from a node that wants to use that name. Entries
 /// expire, and their number is limited.
 #[derive(Debug, Default)]
-pub(super) struct NameConflicts(BTreeMap<Name, NameConflict>);
+pub(super) struct NameConflicts(SortedMap<Name, NameConflict>);
 
 #[derive(Debug)]
 struct NameConflict {

@@ -4,12 +4,12 @@
 //! The table has no index by address. Changes therefore only schedule a scan, which covers all changes of
 //! the same second.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
 
 use super::Members;
+use crate::internal::SortedMap;
 use crate::membership::{Member, MemberState};
 
 const SCAN_DELAY: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ impl Members {
             return;
         }
         let in_state = |state| self.members.iter().filter(move |member| member.state == state);
-        let mut dead = BTreeMap::<_, SmallVec<[_; 1]>>::new();
+        let mut dead = SortedMap::<_, SmallVec<[_; 1]>>::new();
         for member in in_state(MemberState::Dead) {
             dead.entry(member.addr).or_default().push(member);
         }

@@ -1,10 +1,11 @@
 //! The active suspicions, with their deadlines and the reminders that are sent to suspects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
+use crate::internal::SortedMap;
 use crate::membership::suspicion::Suspicion;
 use crate::membership::{Accusation, Name};
 use crate::util::timer_queue::TimerQueue;
@@ -93,7 +94,7 @@ pub(super) struct Suspicions {
     config: Arc<Config>,
     /// The local node's name.
     local: Name,
-    running: BTreeMap<Name, RunningSuspicion>,
+    running: SortedMap<Name, RunningSuspicion>,
     deadlines: TimerQueue<Name>,
     reminders: TimerQueue<Name>,
     /// The suspects whose hosts are unreachable.
@@ -144,9 +145,8 @@ impl Suspicions {
         self.deadlines.cancel(name);
         self.reminders.cancel(name);
         if self.running.is_empty() {
-            // An emptied `BTreeMap` keeps an eleven-entry node allocated. Free it, because there are usually
-            // no suspects.
-            self.running = BTreeMap::new();
+            // An emptied map keeps one allocation. Free it, because there are usually no suspects.
+            self.running = SortedMap::new();
         }
         Some(ended)
     }

@@ -1,8 +1,8 @@
 //! The queue of [unconfirmed deaths](super::full_state).
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
+use crate::internal::SortedMap;
 use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
 
@@ -19,7 +19,7 @@ pub(super) struct UnconfirmedDeath {
 /// has time to refute it. At most one report is kept per member.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths {
-    open: BTreeMap<Name, UnconfirmedDeath>,
+    open: SortedMap<Name, UnconfirmedDeath>,
     timers: TimerQueue<Name>,
 }
 

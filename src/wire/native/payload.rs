@@ -12,6 +12,9 @@ use crate::wire::WireError;
 mod all_fields;
 mod bounds;
 
+/// The most memory, in bytes, that a payload may require.
+const MAX_MEMORY: usize = 1 << 30;
+
 /// Encodes a value and appends it to `out`.
 ///
 /// # Errors
@@ -52,17 +55,16 @@ pub fn decode_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError>
 }
 
 fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
-    fn limited<T: DeserializeOwned, const CLAIM: usize>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
-        let read = bincode::serde::borrow_decode_from_slice(bytes, config::standard().with_limit::<CLAIM>());
-        read.map(|(Bounded::<T, CLAIM>(value), used)| (value, used))
-    }
-    const KIB: usize = 1024;
-    match bytes.len() * 16 {
-        0..=0x1_0000 => limited::<T, { 64 * KIB }>(bytes),
-        0x1_0001..=0x10_0000 => limited::<T, { 1024 * KIB }>(bytes),
-        0x10_0001..=0x100_0000 => limited::<T, { 16 * 1024 * KIB }>(bytes),
-        _ => limited::<T, { 1024 * 1024 * KIB }>(bytes),
-    }
+    let elements = match bytes.len() * 16 {
+        0..=0x1_0000 => 0x1_0000,
+        0x1_0001..=0x10_0000 => 0x10_0000,
+        0x10_0001..=0x100_0000 => 0x100_0000,
+        _ => MAX_MEMORY,
+    };
+    // bincode's limit is part of the decoder's type, so each further limit would compile `T`'s decoder again.
+    // One limit is enough, because strings are borrowed, and a number has at most 16 times its encoded size.
+    let config = config::standard().with_limit::<MAX_MEMORY>();
+    bincode::serde::seed_decode_from_slice(Bounded::new(elements), bytes, config)
 }
 
 /// The reason why a type can never be decoded from the bincode payload format, regardless of the input.

@@ -2,11 +2,12 @@
 //! together with this node's previous instance. Without this search, a key rotation would silently lock those
 //! members out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use memberlist_protocol::internal::{SortedMap, SortedSet, btree_map, sort_by_key};
 use memberlist_protocol::membership::{Member, MemberState, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -29,11 +30,11 @@ const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Search<'a> {
     node: &'a Arc<NodeShared>,
     /// The peers that have reported no unknown dead member. They are not asked again.
-    done: BTreeSet<NodeId>,
+    done: SortedSet<NodeId>,
     /// The members that did not respond, each with the reason.
-    unresponsive: BTreeMap<NodeId, String>,
+    unresponsive: SortedMap<NodeId, String>,
     /// The unknown dead members that each peer reported in its latest response.
-    reported: BTreeMap<NodeId, Vec<Arc<Member>>>,
+    reported: SortedMap<NodeId, Vec<Arc<Member>>>,
 }
 
 impl<'a> Search<'a> {
@@ -71,7 +72,7 @@ impl<'a> Search<'a> {
             }
             if !wait_for_retry(deadline).await {
                 let members = 1 + others(self.node).len() + failed.len();
-                failed.append(&mut self.unresponsive);
+                failed.extend(std::mem::take(&mut self.unresponsive));
                 let acknowledged = members.saturating_sub(failed.len());
                 return Err(Rollout { step, members, acknowledged, failed });
             }
@@ -115,7 +116,7 @@ impl<'a> Search<'a> {
             let why = format!("reported dead by {}; this node has never seen the member", logs::node(peer));
             dead.iter().map(move |member| (member.id.clone(), why.clone()))
         });
-        missing.chain(reported).collect()
+        btree_map(missing.chain(reported))
     }
 }
 
@@ -140,7 +141,7 @@ pub(crate) async fn ask_once(node: Arc<NodeShared>) {
 fn oldest_peers(node: &NodeShared) -> Vec<Arc<Member>> {
     let mut oldest_peers = others(node);
     oldest_peers.retain(|member| member.state.is_present());
-    oldest_peers.sort_by_cached_key(|member| (member.started(), member.id.clone()));
+    sort_by_key(&mut oldest_peers, |member| (member.started(), member.id.clone()));
     oldest_peers.truncate(MAX_QUERIED_PEERS);
     oldest_peers
 }

@@ -2,7 +2,6 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
 
 use memberlist_protocol::sync::lww_map::LwwMap;
 use serde::Serialize;
@@ -10,7 +9,7 @@ use serde::Serialize;
 use super::encoding::{self, Shareable, decode, encode, encode_readable};
 use super::replication::replication_methods;
 use super::watch::MapEvents;
-use crate::public_types::{FlushReport, ShareError};
+use crate::public_types::ShareError;
 use crate::replicator::Replica;
 
 /// An eventually consistent map that is replicated to every node that opens it. Open it with
@@ -29,7 +28,7 @@ use crate::replicator::Replica;
 ///
 /// Keys are compared by their encoding, so they must not contain a `HashMap` or a `HashSet`.
 pub struct SharedMap<K, V> {
-    replica: Arc<Replica>,
+    pub(in crate::api) replica: Arc<Replica>,
     checks: Checks,
     types: PhantomData<fn() -> (K, V)>,
 }
@@ -135,13 +134,6 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> MapEvents<K> {
         MapEvents::new(self.replica.clone())
-    }
-
-    /// Fetches the latest writes from every reachable node that has the map open. In the returned report,
-    /// `confirmed` lists the nodes whose writes were fetched. Used by the services crate.
-    #[doc(hidden)]
-    pub async fn refresh(&self, within: Duration) -> FlushReport {
-        self.replica.refresh(within).await
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::sort_by_key;
 
 use super::{AddressKind, is_routable, kind};
 use crate::network::{Host, Interface};
@@ -98,7 +99,7 @@ impl AddressChoice {
     /// address on an interface that is up. IPv4 is preferred to IPv6.
     pub(super) fn of(bind: IpAddr, host: &Host) -> Option<Self> {
         let mut all = candidates(bind, host);
-        all.sort_by_key(|(ip, rank, _)| (*rank, ip.is_ipv6()));
+        sort_by_key(&mut all, |(ip, rank, _)| (*rank, ip.is_ipv6()));
         let mut all = all.into_iter();
         let (ip, rank, on) = all.next()?;
         let others = all.filter(|(other, ..)| *other != ip).take(MAX_LOGGED_ALTERNATIVES);

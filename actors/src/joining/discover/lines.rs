@@ -1,10 +1,10 @@
 //! Parses seeds from a file or from the output of a command.
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 
 use memberlist_protocol::config::address::Seed;
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::util::text::list;
 
 use super::MAX_SEEDS;
@@ -14,7 +14,7 @@ use super::MAX_SEEDS;
 pub(super) struct Lines {
     /// The lines that were invalid the last time the seed list was parsed. These lines have already been
     /// logged.
-    logged: BTreeSet<String>,
+    logged: SortedSet<String>,
 }
 
 /// Any two `Lines` values compare equal, so that the set of logged lines does not affect the comparison of

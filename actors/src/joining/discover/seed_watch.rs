@@ -8,10 +8,10 @@
 //! shortens that delay by joining the sender of the probe.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use memberlist_protocol::internal::SortedSet;
 use memberlist_protocol::membership::{MemberState, Name, NodeId, View};
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -52,7 +52,7 @@ pub(super) struct SeedWatch(RefCell<Vec<Name>>);
 impl SeedWatch {
     /// Records which members a seed search found at the source's addresses. If the search found no members,
     /// the previously recorded members are kept.
-    pub(super) fn update(&self, view: &View, addrs: &BTreeSet<SocketAddr>, reached: &[NodeId]) {
+    pub(super) fn update(&self, view: &View, addrs: &SortedSet<SocketAddr>, reached: &[NodeId]) {
         if addrs.len() > MAX_ADDRS {
             return self.0.borrow_mut().clear();
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig, ResolverOpts};
 use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
+use memberlist_protocol::internal::sort_by_key;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -157,7 +158,7 @@ impl Resolution {
                             _ => None,
                         })
                         .collect();
-                    targets.sort();
+                    sort_by_key(&mut targets, Clone::clone);
                     targets.truncate(MAX_TARGETS);
                     let found =
                         join_all(targets.iter().map(|(_, host, port)| self.full_name(host, *port))).await;

@@ -1,10 +1,11 @@
 //! Drops, duplicates and delays datagrams.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::canonical;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ const MAX_DELAYED: usize = 4096;
 pub(super) struct EndpointQueue {
     pub(super) slot: Arc<Wakers>,
     /// The delayed datagrams, each with its direction and peer address, ordered by delivery time.
-    late: BTreeMap<(Instant, u64), (Direction, Bytes, SocketAddr)>,
+    late: SortedMap<(Instant, u64), (Direction, Bytes, SocketAddr)>,
     ready: VecDeque<(Bytes, SocketAddr)>,
 }
 
@@ -32,7 +33,7 @@ impl EndpointQueue {
 impl FaultState {
     pub(super) fn bind(&mut self, slot: Arc<Wakers>) -> u64 {
         let id = self.number();
-        self.endpoints.insert(id, EndpointQueue { slot, late: BTreeMap::new(), ready: VecDeque::new() });
+        self.endpoints.insert(id, EndpointQueue { slot, late: SortedMap::new(), ready: VecDeque::new() });
         id
     }
 
@@ -96,10 +97,10 @@ impl FaultState {
     pub(super) fn late(&mut self, id: u64, now: Instant) -> (Vec<(Bytes, SocketAddr)>, Option<Instant>) {
         let mut out = Vec::new();
         let Some(bound) = self.endpoints.get_mut(&id) else { return (out, None) };
-        while let Some(first) = bound.late.first_entry()
-            && first.key().0 <= now
+        while bound.late.first_key_value().is_some_and(|((due, _), _)| *due <= now)
+            && let Some((_, first)) = bound.late.pop_first()
         {
-            match first.remove() {
+            match first {
                 (Direction::To, datagram, to) => out.push((datagram, to)),
                 (Direction::From, datagram, from) => bound.ready.push_back((datagram, from)),
             }

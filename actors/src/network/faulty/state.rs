@@ -1,6 +1,6 @@
 //! The rules of a faulty network, and the streams to which they apply.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::AtomicBool;
@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{NodeId, canonical};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -137,15 +138,15 @@ pub(super) struct FaultState {
     pub(super) random: SeededRng,
     /// The default fault rules for each direction. They apply to peers that have no rules of their own.
     all: [Rules; 2],
-    peers: BTreeMap<SocketAddr, [Rules; 2]>,
+    peers: SortedMap<SocketAddr, [Rules; 2]>,
     /// The last known address of each peer for which a fault was set by `NodeId`.
-    pub(super) named: BTreeMap<NodeId, SocketAddr>,
-    pub(super) streams: BTreeMap<u64, OpenStream>,
-    seen: BTreeMap<SocketAddr, u64>,
-    pub(super) endpoints: BTreeMap<u64, EndpointQueue>,
+    pub(super) named: SortedMap<NodeId, SocketAddr>,
+    pub(super) streams: SortedMap<u64, OpenStream>,
+    seen: SortedMap<SocketAddr, u64>,
+    pub(super) endpoints: SortedMap<u64, EndpointQueue>,
     /// The datagram history for each peer and direction. Burst loss and replay need this history because they
     /// depend on earlier datagrams.
-    pub(super) histories: BTreeMap<(SocketAddr, Direction), LinkHistory>,
+    pub(super) histories: SortedMap<(SocketAddr, Direction), LinkHistory>,
     lingering: VecDeque<SendBuffer>,
     pub(super) stats: FaultStats,
     numbers: u64,

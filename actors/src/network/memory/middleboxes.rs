@@ -1,9 +1,10 @@
 //! Firewalls, service-mesh sidecars and idle timeouts in front of the hosts of an in-memory network.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
+
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 
 use super::state::{Delivery, MemoryState, Pair};
 use super::{MemoryNetwork, set};
@@ -33,10 +34,10 @@ pub enum Sidecar {
 /// The middleboxes of all hosts, by bound address.
 #[derive(Default)]
 pub(super) struct Middleboxes {
-    firewalls: BTreeMap<SocketAddr, Firewall>,
-    udp_blocked: BTreeSet<SocketAddr>,
-    sidecars: BTreeMap<SocketAddr, Sidecar>,
-    idle_timeouts: BTreeMap<SocketAddr, Duration>,
+    firewalls: SortedMap<SocketAddr, Firewall>,
+    udp_blocked: SortedSet<SocketAddr>,
+    sidecars: SortedMap<SocketAddr, Sidecar>,
+    idle_timeouts: SortedMap<SocketAddr, Duration>,
 }
 
 impl MemoryNetwork {

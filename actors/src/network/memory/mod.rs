@@ -8,7 +8,6 @@
 //! Tokio's timers have a resolution of one millisecond. Deliveries that are due within the same millisecond
 //! happen at the end of that millisecond, in order of their due times.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use memberlist_protocol::internal::SortedMap;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -396,7 +396,7 @@ impl MemoryNetwork {
 }
 
 /// Inserts `value` into the map under the key `addr`. If `value` is `None`, removes that key instead.
-fn set<V>(of: &mut BTreeMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) {
+fn set<V>(of: &mut SortedMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) {
     match value {
         Some(value) => drop(of.insert(addr, value)),
         None => drop(of.remove(&addr)),

@@ -4,7 +4,7 @@
 //! every datagram. It is a hash map with a fixed hasher, and nothing depends on its order.
 
 use std::collections::hash_map::DefaultHasher;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use tokio::time::Instant;
 
 use super::middleboxes::Middleboxes;
@@ -47,42 +48,42 @@ pub(super) struct MemoryState {
     pub(super) links: HashMap<Pair, Link, BuildHasherDefault<DefaultHasher>>,
     /// The link settings for all traffic from a given source address. They apply only to address pairs that
     /// have no entry in `links`.
-    pub(super) outward: BTreeMap<SocketAddr, Link>,
-    pub(super) inward: BTreeMap<SocketAddr, Link>,
+    pub(super) outward: SortedMap<SocketAddr, Link>,
+    pub(super) inward: SortedMap<SocketAddr, Link>,
     /// Whether traffic is blocked for individual address pairs. An entry overrides the pair's `Link::cut`
     /// setting.
-    pub(super) cuts: BTreeMap<Pair, bool>,
+    pub(super) cuts: SortedMap<Pair, bool>,
     /// Hosts that are isolated regardless of their link settings.
-    pub(super) unplugged: BTreeSet<SocketAddr>,
+    pub(super) unplugged: SortedSet<SocketAddr>,
     pub(super) middleboxes: Middleboxes,
-    pub(super) paused: BTreeSet<SocketAddr>,
+    pub(super) paused: SortedSet<SocketAddr>,
     /// Maps each host with a slow CPU to its index in `processors`.
-    pub(super) slow: BTreeMap<SocketAddr, usize>,
+    pub(super) slow: SortedMap<SocketAddr, usize>,
     pub(super) processors: Vec<Processor>,
     /// The hosts whose processes are starved of CPU and therefore read incoming traffic with a delay.
-    pub(super) starved: BTreeMap<SocketAddr, LateReader>,
+    pub(super) starved: SortedMap<SocketAddr, LateReader>,
     /// The hosts whose sends fail, each with the kind of error to return.
-    pub(super) failing: BTreeMap<SocketAddr, io::ErrorKind>,
+    pub(super) failing: SortedMap<SocketAddr, io::ErrorKind>,
     /// The datagram history for each address pair. Burst loss and replay need this history because they
     /// depend on earlier datagrams.
-    histories: BTreeMap<Pair, LinkHistory>,
+    histories: SortedMap<Pair, LinkHistory>,
     pub(super) hash_order: bool,
     /// How many times a node has been started on this network, keyed by the node's name and random seed.
-    pub(super) starts: BTreeMap<(String, u64), u64>,
+    pub(super) starts: SortedMap<(String, u64), u64>,
 
-    pub(super) endpoints: BTreeMap<SocketAddr, BoundEndpoint>,
-    pub(super) streams: BTreeMap<u64, [Side; 2]>,
+    pub(super) endpoints: SortedMap<SocketAddr, BoundEndpoint>,
+    pub(super) streams: SortedMap<u64, [Side; 2]>,
     next_id: u64,
-    next_port: BTreeMap<IpAddr, u16>,
+    next_port: SortedMap<IpAddr, u16>,
     pub(super) next_ephemeral: u16,
 
     /// The packets in flight, ordered by delivery time. The `bool` is true if the delivery time already
     /// includes the processing delay of a slow receiver.
-    schedule: BTreeMap<(Instant, u64), (Delivery, bool)>,
+    schedule: SortedMap<(Instant, u64), (Delivery, bool)>,
     sequence: u64,
     /// Packets that are overdue, in the order in which they became due. A packet is held here if its link is
     /// blocked, or if the dialling host is paused.
-    pub(super) held: BTreeMap<Pair, VecDeque<Delivery>>,
+    pub(super) held: SortedMap<Pair, VecDeque<Delivery>>,
     /// The time at which the delivery task will next wake up. `None` while the task is running or has nothing
     /// scheduled.
     armed: Option<Instant>,
@@ -194,10 +195,8 @@ impl MemoryState {
     /// packet, if any.
     pub(super) fn deliver_due(&mut self, now: Instant) -> Option<Instant> {
         let mut due = Vec::new();
-        while let Some(first) = self.schedule.first_entry()
-            && first.key().0 <= now
-        {
-            due.push(first.remove_entry());
+        while self.schedule.first_key_value().is_some_and(|((due, _), _)| *due <= now) {
+            due.extend(self.schedule.pop_first());
         }
         if self.hash_order {
             due.into_iter().collect::<HashMap<_, _>>().into_values().for_each(|each| self.arrive(each));

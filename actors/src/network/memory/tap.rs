@@ -1,10 +1,10 @@
 //! Captures the traffic of an in-memory network, so that a test can replay it.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 
 /// Maximum number of bytes that a tap stores. Further traffic is only counted.
 const MAX_CAPTURED_BYTES: usize = 256 << 20;
@@ -16,7 +16,7 @@ pub struct Tap(Arc<Mutex<Recording>>);
 #[derive(Debug, Default)]
 struct Recording {
     datagrams: Vec<TappedDatagram>,
-    streams: BTreeMap<u64, TappedStream>,
+    streams: SortedMap<u64, TappedStream>,
     bytes: usize,
     missed: u64,
 }

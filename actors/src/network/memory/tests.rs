@@ -547,7 +547,7 @@ fn dials_wait_while_either_direction_is_cut() {
         for _ in 0..10 {
             assert!(timeout(ms(100), a.dial(host(2))).await.is_err());
         }
-        let held = network.with(|state| state.held[&(host(1), host(2))].len());
+        let held = network.with(|state| state.held.get(&(host(1), host(2))).unwrap().len());
         assert!(held <= 2, "{held} abandoned dials are still held");
         drop(b);
         assert!(timeout(ms(60_000), a.dial(host(2))).await.is_err(), "a refusal must not cross the cut");

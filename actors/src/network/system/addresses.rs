@@ -1,10 +1,10 @@
 //! Lists the addresses of this host, with permanent addresses first.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use if_addrs::IfOperStatus;
 use ipnet::Ipv6Net;
+use memberlist_protocol::internal::{SortedMap, sort_by_key};
 
 use super::super::{Host, Interface};
 
@@ -59,7 +59,7 @@ fn source(to: IpAddr) -> Option<IpAddr> {
 }
 
 /// The flags of each IPv6 address on Linux, as in `if_addr.h`.
-struct Flags(BTreeMap<IpAddr, u8>);
+struct Flags(SortedMap<IpAddr, u8>);
 
 impl Flags {
     /// The flag of a temporary IPv6 privacy address, which is random and is used for about a day (RFC 8981).
@@ -97,7 +97,7 @@ fn prefer_permanent(mut host: Host, flags: &Flags) -> Host {
     for one in &mut host.interfaces {
         one.up &= !flags.has(one.ip, Flags::UNUSABLE);
     }
-    host.interfaces.sort_by_key(|one| flags.has(one.ip, Flags::TEMPORARY));
+    sort_by_key(&mut host.interfaces, |one| flags.has(one.ip, Flags::TEMPORARY));
     for ip in &mut host.routed {
         if let IpAddr::V6(own) = *ip
             && flags.has(*ip, Flags::TEMPORARY | Flags::UNUSABLE)

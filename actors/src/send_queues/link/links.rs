@@ -1,10 +1,10 @@
 //! The registry of a node's links, with one link for each peer that the node sends messages to.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::membership::table::Change;
 
@@ -25,7 +25,7 @@ pub(crate) struct Links {
 
 #[derive(Default)]
 struct Registry {
-    links: BTreeMap<NodeId, Arc<Link>>,
+    links: SortedMap<NodeId, Arc<Link>>,
     closed: bool,
 }
 
@@ -89,8 +89,8 @@ impl Links {
             Change::Reaped(id) => (id.name(), None, Cause::PeerDead),
             Change::Suspected { .. } | Change::Conflict { .. } => return,
         };
-        let runs = NodeId::new(name, 0)..=NodeId::new(name, u64::MAX);
-        for (id, link) in self.lock().links.range(runs) {
+        let first_run = NodeId::new(name, 0);
+        for (id, link) in self.lock().links.iter_from(&first_run).take_while(|(id, _)| id.name() == name) {
             if Some(id) == member {
                 let _ = link.inbox.push_unbounded(ToLink::Alive);
             } else {

@@ -1,7 +1,6 @@
 //! The message queue for one peer. Application threads fill the queue and the node's thread drains it. The
 //! queue outlives connections.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use actix_rt::Arbiter;
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::link::{
     Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender, SendBufferFull,
 };
@@ -99,7 +99,7 @@ struct LinkState {
     /// The message kinds that the peer has asked this node to stop sending for now.
     paused: Vec<Box<str>>,
     /// The message KINDs for which the peer's handler expects an incompatible type.
-    differing: BTreeSet<&'static str>,
+    differing: SortedSet<&'static str>,
     /// Whether the PeerLink actor for this link has been started.
     started: bool,
     /// The reason why the peer is gone, if it is. Once this is set, the PeerLink actor ends the link.
@@ -137,7 +137,7 @@ impl Link {
             limits: None,
             clock: None,
             paused: Vec::new(),
-            differing: BTreeSet::new(),
+            differing: SortedSet::new(),
             started: false,
             gone: None,
             ended: None,
@@ -457,7 +457,7 @@ impl Link {
     /// Reports the messages' outcomes to their senders and updates the counters.
     fn report(&self, core: &Core, ended: EndedMessages) {
         self.room.notify_waiters();
-        let mut lost: BTreeMap<(Lane, Cause), (u64, u64)> = BTreeMap::new();
+        let mut lost: SortedMap<(Lane, Cause), (u64, u64)> = SortedMap::new();
         self.budget.release(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
         // Report in reverse order. Most senders wait for the result of their first message. If that result
         // comes last, the other results are already available when the sender wakes.

@@ -8,9 +8,9 @@
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
@@ -45,9 +45,9 @@ pub(crate) struct SentTypes {
     /// type.
     last: Option<Sent>,
     /// Maps a message type and handler number to the index of the corresponding entry in `current`.
-    index_by_type: BTreeMap<Sent, usize>,
+    index_by_type: SortedMap<Sent, usize>,
     /// Maps a handler name to the index of the corresponding entry in `current`.
-    names: BTreeMap<HandlerName<'static>, usize>,
+    names: SortedMap<HandlerName<'static>, usize>,
     /// The message type whose schema was most recently sent for each of the peer's handlers.
     current: Vec<Sent>,
     types: Vec<MessageType>,
@@ -117,9 +117,9 @@ impl SentTypes {
 /// The message types whose schemas a peer has sent on one connection, grouped by local handler.
 #[derive(Default)]
 pub(crate) struct ReceivedTypes {
-    handlers: RefCell<BTreeMap<Box<str>, Described>>,
+    handlers: RefCell<SortedMap<Box<str>, Described>>,
     /// The distinct schemas that the peer has sent on this connection.
-    schemas: RefCell<BTreeSet<Arc<[u8]>>>,
+    schemas: RefCell<SortedSet<Arc<[u8]>>>,
     /// The total size of `schemas`, in bytes.
     bytes: Cell<usize>,
     /// The number of schemas that are stored for this connection. A schema is counted once for each handler
@@ -127,7 +127,7 @@ pub(crate) struct ReceivedTypes {
     count: Cell<usize>,
     /// A cache of successful compatibility checks. Each entry identifies a local handler by its message type
     /// and handler number. A listed handler accepts the type that the peer currently sends to it.
-    compatible: RefCell<BTreeSet<(TypeId, u64)>>,
+    compatible: RefCell<SortedSet<(TypeId, u64)>>,
     /// The most recently used entry of `compatible`. Consecutive messages are usually for the same handler.
     last: Cell<Option<(TypeId, u64)>>,
     /// The total number of handler registrations on this node, as of the last compatibility check. When that
@@ -330,7 +330,7 @@ impl ReceivedTypes {
 
 /// The message type mismatches that have already been logged, keyed by peer and message KIND.
 #[derive(Default)]
-pub(crate) struct LoggedMismatches(Mutex<BTreeSet<(NodeId, &'static str)>>);
+pub(crate) struct LoggedMismatches(Mutex<SortedSet<(NodeId, &'static str)>>);
 
 impl LoggedMismatches {
     /// Records a type mismatch with `peer` for the message KIND `kind`. Returns true if that mismatch has not

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use super::*;
 
 /// Creates a detector with `members` peers that runs only neighbour probes.

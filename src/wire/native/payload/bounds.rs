@@ -9,10 +9,11 @@
 
 use std::cell::Cell;
 use std::fmt;
+use std::marker::PhantomData;
 
 use serde::de::{
-    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
 };
 
 /// Maximum nesting depth, as in `serde_json`.
@@ -22,14 +23,25 @@ pub(super) const MAX_DEPTH: u8 = 128;
 /// declared length and allocate up to 1 MiB at each nesting level.
 const MAX_PREALLOCATED: usize = 64;
 
-/// A `T` that is decoded with limits on nesting depth and element count. Its lists and maps may have at most
-/// `ELEMENTS` elements in total.
-pub(super) struct Bounded<T, const ELEMENTS: usize>(pub(super) T);
+/// Decodes a `T` with limits on nesting depth and element count.
+pub(super) struct Bounded<T> {
+    elements: usize,
+    value: PhantomData<T>,
+}
 
-impl<'de, T: DeserializeOwned, const ELEMENTS: usize> Deserialize<'de> for Bounded<T, ELEMENTS> {
-    fn deserialize<D: Deserializer<'de>>(inner: D) -> Result<Self, D::Error> {
-        let elements = Cell::new(ELEMENTS);
-        T::deserialize(Limited { inner, budget: Budget { levels: MAX_DEPTH, elements: &elements } }).map(Self)
+impl<T> Bounded<T> {
+    /// Allows the lists and maps of the value at most `elements` elements in total.
+    pub(super) fn new(elements: usize) -> Self {
+        Self { elements, value: PhantomData }
+    }
+}
+
+impl<'de, T: DeserializeOwned> DeserializeSeed<'de> for Bounded<T> {
+    type Value = T;
+
+    fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<T, D::Error> {
+        let elements = Cell::new(self.elements);
+        T::deserialize(Limited { inner, budget: Budget { levels: MAX_DEPTH, elements: &elements } })
     }
 }
 
@@ -248,7 +260,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::marker::PhantomData;
 
-    use serde::Serialize;
+    use serde::{Deserialize, Serialize};
 
     use super::*;
     use crate::wire::WireError;

@@ -12,6 +12,7 @@ use hickory_resolver::config::{NameServerConfig, ResolverConfig, ResolverOpts};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
+use memberlist_protocol::internal::sort_by_key;
 use tokio::time::timeout;
 
 use crate::joining::resolve::no_address;
@@ -55,7 +56,7 @@ impl Servers {
     /// Returns the records of a fully qualified name.
     pub(super) async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
         let mut servers: Vec<_> = self.0.iter().collect();
-        servers.sort_by_key(|server| server.timed_out.load(Relaxed));
+        sort_by_key(&mut servers, |server| server.timed_out.load(Relaxed));
         ask(&servers, name, kind).await
     }
 }

@@ -1,8 +1,7 @@
 //! Requests that have been sent over a link and are waiting for answers.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
 use memberlist_protocol::wire::link::AnswerKind;
 
@@ -15,7 +14,7 @@ use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage, outcome};
 
 /// The reply channels of pending requests, keyed by priority class (`Lane`) and sequence number.
-pub(super) type PendingRequests = BTreeMap<(Lane, u64), Reply<Result<Bytes, AskError>>>;
+pub(super) type PendingRequests = SortedMap<(Lane, u64), Reply<Result<Bytes, AskError>>>;
 
 impl Link {
     /// Checks an answer's sequence number and passes the answer to the requester. Returns the next expected

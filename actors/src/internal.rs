@@ -1,0 +1,6 @@
+//! Hooks that only the crates `services`, `raft` and `admin` use. They are exempt from the stability promise,
+//! and can change in any release, because those crates depend on an exact version of this crate.
+//!
+//! Write a new hook as a function in this module, not as a hidden method of a public type.
+
+pub use memberlist_protocol::internal::{SortedMap, SortedSet};
