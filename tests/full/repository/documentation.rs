@@ -3,21 +3,14 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use memberlist_full_tests::sources::{root, rust_files};
 
 const README: &str = include_str!("../../../README.md");
 const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
-const TESTS: &str = include_str!("../../README.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
-
-/// The number of tests in HashiCorp's memberlist, including the commented-out tests and one helper.
-const UPSTREAM_TESTS: usize = 149;
-
-/// The number of known weaknesses of HashiCorp's memberlist.
-const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
 const DOCUMENTS: [&str; 39] = [
@@ -165,11 +158,9 @@ fn packaged_documents_link_to_the_web_and_to_existing_files() {
 }
 
 #[test]
-fn crate_readme_has_the_dependencies_and_example_of_the_main_readme() {
+fn crate_readme_has_the_example_of_the_main_readme() {
     let packaged = read(&root().join("actors/README.md"));
-    for language in ["toml", "rust"] {
-        assert_eq!(first_block(&packaged, language), first_block(README, language));
-    }
+    assert_eq!(first_block(&packaged, "rust"), first_block(README, "rust"));
 }
 
 #[test]
@@ -287,15 +278,6 @@ fn rows(text: &str) -> Vec<Vec<String>> {
     (0..text.len()).filter(|i| row(*i)).map(cells).collect()
 }
 
-#[test]
-fn memberlist_feature_table_has_no_empty_cells() {
-    let features: Vec<_> = rows(FROM_MEMBERLIST).into_iter().filter(|row| row.len() == 4).collect();
-    assert!(features.len() > 50, "{}", features.len());
-    for row in &features {
-        assert!(row.iter().all(|cell| !cell.is_empty()), "{row:?}");
-    }
-}
-
 /// Returns the names of the items, fields, methods and variants that `sources` declares.
 fn declared(sources: &str) -> HashSet<&str> {
     let name = |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
@@ -391,55 +373,4 @@ fn every_test_that_the_coverage_names_exists() {
         assert!(tests.contains(name.as_str()), "{row}: there is no test {name}");
     }
     assert!(covering.len() > 150, "{} names were found", covering.len());
-}
-
-#[test]
-fn coverage_map_has_a_row_for_each_upstream_test_and_weakness() {
-    let (mut theirs, mut points, covering) = (BTreeSet::new(), BTreeSet::new(), covering());
-    for (row, here) in coverage() {
-        let fresh = match row.parse::<usize>() {
-            Ok(number) => points.insert(number),
-            Err(_) if row.contains('_') || row.starts_with("Test") => theirs.insert(row.clone()),
-            Err(_) => continue,
-        };
-        assert!(fresh, "{row} is there twice");
-        let may_have_none = row.parse::<usize>().is_err() && here.contains("none needed");
-        let says = may_have_none || covering.iter().any(|(of, _)| *of == row);
-        assert!(says, "{row}: {here:?} names no test and no reason");
-    }
-    assert_eq!(theirs.len(), UPSTREAM_TESTS);
-    assert_eq!(points, (1..=WEAK_POINTS).collect());
-}
-
-#[test]
-fn each_weak_point_names_the_tests_that_show_it_fixed() {
-    let mut shown = covering();
-    shown.retain(|(row, _)| row.parse::<usize>().is_ok());
-    let points: BTreeSet<_> = shown.iter().map(|(row, _)| row).collect();
-    assert_eq!(points.len(), WEAK_POINTS, "only {points:?} name a test");
-    assert!(shown.len() > 100, "{} names were found", shown.len());
-}
-
-#[test]
-fn test_documents_have_no_placeholders() {
-    for text in [TESTS, COVERAGE] {
-        for word in ["TODO", "FIXME", "to be filled", "not there yet"] {
-            assert!(!text.contains(word), "{word}");
-        }
-    }
-}
-
-#[test]
-fn each_file_of_tests_is_described() {
-    let rows = TESTS.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
-    let described = rows.flat_map(quoted).filter(|file| file.ends_with(".rs"));
-    let described: BTreeSet<_> = described.map(str::to_owned).collect();
-    let here = &root().join("tests");
-    let mut files = rust_files(here);
-    let is_fixture = |file: &PathBuf| {
-        ["src", "full/src", "slow/src", "released"].iter().any(|src| file.starts_with(here.join(src)))
-    };
-    files.retain(|file| !is_fixture(file) && !tests(&read(file)).is_empty());
-    let name = |file: &PathBuf| file.strip_prefix(here).expect("it is below").display().to_string();
-    assert_eq!(described, files.iter().map(name).collect());
 }

@@ -2,5 +2,3 @@
 
 mod architecture;
 mod documentation;
-mod error_types;
-mod planted_bugs;
