@@ -20,16 +20,16 @@ struct Number(u32);
 
 /// Records each number, then sleeps for `pause`. Stops on 1,000 and panics on 1,001.
 #[derive(Default)]
-struct Recorder {
+struct Target {
     received: Rc<RefCell<Vec<u32>>>,
     pause: Duration,
 }
 
-impl Actor for Recorder {
+impl Actor for Target {
     type Context = Context<Self>;
 }
 
-impl Handler<Number> for Recorder {
+impl Handler<Number> for Target {
     type Result = u32;
     fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
         self.received.borrow_mut().push(n);
@@ -44,7 +44,7 @@ impl Handler<Number> for Recorder {
 }
 
 fn recorder(pause: Duration) -> (Rc<RefCell<Vec<u32>>>, Recipient<Number>) {
-    let recorder = Recorder { pause, ..Recorder::default() };
+    let recorder = Target { pause, ..Target::default() };
     (recorder.received.clone(), recorder.start().recipient())
 }
 
@@ -149,8 +149,8 @@ fn actor_needs_an_arbiter_to_start_from_another_thread() {
         let arbiter = Arbiter::new();
         let handle = arbiter.handle();
         let elsewhere = std::thread::spawn(move || {
-            let bare = std::panic::catch_unwind(|| Recorder::default().start());
-            (bare.is_err(), Recorder::start_in_arbiter(&handle, |_| Recorder::default()))
+            let bare = std::panic::catch_unwind(|| Target::default().start());
+            (bare.is_err(), Target::start_in_arbiter(&handle, |_| Target::default()))
         });
         let (bare, lone) = elsewhere.join().expect("the thread catches the panic");
         assert!(bare);

@@ -27,6 +27,7 @@ use memberlist_protocol::wire::native::{encode_graft, encode_i_have};
 use memberlist_protocol::wire::packet::packing::Packer;
 use memberlist_protocol::wire::packet::{Labels, PacketCodec};
 use memberlist_protocol::wire::relay::BroadcastId;
+use memberlist_tests::recorder::{Recorder, Records};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -106,28 +107,16 @@ impl SharedState for Listener {
 }
 
 /// Records when a peer suspects the target node, declares it dead or sees it leave.
-struct SuspicionRecorder {
-    peer: usize,
-    verdicts: Rc<RefCell<Vec<String>>>,
-}
-
-impl Actor for SuspicionRecorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<MemberEvent> for SuspicionRecorder {
-    type Result = ();
-    fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
-        let of = match &event {
-            MemberEvent::Suspected { member, .. }
-            | MemberEvent::Dead { member, .. }
-            | MemberEvent::Left { member, .. } => member,
-            _ => return,
-        };
-        if of.name() == format!("n{TARGET:03}") {
-            self.verdicts.borrow_mut().push(format!("n{:03}: {event:?}", self.peer));
+fn record_verdicts(peer: usize, verdicts: Records<String>) -> actix::Addr<Recorder<MemberEvent>> {
+    Recorder::spawn(move |event| {
+        if let MemberEvent::Suspected { member, .. }
+        | MemberEvent::Dead { member, .. }
+        | MemberEvent::Left { member, .. } = &event
+            && member.name() == format!("n{TARGET:03}")
+        {
+            verdicts.borrow_mut().push(format!("n{peer:03}: {event:?}"));
         }
-    }
+    })
 }
 
 fn config(restarts: RestartPolicy) -> Config {
@@ -184,10 +173,10 @@ impl Fixture {
             world.nodes.push(builder.start().await.expect("a node starts"));
         }
         world.join(1..NODES).await;
-        let verdicts: Rc<RefCell<Vec<String>>> = Rc::default();
+        let verdicts = Records::default();
         for (peer, node) in world.nodes.iter().enumerate().filter(|(i, _)| *i != TARGET) {
             assert_eq!(node.ready(Until::Members(NODES), CALL_TIMEOUT).await, Ok(true));
-            let judge = SuspicionRecorder { peer, verdicts: verdicts.clone() }.start();
+            let judge = record_verdicts(peer, verdicts.clone());
             node.subscribe(judge.recipient(), Replay::None).expect("the node is running").detach();
             node.share(Listener.start()).expect("the node is running").detach();
         }

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant as Clock};
 
-use actix::{Actor, Context, Handler};
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Broadcast, Cluster, Config, Until, UserBytes};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -53,21 +53,6 @@ struct Size {
 /// The times at which each node received each broadcast.
 type Deliveries = Rc<RefCell<BTreeMap<Bytes, BTreeMap<usize, Vec<Instant>>>>>;
 
-/// Records the broadcasts that reach one node.
-struct Recorder(usize, Deliveries);
-
-impl Actor for Recorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<UserBytes> for Recorder {
-    type Result = ();
-    fn handle(&mut self, message: UserBytes, _: &mut Context<Self>) {
-        let mut deliveries = self.1.borrow_mut();
-        deliveries.entry(message.bytes).or_default().entry(self.0).or_default().push(Instant::now());
-    }
-}
-
 /// A cluster under observation.
 struct Run {
     world: World,
@@ -99,9 +84,17 @@ impl Run {
         for (i, node) in world.nodes.iter().enumerate() {
             let ready = node.ready(Until::Members(size.nodes), secs(60)).await;
             assert_eq!(ready, Ok(true), "seed {seed}");
-            node.serve_bytes(Recorder(i, deliveries.clone()).start().recipient())
-                .expect("the node is running")
-                .detach();
+            let deliveries = deliveries.clone();
+            let recorder = Recorder::spawn(move |message: UserBytes| {
+                deliveries
+                    .borrow_mut()
+                    .entry(message.bytes)
+                    .or_default()
+                    .entry(i)
+                    .or_default()
+                    .push(Instant::now());
+            });
+            node.serve_bytes(recorder.recipient()).expect("the node is running").detach();
         }
         let run = Self { world, size, deliveries };
         run.drain_gossip().await;

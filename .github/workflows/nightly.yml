@@ -18,17 +18,37 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [nightly, fresh, msrv]
+        stage:
+          - nightly-packages nightly-pairs
+          - nightly-campaigns
+          - nightly-simulate nightly-load
+          - nightly-fuzz
+          - fresh
+          - msrv
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+        with:
+          # `nightly-packages` uses the clone as a Git dependency, and cargo cannot fetch from a shallow clone.
+          fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
       - run: .ci/run ${{ matrix.stage }}
       - name: Keep the inputs that failed in fuzzing
-        if: failure() && matrix.stage == 'nightly'
+        if: failure() && matrix.stage == 'nightly-fuzz'
         uses: actions/upload-artifact@v4
         with:
           name: fuzz-findings
           path: target/fuzz/artifacts
           if-no-files-found: ignore
+
+  lint:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      # The compiler of ci.yml, because each new one brings new lints.
+      - uses: dtolnay/rust-toolchain@1.95
+        with:
+          components: clippy
+      - run: .ci/run nightly-lint

@@ -7,13 +7,8 @@ use actix_memberlist::{Member, View};
 const EARLY_RELEASES: [(u8, &str); 3] = [(1, "0.1.0"), (2, "0.1.1"), (3, "0.1.2")];
 
 /// Returns the version of this build.
-///
-/// The crate's version changes only at a release. A later build that still has the version of an early release
-/// gets the suffix `+dev`, so that operators can tell the two apart.
 pub(crate) fn own() -> String {
-    let version = env!("CARGO_PKG_VERSION");
-    let is_later = EARLY_RELEASES.iter().any(|(_, release)| *release == version);
-    if is_later { format!("{version}+dev") } else { version.to_owned() }
+    env!("CARGO_PKG_VERSION").to_owned()
 }
 
 /// Returns the highest wire version that the member supports. Returns `None` if the version is unknown, or if

@@ -2,11 +2,11 @@
 
 use std::fmt::Debug;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use memberlist_tests::process::{Process, Signal};
 use serde_json::Value;
 
 /// Timeout for each expected change.
@@ -96,7 +96,7 @@ impl Drop for TestDir {
 }
 
 /// Waits until `missing` returns `None`.
-pub(crate) fn wait_until<T: Debug>(missing: impl Fn() -> Option<T>) {
+pub(crate) fn wait_until<T: Debug>(mut missing: impl FnMut() -> Option<T>) {
     let begin = Instant::now();
     while let Some(missing) = missing() {
         assert!(begin.elapsed() < TIMEOUT, "{missing:?}");
@@ -109,15 +109,13 @@ pub(crate) fn count(answer: &Value, state: &str) -> usize {
 }
 
 /// Parses the first line of a process's output as JSON.
-pub(crate) fn first_line(process: &mut Child) -> Value {
-    let mut line = String::new();
-    BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    serde_json::from_str(&line).unwrap()
+pub(crate) fn first_line(process: &mut Process) -> Value {
+    serde_json::from_str(&process.lines().next().unwrap()).unwrap()
 }
 
 /// A running agent, which is killed if the test fails.
 pub(crate) struct Agent {
-    pub(crate) process: Child,
+    pub(crate) process: Process,
     pub(crate) addr: String,
 }
 
@@ -129,20 +127,14 @@ impl Agent {
         program.args(["--key-file", &dir.file("key"), "--keyring-file", &dir.file(&format!("{name}.keys"))]);
         program.args(["--rejoin-file", &dir.file(&format!("{name}.members"))]).args(more);
         let log = File::create(dir.file(&format!("{name}.log"))).unwrap();
-        let mut process = program.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+        let mut process = Process::spawn(program.stdout(Stdio::piped()).stderr(log));
         let started = first_line(&mut process);
         Self { process, addr: started["addr"].as_str().unwrap().to_owned() }
     }
 
-    pub(crate) fn signal(&self, signal: &str) {
-        assert!(
-            Command::new("kill").args([signal, &self.process.id().to_string()]).status().unwrap().success()
-        );
-    }
-
     /// Sends a signal that stops the agent. Returns whether the agent exited successfully.
-    pub(crate) fn stop(&mut self, signal: &str) -> bool {
-        self.signal(signal);
+    pub(crate) fn stop(&mut self, signal: Signal) -> bool {
+        self.process.signal(signal);
         self.wait_for_exit()
     }
 
@@ -150,19 +142,12 @@ impl Agent {
     pub(crate) fn reload(&self, dir: &TestDir, name: &str) {
         let reloads = || dir.log(name).matches("settings reloaded").count();
         let before = reloads();
-        self.signal("-HUP");
+        self.process.signal(Signal::SIGHUP);
         wait_until(|| (reloads() == before).then(|| dir.log(name)));
     }
 
     /// Waits for the agent to exit. Returns whether it exited successfully.
     pub(crate) fn wait_for_exit(&mut self) -> bool {
         self.process.wait().unwrap().success()
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -1,7 +1,6 @@
 //! Tests of CLI commands against a node embedded in an application.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use actix_memberlist_admin::{Access, Admin};
 use actix_memberlist_raft::RaftRegister;
 use actix_web::{App, HttpServer};
 use memberlist_tests::directory::Directory;
+use memberlist_tests::http::{Response, try_http};
 use memberlist_tests::loopback::WAIT_LIMIT;
 
 use crate::agents::wait_until;
@@ -184,13 +184,9 @@ fn doctor_status_and_metrics_show_an_overdue_job() {
 fn head_has_the_status_and_headers_of_get_and_no_body() {
     let addr = serve();
     let ask = |method: &str, path: &str| {
-        let mut stream = TcpStream::connect(addr).unwrap();
-        let token = format!("authorization: Bearer {TOKEN}");
-        write!(stream, "{method} /cluster{path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{token}\r\n\r\n")
-            .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let token = format!("authorization: Bearer {TOKEN}\r\n");
+        let Response { head, body, .. } =
+            try_http(addr, method, &format!("/cluster{path}"), &token, "").unwrap();
         // The two responses may be a second apart, and some metrics change in that time.
         let varies = |line: &&str| {
             line.starts_with("date:") || path == "/metrics" && line.starts_with("content-length:")

@@ -1,9 +1,10 @@
-//! Tests of the deployment files. Each file is validated by its target tool, if that tool is installed. The
-//! commands, options and metrics that the files mention must exist.
+//! Tests of the deployment files. Each file is validated by its target tool, which may be missing only outside
+//! CI. The commands, options and metrics that the files mention must exist.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
+use memberlist_tests::tools::{has, works};
 use serde_json::Value;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_memberlist");
@@ -20,16 +21,6 @@ fn cli_output(args: &[&str]) -> String {
     let output = Command::new(PROGRAM).args(args).output().unwrap();
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
-}
-
-/// Returns whether a tool is installed.
-fn has(tool: &str) -> bool {
-    let there =
-        Command::new(tool).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
-    if !there {
-        eprintln!("{tool} is not installed; skipping its checks");
-    }
-    there
 }
 
 /// Runs a tool and returns its output.
@@ -213,7 +204,7 @@ fn kubernetes_knows_each_field_of_the_manifest() {
             _ => None,
         }
     }
-    if !has("kubectl") {
+    if !works(Command::new("kubectl").args(["version", "--client"])) {
         return;
     }
     let manifest = read("kubernetes.yaml");
@@ -253,9 +244,7 @@ fn systemd_accepts_the_unit() {
     // Verify a trivial unit first, to find out whether the tool works in this environment.
     let simple = scratch("simple.service", "[Service]\nExecStart=/bin/true\n");
     let verify = ["verify", "--man=no", simple.to_str().unwrap()];
-    if has("systemd-analyze") && !Command::new("systemd-analyze").args(verify).status().unwrap().success() {
-        eprintln!("systemd-analyze does not work in this environment; skipping the unit");
-    } else if has("systemd-analyze") {
+    if works(Command::new("systemd-analyze").args(verify)) {
         // Verify the unit as shipped, and with all optional lines enabled.
         for unit in [unit.clone(), unit.replace("#Load", "Load")] {
             let file = scratch("memberlist.service", &unit.replace("/usr/local/bin/memberlist", PROGRAM));

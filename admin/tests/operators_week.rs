@@ -1,10 +1,10 @@
 //! End-to-end tests of typical operator tasks, using the CLI and agents on loopback.
 
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use memberlist_tests::process::{Process, Signal};
 use serde_json::{Value, json};
 
 use crate::agents::{Agent, TestDir, count, first_line, wait_until};
@@ -30,7 +30,7 @@ fn commands_work_and_status_is_green_in_tcp_only_mode() {
     assert_eq!(dir.json("n1", &["label", "shop"])["done"], true);
     dir.json("n1", &["tags", "set", "role=web"]);
     dir.until("n3", |answer| answer["members"][0]["tags"]["role"] == "web");
-    assert!(n3.stop("-TERM"));
+    assert!(n3.stop(Signal::SIGTERM));
     dir.until("n2", |answer| count(answer, "left") == 1);
 }
 
@@ -46,9 +46,8 @@ fn tcp_only_variable_overrides_the_file_and_rejects_other_values() {
         program
     };
     for (value, expected) in [("NO", false), ("0", false), ("Yes", true)] {
-        let process = agent(value).stderr(Stdio::null()).spawn().unwrap();
-        let mut running = Agent { process, addr: String::new() };
-        first_line(&mut running.process);
+        let mut process = Process::spawn(agent(value).stderr(Stdio::null()));
+        first_line(&mut process);
         assert_eq!(dir.json(value, &["status"])["tcp_only"], expected, "{value}");
     }
     let refused = agent("maybe").output().unwrap();
@@ -79,15 +78,15 @@ fn commands_do_each_task_of_an_operators_week() {
     dir.until("n5", |answer| answer["members"][0]["tags"]["role"] == "web");
 
     // Tuesday: restart one node, pause another, kill a third, and ask why it died.
-    assert!(n2.stop("-TERM"));
+    assert!(n2.stop(Signal::SIGTERM));
     dir.until("n1", |answer| count(answer, "left") == 1);
     n2 = start("n2", &join);
     dir.until("n1", |answer| count(answer, "alive") == 5);
-    n5.signal("-STOP");
+    n5.process.signal(Signal::SIGSTOP);
     dir.until("n1", |answer| count(answer, "dead") == 1);
-    n5.signal("-CONT");
+    n5.process.signal(Signal::SIGCONT);
     dir.until("n1", |answer| count(answer, "alive") == 5);
-    assert!(!n4.stop("-KILL"));
+    assert!(!n4.stop(Signal::SIGKILL));
     dir.until("n1", |answer| count(answer, "dead") == 1);
     let why = dir.json("n1", &["why", "n4"]);
     let last = why["accusations"].as_array().unwrap().last().unwrap();
@@ -104,7 +103,7 @@ fn commands_do_each_task_of_an_operators_week() {
     // Wednesday: rotate the key while one node is dead and another is restarting. The error names the nodes
     // that would be locked out.
     let new = dir.file("new.key");
-    assert!(n2.stop("-TERM"));
+    assert!(n2.stop(Signal::SIGTERM));
     dir.until("n3", |answer| count(answer, "left") == 1);
     let rotated = dir.ask(&["--node", "n3", "keys", "rotate", &new]);
     let printed = String::from_utf8_lossy(&rotated.stderr).into_owned();
@@ -121,7 +120,7 @@ fn commands_do_each_task_of_an_operators_week() {
     let keys = dir.json("n1", &["keys", "list"]);
     assert_eq!((keys["keys"].as_array().unwrap().len(), &keys["keys"][0]["nodes"]), (1, &5.into()), "{keys}");
     // A restarted agent keeps the new key, although its command line names the old key.
-    assert!(n5.stop("-TERM"));
+    assert!(n5.stop(Signal::SIGTERM));
     n5 = start("n5", &join);
     dir.until("n1", |answer| count(answer, "alive") == 5);
 
@@ -136,11 +135,10 @@ fn commands_do_each_task_of_an_operators_week() {
     }
     let log = dir.log("n3");
     assert!(log.contains("failed: 0 of 5 nodes acknowledged; missing: n2, n4\n"), "{log}");
-    let mut monitor = dir.program();
     let mut monitor =
-        monitor.args(["--json", "--node", "n2", "monitor"]).stdout(Stdio::piped()).spawn().unwrap();
+        Process::spawn(dir.program().args(["--json", "--node", "n2", "monitor"]).stdout(Stdio::piped()));
     assert!(first_line(&mut monitor)["text"].as_str().unwrap().contains("INFO"));
-    let _ = (monitor.kill(), monitor.wait());
+    drop(monitor);
     // New nodes get the new key.
     std::fs::copy(&new, dir.file("key")).unwrap();
     let settings = dir.file("n6.toml");
@@ -156,7 +154,7 @@ fn commands_do_each_task_of_an_operators_week() {
     // SIGHUP reloads the settings and keeps the tags set by commands.
     dir.json("n6", &["drain"]);
     write("b");
-    n6.signal("-HUP");
+    n6.process.signal(Signal::SIGHUP);
     dir.until("n1", |answer| {
         answer["members"][5]["tags"] == serde_json::json!({ "drain": "true", "zone": "b" })
     });
@@ -180,21 +178,21 @@ fn commands_do_each_task_of_an_operators_week() {
     let all = [("n1", &mut n1), ("n2", &mut n2), ("n3", &mut n3), ("n4", &mut n4), ("n5", &mut n5)];
     let mut places = Vec::new();
     for (name, agent) in all {
-        assert!(!agent.stop("-KILL"));
+        assert!(!agent.stop(Signal::SIGKILL));
         places.push((name, agent.addr.clone()));
     }
     // No seeds are given.
     let again = places.iter().map(|(name, addr)| Agent::start(&dir, name, addr, &["--label", "shop"]));
     let mut again: Vec<_> = again.collect();
     dir.until("n1", |answer| count(answer, "alive") == 5);
-    assert!(!again[2].stop("-KILL"));
+    assert!(!again[2].stop(Signal::SIGKILL));
     dir.until("n1", |answer| count(answer, "dead") == 1);
     assert_eq!(dir.json("n1", &["force-leave", "n3"])["left"], "n3");
     dir.until("n2", |answer| answer["members"][2]["state"] == "left");
     assert_eq!(dir.json("n5", &["leave"])["announced"], true);
     assert!(again[4].wait_for_exit());
     for at in [0, 1, 3] {
-        assert!(again[at].stop("-INT"));
+        assert!(again[at].stop(Signal::SIGINT));
     }
     let rest: Vec<_> = std::fs::read_dir(Path::new(&dir.file("memberlist"))).unwrap().collect();
     assert_eq!(rest.len(), 1, "only the killed agent's socket should remain: {rest:?}");
@@ -219,7 +217,7 @@ fn sighup_reloads_certificates_and_log_levels_and_logs_what_needs_a_restart() {
 
     // An invalid file leaves the settings unchanged.
     std::fs::write(dir.file("authorities.pem"), "nothing").unwrap();
-    n1.signal("-HUP");
+    n1.process.signal(Signal::SIGHUP);
     until_log("n1", "reload failed, settings unchanged: ");
     until_log("n1", "[tls] authorities: ");
     // The existing nodes must trust the new certificate before any node uses it.
@@ -238,9 +236,9 @@ fn sighup_reloads_certificates_and_log_levels_and_logs_what_needs_a_restart() {
     // Changing the key file does not rotate the key. The log explains what to do.
     assert!(!dir.log("n2").contains("the key file has changed"));
     dir.make_key();
-    n2.signal("-HUP");
+    n2.process.signal(Signal::SIGHUP);
     until_log("n2", "the key file has changed");
-    n2.signal("-USR1");
+    n2.process.signal(Signal::SIGUSR1);
     until_log("n2", "memberlist_node_instances{node_state=\"alive\"} 3");
     dir.until("n2", |answer| count(answer, "alive") == 3);
 }
@@ -296,7 +294,7 @@ fn running_cluster_changes_to_tls_in_three_steps() {
         .into_iter()
         .zip(&others)
         .map(|((name, mut agent), other)| {
-            assert!(agent.stop("-TERM"));
+            assert!(agent.stop(Signal::SIGTERM));
             let config = settings(name, "heard");
             let agent = Agent::start(&dir, name, &agent.addr, &["--config", &config, "--join", other]);
             both();
@@ -324,7 +322,7 @@ fn agent_recreates_its_deleted_socket_directory() {
         assert_eq!(dir.ask(&["members"]).status.code(), Some(3));
         wait_until(|| Some(dir.ask(&["--node", "n1", "members"])).filter(|answer| !answer.status.success()));
     }
-    assert!(agent.stop("-TERM"));
+    assert!(agent.stop(Signal::SIGTERM));
     assert!(!Path::new(&dir.file("memberlist/n1.sock")).exists());
 }
 
@@ -347,14 +345,14 @@ fn agent_with_any_name_exits_in_time_despite_open_streams() {
     let followers = [&["monitor"][..], &["events"], &["members", "--watch"]].map(|command| {
         let mut follower = dir.program();
         follower.args(["--json", "--node", "b"]).args(command).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut follower = follower.spawn().unwrap();
-        let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
-        assert!(lines.next().unwrap().is_ok());
+        let mut follower = Process::spawn(&mut follower);
+        let mut lines = follower.lines();
+        assert!(lines.next().is_some());
         // Keep the pipe open, because the command exits when its output is closed.
         (follower, lines)
     });
     let begin = Instant::now();
-    assert!(agents[1].stop("-TERM"));
+    assert!(agents[1].stop(Signal::SIGTERM));
     // The systemd unit and the manifests allow 15 seconds.
     assert!(begin.elapsed() < Duration::from_secs(15), "{:?}", begin.elapsed());
     for (mut follower, _lines) in followers {
@@ -378,14 +376,14 @@ fn tags_set_by_commands_survive_a_reload_and_a_restart() {
     let set = json!({ "role": "db", "extra": "1", "drain": "true" });
     agent.reload(&dir, "a");
     assert_eq!(tags(), set);
-    assert!(agent.stop("-TERM"));
+    assert!(agent.stop(Signal::SIGTERM));
     agent = start();
     assert_eq!(tags(), set);
     // The change also survives a crash.
     dir.json("a", &["tags", "delete", "extra"]);
     let kept = || std::fs::read_to_string(dir.file("a.members.tags")).unwrap();
     wait_until(|| Some(kept()).filter(|tags| tags.contains("extra")));
-    assert!(!agent.stop("-KILL"));
+    assert!(!agent.stop(Signal::SIGKILL));
     agent = start();
     assert_eq!(tags(), json!({ "role": "db", "drain": "true" }));
 
@@ -393,18 +391,18 @@ fn tags_set_by_commands_survive_a_reload_and_a_restart() {
     write("role = \"api\"\nzone = \"x\"");
     agent.reload(&dir, "a");
     assert_eq!(tags(), json!({ "role": "api", "drain": "true" }));
-    assert!(agent.stop("-TERM"));
+    assert!(agent.stop(Signal::SIGTERM));
     write("role = \"api\"\nzone = \"y\"");
     agent = start();
     assert_eq!(tags(), json!({ "role": "api", "zone": "y", "drain": "true" }));
     dir.json("a", &["drain", "--off"]);
-    assert!(agent.stop("-TERM"));
+    assert!(agent.stop(Signal::SIGTERM));
     agent = start();
     assert_eq!(tags(), json!({ "role": "api", "zone": "y" }));
 
     // The agent starts even if the tags file is corrupt.
     dir.json("a", &["drain"]);
-    assert!(agent.stop("-TERM"));
+    assert!(agent.stop(Signal::SIGTERM));
     std::fs::write(dir.file("a.members.tags"), "node = ").unwrap();
     agent = start();
     assert_eq!(tags(), json!({ "role": "api", "zone": "y" }));

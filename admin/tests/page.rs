@@ -1,5 +1,5 @@
-//! Tests the live page in a real browser. The tests are skipped with a message if Chromium is missing or
-//! cannot run.
+//! Tests the live page in a real browser. Outside CI, the tests are skipped with a message if Chromium is
+//! missing or cannot run.
 
 use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,6 +17,8 @@ use actix_web::dev::ServerHandle;
 use actix_web::web::{self, Bytes};
 use actix_web::{App, HttpResponse, HttpServer, guard};
 use futures_util::{StreamExt, stream};
+use memberlist_tests::process::Process;
+use memberlist_tests::tools;
 use serde_json::{Value, json};
 
 /// Timeout for content to appear on the page.
@@ -24,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A headless Chromium, controlled through the DevTools protocol over two pipes.
 struct Browser {
-    process: Child,
+    process: Option<Process>,
     requests: File,
     answers: BufReader<File>,
     dir: PathBuf,
@@ -60,10 +62,10 @@ impl Browser {
             std::env::temp_dir().join(format!("memberlist-page-{}-{}", std::process::id(), addr.port()));
         // Load an empty page first, to distinguish a broken browser from a broken live page.
         let empty = chromium(&dir);
-        let empty = Command::new(&empty[0]).args(&empty[1..]).args(["--dump-dom", "about:blank"]).output();
+        let works =
+            tools::works(Command::new(&empty[0]).args(&empty[1..]).args(["--dump-dom", "about:blank"]));
         let _ = std::fs::remove_dir_all(&dir);
-        if !empty.is_ok_and(|shown| String::from_utf8_lossy(&shown.stdout).contains("<html>")) {
-            eprintln!("no working chromium found; skipping the page test");
+        if !works {
             return None;
         }
         std::fs::create_dir_all(&dir).unwrap();
@@ -74,7 +76,7 @@ impl Browser {
             .args(["-c", "in=$1 out=$2; shift 2; exec \"$@\" 3<\"$in\" 4>\"$out\"", "sh"])
             .args([&requests, &answers]);
         browser.args(chromium(&dir.join("profile"))).arg("--remote-debugging-pipe");
-        let process = browser.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let process = Some(Process::spawn(browser.stdout(Stdio::null()).stderr(Stdio::null())));
         // The shell opens the pipes in this order, and each open waits for the other end.
         let requests = OpenOptions::new().write(true).open(requests).unwrap();
         let answers = BufReader::new(File::open(answers).unwrap());
@@ -159,8 +161,8 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        // Stop the browser before its profile is removed.
+        drop(self.process.take());
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use actix_memberlist::{Cluster, Config, NodeEvent};
-use memberlist_tests::listen::heard;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ fn leaders(world: &World) -> Vec<usize> {
 fn oldest_member_is_the_first_started_and_a_rejoin_resets_its_age() {
     paused(async {
         let mut world = World::new(6, Config::lan());
-        let (events, event) = heard::<NodeEvent>();
+        let (events, event) = record::<NodeEvent>();
         // The names sort in the reverse of the start order.
         for (i, name) in ["zoe", "max", "abe"].into_iter().enumerate() {
             let mut builder = world.renamed(i, name).seeds(seed(0));

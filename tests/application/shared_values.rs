@@ -10,8 +10,8 @@ use actix_memberlist::{
     ClusterBuilder, Config, MemberState, NodeEvent, PeerMessage, SendError, ShareError, Shared, SharedValue,
     StartError, Until,
 };
-use memberlist_tests::listen::heard;
 use memberlist_tests::loopback::{local, started, wait_until};
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -141,7 +141,7 @@ fn oversized_shared_value_is_reported_to_the_application() {
     paused(async {
         let config = Config { max_shared_state: 10_000, ..Config::lan() };
         let mut world = World::new(11, config);
-        let (events, event) = heard::<NodeEvent>();
+        let (events, event) = record::<NodeEvent>();
         let notes = Shared::new(Notes::one("big", 1, &"x".repeat(9_000)));
         let builder = world.builder(0).subscribe_node(event.recipient()).share_value(&notes);
         world.nodes.push(builder.start().await.expect("the node failed to start"));

@@ -12,7 +12,7 @@ use actix_memberlist::{
 };
 use bytes::Bytes;
 use memberlist_full_tests::programs;
-use memberlist_tests::listen::heard;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, paused, secs};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -81,7 +81,7 @@ fn membership_works_over_the_hashicorp_protocol() {
 fn user_bytes_are_delivered_and_typed_messages_are_refused() {
     paused(async {
         let world = World::cluster(2, config(), 3).await;
-        let (heard, ear) = heard::<UserBytes>();
+        let (heard, ear) = record::<UserBytes>();
         let _serving = world.nodes[1].serve_bytes(ear.recipient()).unwrap();
         let view = world.nodes[0].view();
         let peer = world.nodes[0].peer(&view.get("n001").unwrap().id).unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, JoinError, JoinState, NodeEvent, View};
-use memberlist_tests::listen::heard;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +24,7 @@ fn joined(i: usize) -> impl Fn(&World) -> bool {
 fn join_state_reports_success_or_the_failure_reason() {
     paused(async {
         let mut world = World::new(3, Config::lan());
-        let (events, event) = heard::<NodeEvent>();
+        let (events, event) = record::<NodeEvent>();
         let node = world.builder(0).subscribe_node(event.recipient());
         world.add(node.seeds([seed(1), "10.9.9.9".into()])).await;
         assert_eq!(world.nodes[0].join_state(), JoinState::Joining);

@@ -47,7 +47,7 @@ pub fn numbered(number: usize, size: usize) -> Bytes {
 }
 
 /// Records each message, then sleeps for `pause`.
-pub struct Recorder {
+pub struct Destination {
     at: NodeId,
     /// Distinguishes this handler from its replacement, because a stopping actor may still handle queued
     /// messages.
@@ -56,7 +56,7 @@ pub struct Recorder {
     pause: Rc<Cell<Duration>>,
 }
 
-impl Recorder {
+impl Destination {
     /// Starts a handler for all messages to this node. Send [`Stop`] to stop the handler.
     pub fn listen(
         node: &Cluster,
@@ -87,18 +87,18 @@ impl Recorder {
     }
 }
 
-impl Actor for Recorder {
+impl Actor for Destination {
     type Context = Context<Self>;
 }
 
-impl<const LANE: usize> Handler<Tell<LANE>> for Recorder {
+impl<const LANE: usize> Handler<Tell<LANE>> for Destination {
     type Result = ();
     fn handle(&mut self, m: Tell<LANE>, ctx: &mut Context<Self>) {
         self.record(m.number, ctx);
     }
 }
 
-impl<const LANE: usize> Handler<Ask<LANE>> for Recorder {
+impl<const LANE: usize> Handler<Ask<LANE>> for Destination {
     type Result = MessageResult<Ask<LANE>>;
     fn handle(&mut self, m: Ask<LANE>, ctx: &mut Context<Self>) -> Self::Result {
         self.record(m.number, ctx);
@@ -106,7 +106,7 @@ impl<const LANE: usize> Handler<Ask<LANE>> for Recorder {
     }
 }
 
-impl Handler<UserBytes> for Recorder {
+impl Handler<UserBytes> for Destination {
     type Result = ();
     fn handle(&mut self, m: UserBytes, ctx: &mut Context<Self>) {
         match m.bytes.first_chunk() {
@@ -121,7 +121,7 @@ impl Handler<UserBytes> for Recorder {
 #[rtype(result = "()")]
 pub struct Stop;
 
-impl Handler<Stop> for Recorder {
+impl Handler<Stop> for Destination {
     type Result = ();
     fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
         ctx.stop();

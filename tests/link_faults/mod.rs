@@ -35,7 +35,7 @@ mod delivery_ledger;
 mod messages;
 
 use delivery_ledger::{Entry, Outcome, SharedLedger};
-use messages::{Ask, Recorder, Stop, Tell, numbered};
+use messages::{Ask, Destination, Stop, Tell, numbered};
 
 /// The number of seeds without `LINK_SEEDS`.
 const SEEDS: u64 = if cfg!(debug_assertions) { 60 } else { 2000 };
@@ -66,7 +66,7 @@ struct NodeFixture {
     strikes: Strikes,
     /// Time that the node's handler sleeps after each message.
     pause: Rc<Cell<Duration>>,
-    recorder: Addr<Recorder>,
+    recorder: Addr<Destination>,
 }
 
 struct Campaign {
@@ -116,7 +116,7 @@ impl Campaign {
         let node = self.world.builder(i).seed(seed).strikes(strikes.clone()).start().await;
         let node = node.expect("a node starts");
         let pause = Rc::<Cell<Duration>>::default();
-        let recorder = Recorder::listen(&node, &self.shared_ledger, &pause);
+        let recorder = Destination::listen(&node, &self.shared_ledger, &pause);
         put(&mut self.world.nodes, i, node);
         put(&mut self.fixtures, i, NodeFixture { strikes, pause, recorder });
     }
@@ -299,7 +299,8 @@ impl Campaign {
                 self.shared_ledger.borrow_mut().stopped.insert(self.world.id(one));
                 let place = &mut self.fixtures[one];
                 place.recorder.do_send(Stop);
-                place.recorder = Recorder::listen(&self.world.nodes[one], &self.shared_ledger, &place.pause);
+                place.recorder =
+                    Destination::listen(&self.world.nodes[one], &self.shared_ledger, &place.pause);
             }
             _ if one > 0 && self.rng.random::<bool>() => {
                 let leaves = self.rng.random::<bool>();

@@ -13,7 +13,7 @@ use actix_memberlist::{
 };
 use bytes::Bytes;
 use futures_util::StreamExt;
-use memberlist_tests::listen::{heard, node_events};
+use memberlist_tests::recorder::{node_events, record};
 use memberlist_tests::{World, addr, drain, events, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -349,8 +349,8 @@ fn handlers_given_to_the_builder_miss_no_message_and_no_event() {
         let greeter = Greeter(world.nodes[0].clone()).start();
         world.nodes[0].subscribe(greeter.recipient(), Replay::None).expect("the node is running").detach();
 
-        let (hellos, hello) = heard::<Hello>();
-        let (events, event) = heard::<MemberEvent>();
+        let (hellos, hello) = record::<Hello>();
+        let (events, event) = record::<MemberEvent>();
         let builder =
             world.builder(1).serve::<Hello>(hello.recipient()).subscribe(event.recipient(), Replay::Snapshot);
         world.add(builder.seeds(seed(0))).await;
@@ -366,10 +366,10 @@ fn handlers_given_to_the_builder_miss_no_message_and_no_event() {
 fn stopped_handler_actor_fails_the_start() {
     paused(async {
         let world = World::new(2, Config::lan());
-        let (_, actor) = heard::<Hello>();
+        let (_, actor) = record::<Hello>();
         let to = actor.recipient();
         let gone =
-            std::thread::spawn(|| actix::System::new().block_on(async { heard::<Hello>().1.recipient() }));
+            std::thread::spawn(|| actix::System::new().block_on(async { record::<Hello>().1.recipient() }));
         let gone = gone.join().expect("an actor whose system has ended");
         let started = world.builder(0).serve::<Hello>(to).serve::<Hello>(gone).start().await;
         let error = started.expect_err("one actor has stopped");

@@ -7,7 +7,7 @@ use actix_memberlist::{
     AccusationOutcome, Broadcast, Cluster, Config, Evidence, ForceLeave, JoinError, MemberEvent, MemberState,
     NodeId, Replay, Sender, SetTags, UpdateError,
 };
-use memberlist_tests::listen::user_bytes;
+use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{IMMEDIATE, World, addr, drain, events, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use actix::Actor;
 use actix_memberlist::MemberState::Alive;
 use actix_memberlist::{
     AskError, Cluster, Config, MemberState, NodeId, Ping, SendError, SetPingPayload, StartError, UpdateError,
 };
-use memberlist_tests::listen::Ear;
+use memberlist_tests::recorder::forward;
 use memberlist_tests::{World, addr, ms, paused, secs, seed, silent};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Returns the ID, state and incarnation of each known member, by name.
@@ -80,8 +78,8 @@ fn waiting_pings_are_bounded_and_all_answered_though_the_node_stops() {
         assert_eq!(node.ping("nobody", addr(9)).await, Err(AskError::Send(SendError::Stopped)));
         assert_eq!(node.set_ping_payload("x".into()), Err(UpdateError::Stopped));
         assert_eq!(node.force_leave("n000").await, Err(UpdateError::Stopped));
-        let (sender, _pinged) = mpsc::unbounded_channel();
-        assert!(node.subscribe_pings(Ear(sender).start().recipient()).is_err());
+        let (_pinged, recorder) = forward();
+        assert!(node.subscribe_pings(recorder.recipient()).is_err());
     });
 }
 
@@ -101,9 +99,8 @@ fn ping_payload_reaches_subscribers_with_each_answer() {
         let set = SetPingPayload { payload: load.clone().into() };
         assert_eq!(world.nodes[1].addr().send(set).await.expect("the node is running"), Ok(()));
 
-        let (sender, mut heard) = mpsc::unbounded_channel();
-        let listening =
-            world.nodes[0].subscribe_pings(Ear(sender).start().recipient()).expect("the node is running");
+        let (mut heard, recorder) = forward();
+        let listening = world.nodes[0].subscribe_pings(recorder.recipient()).expect("the node is running");
         let mut payloads = BTreeMap::new();
         while payloads.len() < 2 {
             let pinged =
@@ -134,9 +131,8 @@ fn indirect_and_tcp_acks_are_not_reported_as_round_trip_times() {
             world.network.set_link(addr(a), addr(b), slow.clone());
         }
         sleep(secs(2)).await;
-        let (sender, mut heard) = mpsc::unbounded_channel();
-        let _listening =
-            world.nodes[0].subscribe_pings(Ear(sender).start().recipient()).expect("the node is running");
+        let (mut heard, recorder) = forward();
+        let _listening = world.nodes[0].subscribe_pings(recorder.recipient()).expect("the node is running");
         sleep(secs(60)).await;
         let mut names: Vec<String> = Vec::new();
         while let Ok(pinged) = heard.try_recv() {

@@ -12,8 +12,8 @@ use std::time::Duration;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, JoinState, MemberState, NodeEvent};
 use memberlist_tests::altered_network::{Alteration, Altered};
-use memberlist_tests::listen::heard;
 use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{sleep, timeout};
 
@@ -109,7 +109,7 @@ fn unreachable_node_reports_it_and_recovers() {
         // The advertised address is wrong at first. Later, that address is forwarded to the node.
         let machine = Machine::new(&world, &[5, 55], host(&[eth(5)]));
         world.network.unplug(addr(55));
-        let (events, listener) = heard();
+        let (events, listener) = record();
         let node = world.builder(5).advertise(addr(55)).network(machine);
         world.add(node.subscribe_node(listener.recipient()).seeds(seed(0))).await;
         let is_ready = |world: &World| world.nodes[5].join_state().is_ready();
@@ -142,7 +142,7 @@ fn node_behind_loss_a_cut_or_a_pause_does_not_report_itself_unreachable() {
     for seed in 1..=3 {
         paused(async move {
             let world = World::cluster(seed, Config::lan(), 6).await;
-            let (events, listener) = heard();
+            let (events, listener) = record();
             for node in &world.nodes {
                 node.subscribe_node(listener.clone().recipient()).expect("the node is running").detach();
             }

@@ -13,8 +13,8 @@ use actix_memberlist::{
     UpdateError,
 };
 use futures_util::{FutureExt, StreamExt};
-use memberlist_tests::listen::heard;
 use memberlist_tests::loopback::local;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{IMMEDIATE, World, addr, events, ms, paused, secs, seed, silent};
 use tokio::time::{sleep, timeout};
 
@@ -117,9 +117,9 @@ fn calls_after_a_shutdown_are_errors_and_the_view_is_the_last() {
             assert_eq!(asked, Err(AskError::Send(SendError::Stopped)));
             assert_eq!(node.leave(secs(1)).await, Err(Stopped));
             assert_eq!(node.ready(Until::Members(1), secs(1)).await, Err(Stopped));
-            assert!(node.subscribe(heard().1.recipient(), Replay::Snapshot).is_err());
-            assert!(node.subscribe_node(heard().1.recipient()).is_err());
-            assert!(node.serve_bytes(heard().1.recipient()).is_err());
+            assert!(node.subscribe(record().1.recipient(), Replay::Snapshot).is_err());
+            assert!(node.subscribe_node(record().1.recipient()).is_err());
+            assert!(node.serve_bytes(record().1.recipient()).is_err());
             assert!(events(&node, Replay::Snapshot).next().await.is_none());
             let refused = node.broadcast_bytes(Broadcast::new("x")).expect_err("the node has stopped");
             assert_eq!(refused, SendError::Stopped);
@@ -243,9 +243,9 @@ fn shutdown_leaves_nothing_of_a_node_running() {
 fn suspicion_that_runs_at_the_shutdown_never_fires() {
     paused(async {
         let world = World::cluster(28, ignore_refusals(), 4).await;
-        let (member_events, listener) = heard::<MemberEvent>();
+        let (member_events, listener) = record::<MemberEvent>();
         world.nodes[0].subscribe(listener.recipient(), Replay::None).expect("the node is running").detach();
-        let (node_events, listener) = heard::<NodeEvent>();
+        let (node_events, listener) = record::<NodeEvent>();
         world.nodes[0].subscribe_node(listener.recipient()).expect("the node is running").detach();
         let mut stream = events(&world.nodes[0], Replay::None);
         world.kill(2).await;

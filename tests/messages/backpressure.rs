@@ -1,14 +1,13 @@
 //! Backpressure: the queue limit shared by all peers, and peers with lower message size limits.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use actix::{Actor, Context, Handler, Message, MessageResult};
+use actix::Message;
 use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, SendError};
 use bytes::Bytes;
 use memberlist_tests::loopback::started;
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::{Recorder, Records};
 use memberlist_tests::{World, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -23,26 +22,15 @@ struct Load {
     back: usize,
 }
 
-/// Records the length of each message.
-#[derive(Default)]
-struct LengthRecorder(Rc<RefCell<Vec<usize>>>);
-
-impl Actor for LengthRecorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<Load> for LengthRecorder {
-    type Result = MessageResult<Load>;
-    fn handle(&mut self, load: Load, _: &mut Context<Self>) -> Self::Result {
-        self.0.borrow_mut().push(load.bytes.len());
-        MessageResult(vec![1; load.back].into())
-    }
-}
-
-fn serve(node: &Cluster) -> Rc<RefCell<Vec<usize>>> {
-    let scales = LengthRecorder::default();
-    let heard = scales.0.clone();
-    node.serve::<Load>(scales.start().recipient()).expect("the node is running").detach();
+/// Serves `Load`, and records the length of each message.
+fn serve(node: &Cluster) -> Records<usize> {
+    let lengths = Records::default();
+    let heard = lengths.clone();
+    let recorder = Recorder::spawn(move |load: Load| {
+        lengths.borrow_mut().push(load.bytes.len());
+        vec![1; load.back].into()
+    });
+    node.serve(recorder.recipient()).expect("the node is running").detach();
     heard
 }
 

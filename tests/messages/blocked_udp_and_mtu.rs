@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context as Cx, Poll};
 use std::time::Duration;
 
-use actix::{Actor, Context, Handler, Message};
+use actix::Message;
 use actix_memberlist::network::memory::{Link, MemoryNetwork};
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network};
 use actix_memberlist::{
@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use memberlist_protocol::wire::message::{Message as Said, UserBroadcast};
 use memberlist_tests::forged::packet;
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -44,41 +45,30 @@ struct Note(Bytes);
 type Received = Rc<RefCell<BTreeMap<Bytes, (usize, bool)>>>;
 
 #[derive(Clone, Default)]
-struct Recorder {
+struct Deliveries {
     heard: Received,
     senders: Rc<RefCell<Vec<NodeId>>>,
 }
 
-impl Actor for Recorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<UserBytes> for Recorder {
-    type Result = ();
-    fn handle(&mut self, m: UserBytes, _: &mut Context<Self>) {
-        let mut heard = self.heard.borrow_mut();
+fn listen(node: &Cluster) -> Deliveries {
+    let deliveries = Deliveries::default();
+    let heard = deliveries.heard.clone();
+    let bytes = Recorder::spawn(move |m: UserBytes| {
+        let mut heard = heard.borrow_mut();
         let of = heard.entry(m.bytes).or_default();
         *of = (of.0 + 1, m.reliable);
-    }
+    });
+    let Deliveries { heard, senders } = deliveries.clone();
+    let notes = Recorder::spawn(move |m: FromPeer<Note>| {
+        senders.borrow_mut().push(m.from);
+        heard.borrow_mut().entry(m.msg.0).or_default().0 += 1;
+    });
+    node.serve_bytes(bytes.recipient()).expect("the node is running").detach();
+    node.serve_from::<Note>(notes.recipient()).expect("the node is running").detach();
+    deliveries
 }
 
-impl Handler<FromPeer<Note>> for Recorder {
-    type Result = ();
-    fn handle(&mut self, m: FromPeer<Note>, _: &mut Context<Self>) {
-        self.senders.borrow_mut().push(m.from);
-        self.heard.borrow_mut().entry(m.msg.0).or_default().0 += 1;
-    }
-}
-
-fn listen(node: &Cluster) -> Recorder {
-    let ear = Recorder::default();
-    let to = ear.clone().start();
-    node.serve_bytes(to.clone().recipient()).expect("the node is running").detach();
-    node.serve_from::<Note>(to.recipient()).expect("the node is running").detach();
-    ear
-}
-
-impl Recorder {
+impl Deliveries {
     fn times(&self, what: &Bytes) -> usize {
         self.heard.borrow().get(what).map_or(0, |heard| heard.0)
     }
@@ -99,7 +89,7 @@ fn block_udp(world: &World, i: usize, [out, into]: [bool; 2]) {
 /// result.
 async fn broadcast_to_all(
     world: &World,
-    recorders: &[Recorder],
+    recorders: &[Deliveries],
     origin: usize,
     what: Bytes,
     within: Duration,
@@ -241,7 +231,7 @@ fn member_with_blocked_udp_learns_of_changes_and_its_own_spread() {
 }
 
 /// Starts nodes on a network with a small MTU, with metadata and ping payloads of the maximum size.
-async fn narrow(seed: u64, config: Config, key: bool, label: &str) -> (World, Vec<Recorder>) {
+async fn narrow(seed: u64, config: Config, key: bool, label: &str) -> (World, Vec<Deliveries>) {
     let mut world = World::new(seed, config);
     world.network.set_default(Link { largest: NARROW, ..Link::default() });
     for i in 0..12 {

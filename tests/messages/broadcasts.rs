@@ -5,8 +5,8 @@ use std::time::Duration;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Broadcast, Cause, Config, NotSent, Sender};
 use bytes::Bytes;
-use memberlist_tests::listen::user_bytes;
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{sleep, timeout};
 

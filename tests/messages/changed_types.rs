@@ -13,9 +13,9 @@ use actix_memberlist::{
 use actix_memberlist_services::{Services, TopicEvent};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use memberlist_tests::listen::heard;
 use memberlist_tests::log::Log;
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -57,7 +57,7 @@ releases! {
 }
 
 fn serve(node: &Cluster) -> Rc<RefCell<Vec<Pay>>> {
-    let (received, actor) = heard::<Pay>();
+    let (received, actor) = record::<Pay>();
     node.serve(actor.recipient()).unwrap().detach();
     received
 }
@@ -204,7 +204,7 @@ fn topics_and_named_recipients_refuse_it() {
         let topic = sender.topic::<Swapped>("payments").keep_last(1);
         drop(topic.publish(&Swapped::new(1, 0)).unwrap());
         sleep(secs(5)).await;
-        let ((events, subscriber), (received, actor)) = (heard::<TopicEvent<Pay>>(), heard::<Pay>());
+        let ((events, subscriber), (received, actor)) = (record::<TopicEvent<Pay>>(), record::<Pay>());
         let _subscription = receiver.topic::<Pay>("payments").subscribe(subscriber.recipient()).unwrap();
         let _name = receiver.register::<Pay>("bank", actor.recipient()).unwrap();
         // The publisher does not know the subscriber yet, so this message is sent when it catches up.

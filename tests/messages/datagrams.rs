@@ -7,11 +7,12 @@ use actix::Message;
 use actix_memberlist::network::memory::{Link, Tap};
 use actix_memberlist::{Cluster, Config, FromPeer, Key, PeerMessage, SendError, UserBytes};
 use bytes::Bytes;
+use memberlist_tests::recorder::{Records, record, record_slowly};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::listener::{Received, TIMEOUT, record};
+use super::listener::TIMEOUT;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -32,17 +33,17 @@ fn note(number: u32) -> Note {
 
 /// The messages that a node's handlers have received.
 struct Listening {
-    notes: Received<FromPeer<Note>>,
-    ticks: Received<Tick>,
-    bytes: Received<UserBytes>,
+    notes: Records<FromPeer<Note>>,
+    ticks: Records<Tick>,
+    bytes: Records<UserBytes>,
 }
 
 /// Starts a handler for each message type. The `Note` handler sleeps for `pause` after each message.
 fn listen(node: &Cluster, pause: Duration) -> Listening {
-    let (notes, note) = record(pause);
-    let (ticks, tick) = record(Duration::ZERO);
-    node.serve_from::<Note>(note).expect("the node is running").detach();
-    node.serve::<Tick>(tick).expect("the node is running").detach();
+    let (notes, note) = record_slowly(pause);
+    let (ticks, tick) = record();
+    node.serve_from::<Note>(note.recipient()).expect("the node is running").detach();
+    node.serve::<Tick>(tick.recipient()).expect("the node is running").detach();
     Listening { notes, ticks, bytes: super::listener::listen(node) }
 }
 

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::{Recorder, Records};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -257,20 +258,13 @@ fn requests_never_begin_after_their_deadline_whatever_delays_them() {
 /// The caller and the deadline that a handler sees.
 type Seen = (NodeId, Option<std::time::Instant>);
 
-/// Records the sender and deadline of each request.
-#[derive(Clone, Default)]
-struct DeadlineRecorder(Rc<RefCell<Vec<Seen>>>);
-
-impl Actor for DeadlineRecorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<Request<Job<IMMEDIATE>>> for DeadlineRecorder {
-    type Result = usize;
-    fn handle(&mut self, m: Request<Job<IMMEDIATE>>, _: &mut Context<Self>) -> usize {
-        self.0.borrow_mut().push((m.from, m.deadline));
+/// Starts a handler that records the sender and deadline of each request.
+fn record_deadlines(seen: Records<Seen>) -> actix::Recipient<Request<Job<IMMEDIATE>>> {
+    let recorder = Recorder::spawn(move |m: Request<Job<IMMEDIATE>>| {
+        seen.borrow_mut().push((m.from, m.deadline));
         m.msg.number
-    }
+    });
+    recorder.recipient()
 }
 
 #[test]
@@ -279,13 +273,13 @@ fn request_handler_sees_the_deadline_and_none_for_a_sent_message() {
     paused(async {
         let mut world = World::new(2, Config::lan());
         world.network.set_default(Link { latency: LATENCY..LATENCY + ms(1), ..Link::default() });
-        let clerks = [DeadlineRecorder::default(), DeadlineRecorder::default()];
-        let served = world.builder(0).serve_requests(clerks[0].clone().start().recipient());
+        let clerks = [Records::default(), Records::default()];
+        let served = world.builder(0).serve_requests(record_deadlines(clerks[0].clone()));
         world.nodes.push(served.start().await.expect("the node starts"));
         world.start(1).await;
         world.join([1]).await;
         world.nodes[1]
-            .serve_requests(clerks[1].clone().start().recipient())
+            .serve_requests(record_deadlines(clerks[1].clone()))
             .expect("the node is running")
             .detach();
         let asker = world.id(1);
@@ -295,7 +289,7 @@ fn request_handler_sees_the_deadline_and_none_for_a_sent_message() {
             assert_eq!(peer.ask(&job, secs(3)).await, Ok(7));
             peer.send(&job).expect("the queue has capacity").await.expect("the message arrives");
             sleep(secs(1)).await;
-            let heard = clerk.0.borrow();
+            let heard = clerk.borrow();
             let [(by, Some(deadline)), (also_by, None)] = &heard[..] else { panic!("{heard:?}") };
             assert_eq!((by, also_by), (&asker, &asker));
             // The deadline is never late. It may be early by the network latency, plus rounding to

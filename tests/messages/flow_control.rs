@@ -6,11 +6,10 @@ use actix::Message;
 use actix_memberlist::{Cause, Cluster, Config, NotSent, PeerMessage, SendError};
 use bytes::Bytes;
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::{Records, record, record_slowly};
 use memberlist_tests::{World, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
-
-use super::listener::{Received, record};
 
 const TIMEOUT: Duration = secs(5);
 
@@ -24,10 +23,10 @@ struct Slow(usize, Bytes);
 struct Quick;
 
 /// Serves each message kind with a separate actor.
-fn serve(node: &Cluster, pause: Duration) -> Received<Slow> {
-    let (heard, slow) = record(pause);
-    node.serve::<Slow>(slow).expect("the node is running").detach();
-    node.serve::<Quick>(record(Duration::ZERO).1).expect("the node is running").detach();
+fn serve(node: &Cluster, pause: Duration) -> Records<Slow> {
+    let (heard, slow) = record_slowly(pause);
+    node.serve::<Slow>(slow.recipient()).expect("the node is running").detach();
+    node.serve::<Quick>(record().1.recipient()).expect("the node is running").detach();
     heard
 }
 

@@ -1,12 +1,10 @@
-//! An actor that records received messages, with an optional delay per message.
+//! Helpers that send untyped bytes, and record the bytes that a node receives.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use actix::{Actor, AsyncContext, Context, Handler, Message, Recipient, WrapFuture};
 use actix_memberlist::{Broadcast, Cluster, Spread, UserBytes};
 use bytes::Bytes;
+use memberlist_tests::recorder::{Records, record_slowly};
 use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 
@@ -15,46 +13,15 @@ pub(super) const CRASH_TIMEOUT: Duration = secs(90);
 
 pub(super) const TIMEOUT: Duration = secs(10);
 
-pub(super) type Received<M> = Rc<RefCell<Vec<M>>>;
-
-/// Records each message, then sleeps for `pause`.
-struct Recorder<M> {
-    heard: Received<M>,
-    pause: Duration,
-}
-
-impl<M: Unpin + 'static> Actor for Recorder<M> {
-    type Context = Context<Self>;
-}
-
-impl<M: Message<Result = ()> + Unpin + 'static> Handler<M> for Recorder<M> {
-    type Result = ();
-    fn handle(&mut self, m: M, ctx: &mut Context<Self>) {
-        self.heard.borrow_mut().push(m);
-        if !self.pause.is_zero() {
-            ctx.wait(sleep(self.pause).into_actor(self));
-        }
-    }
-}
-
-/// Starts an actor that sleeps for `pause` after each message. Returns its message record and its recipient.
-pub(super) fn record<M: Message<Result = ()> + Unpin + Send + 'static>(
-    pause: Duration,
-) -> (Received<M>, Recipient<M>) {
-    let heard = Received::default();
-    let ear = Recorder { heard: heard.clone(), pause }.start();
-    (heard, ear.recipient())
-}
-
 /// Records the byte messages that a node receives.
-pub(super) fn listen(node: &Cluster) -> Received<UserBytes> {
+pub(super) fn listen(node: &Cluster) -> Records<UserBytes> {
     listen_slowly(node, Duration::ZERO)
 }
 
 /// Records the byte messages that a node receives, sleeping for `pause` after each.
-pub(super) fn listen_slowly(node: &Cluster, pause: Duration) -> Received<UserBytes> {
-    let (heard, ear) = record(pause);
-    node.serve_bytes(ear).expect("the node is running").detach();
+pub(super) fn listen_slowly(node: &Cluster, pause: Duration) -> Records<UserBytes> {
+    let (heard, recorder) = record_slowly(pause);
+    node.serve_bytes(recorder.recipient()).expect("the node is running").detach();
     heard
 }
 
@@ -64,7 +31,7 @@ pub(super) fn broadcast(node: &Cluster, bytes: impl Into<Bytes>) -> Spread {
 }
 
 /// Waits until `n` messages have been received.
-pub(super) async fn until(heard: &Received<UserBytes>, n: usize) {
+pub(super) async fn until(heard: &Records<UserBytes>, n: usize) {
     let enough = async {
         while heard.borrow().len() < n {
             sleep(ms(1)).await;

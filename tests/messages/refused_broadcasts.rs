@@ -7,13 +7,14 @@ use actix::Message;
 use actix_memberlist::{Cause, Cluster, Config, NotSent, PeerMessage, Until};
 use bytes::Bytes;
 use memberlist_tests::log::Log;
+use memberlist_tests::recorder::record_slowly;
 use memberlist_tests::{World, ms, secs, seed};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::listener::{TIMEOUT, record};
+use super::listener::TIMEOUT;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -60,9 +61,10 @@ async fn broadcast(log: Log, number: u64) {
         let builder = world.builder(i + 1).config(Config { max_message_size, ..Config::lan() });
         let node = builder.seeds([seed(0)]).start().await.unwrap();
         // A busy handler does not finish its first message in time.
-        let (got, handler) = record(if *member == Member::IsBusy { secs(1_000_000) } else { Duration::ZERO });
+        let (got, handler) =
+            record_slowly(if *member == Member::IsBusy { secs(1_000_000) } else { Duration::ZERO });
         if *member != Member::HasNoHandler {
-            node.serve::<Blob>(handler).unwrap().detach();
+            node.serve::<Blob>(handler.recipient()).unwrap().detach();
         }
         received.push(got);
         world.nodes.push(node);

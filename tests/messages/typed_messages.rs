@@ -65,16 +65,16 @@ struct Received {
 /// Records messages, and sleeps for `pause` after each `Set`. The key "stop" stops the actor, and "panic"
 /// makes it panic.
 #[derive(Default)]
-struct Recorder {
+struct Store {
     heard: Rc<RefCell<Received>>,
     pause: Duration,
 }
 
-impl Actor for Recorder {
+impl Actor for Store {
     type Context = Context<Self>;
 }
 
-impl Recorder {
+impl Store {
     fn set(&mut self, from: Option<NodeId>, set: Set, ctx: &mut Context<Self>) {
         match &*set.key {
             "stop" => ctx.stop(),
@@ -86,36 +86,36 @@ impl Recorder {
     }
 }
 
-impl Handler<Set> for Recorder {
+impl Handler<Set> for Store {
     type Result = ();
     fn handle(&mut self, set: Set, ctx: &mut Context<Self>) {
         self.set(None, set, ctx);
     }
 }
 
-impl Handler<FromPeer<Set>> for Recorder {
+impl Handler<FromPeer<Set>> for Store {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Set>, ctx: &mut Context<Self>) {
         self.set(Some(m.from), m.msg, ctx);
     }
 }
 
-impl Handler<Clear> for Recorder {
+impl Handler<Clear> for Store {
     type Result = ();
     fn handle(&mut self, _: Clear, _: &mut Context<Self>) {
         self.heard.borrow_mut().clears += 1;
     }
 }
 
-impl Handler<UserBytes> for Recorder {
+impl Handler<UserBytes> for Store {
     type Result = ();
     fn handle(&mut self, _: UserBytes, _: &mut Context<Self>) {
         self.heard.borrow_mut().bytes += 1;
     }
 }
 
-fn ear(pause: Duration) -> (Rc<RefCell<Received>>, Addr<Recorder>) {
-    let ear = Recorder { pause, ..Recorder::default() };
+fn ear(pause: Duration) -> (Rc<RefCell<Received>>, Addr<Store>) {
+    let ear = Store { pause, ..Store::default() };
     (ear.heard.clone(), ear.start())
 }
 
@@ -385,7 +385,7 @@ enum Choice {
 #[rtype(result = "Untagged")]
 struct Echo(u32);
 
-impl Handler<Echo> for Recorder {
+impl Handler<Echo> for Store {
     type Result = MessageResult<Echo>;
     fn handle(&mut self, Echo(n): Echo, _: &mut Context<Self>) -> Self::Result {
         MessageResult(Untagged::N(n))

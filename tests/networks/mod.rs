@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix_memberlist::{ClusterBuilder, Config, Key, MemberEvent, MemberState, Replay};
-use memberlist_tests::listen::heard;
 use memberlist_tests::networks::Environment;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
 
@@ -80,7 +80,7 @@ struct Events(Rc<RefCell<Vec<MemberEvent>>>);
 
 impl Events {
     fn record(world: &World) -> Self {
-        let (events, recorder) = heard::<MemberEvent>();
+        let (events, recorder) = record::<MemberEvent>();
         for node in &world.nodes {
             node.subscribe(recorder.clone().recipient(), Replay::Snapshot).expect("the node runs").detach();
         }

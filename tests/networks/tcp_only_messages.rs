@@ -2,8 +2,8 @@
 
 use actix_memberlist::{Broadcast, UserBytes};
 use bytes::Bytes;
-use memberlist_tests::listen::user_bytes;
 use memberlist_tests::networks::Environment::{MeshTcpOnly, TcpOnly};
+use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{sleep, timeout};

@@ -1,12 +1,11 @@
 //! The actors that the tests register, and those that receive events and published messages.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::{Config, PeerMessage};
 use actix_memberlist_services::{Services, TopicEvent};
+use memberlist_tests::recorder::{Recorder, Records};
 use memberlist_tests::{World, ms, paused};
 use serde::{Deserialize, Serialize};
 
@@ -60,20 +59,6 @@ impl Handler<Panic> for Desk {
     }
 }
 
-/// A subscriber that records its events.
-pub struct Recorder(Rc<RefCell<Vec<Received>>>);
-
-impl Recorder {
-    pub fn start() -> (Addr<Self>, Rc<RefCell<Vec<Received>>>) {
-        let received = Rc::<RefCell<Vec<Received>>>::default();
-        (Self(received.clone()).start(), received)
-    }
-}
-
-impl Actor for Recorder {
-    type Context = Context<Self>;
-}
-
 /// An event that a subscriber received: a publisher's name with a number, or a count of missed messages.
 #[derive(Debug, PartialEq)]
 pub enum Received {
@@ -92,17 +77,20 @@ impl Numeric for Price {
     }
 }
 
-impl<M: Numeric> Handler<TopicEvent<M>> for Recorder {
-    type Result = ();
-    fn handle(&mut self, event: TopicEvent<M>, _: &mut Context<Self>) {
-        self.0.borrow_mut().push(match event {
+/// Starts a subscriber that records its events.
+pub fn subscriber<M: Numeric>() -> (Addr<Recorder<TopicEvent<M>>>, Records<Received>) {
+    let received = Records::default();
+    let list = received.clone();
+    let recorder = Recorder::spawn(move |event: TopicEvent<M>| {
+        list.borrow_mut().push(match event {
             TopicEvent::Message(m) => Received::Price(m.from.name().to_owned(), m.msg.number()),
             TopicEvent::Missed(n) => Received::Missed(n),
         });
-    }
+    });
+    (recorder, received)
 }
 
-impl Handler<Stop> for Recorder {
+impl Handler<Stop> for Recorder<TopicEvent<Price>> {
     type Result = ();
     fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
         ctx.stop();

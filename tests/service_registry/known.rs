@@ -9,7 +9,7 @@ use actix_memberlist_services::{NotKnown, Registration, Services};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{Instant, sleep};
 
-use super::actors::{Desk, Price, Quote, Recorder, cluster, with_cluster};
+use super::actors::{Desk, Price, Quote, cluster, subscriber, with_cluster};
 
 fn desk(services: &Services, name: &str) -> Registration {
     services.register::<Quote>(name, Desk(1).start()).unwrap()
@@ -31,7 +31,7 @@ fn registration_that_is_known_is_found_and_reached_by_each_member() {
                 assert!(nodes.iter().all(|node| node.find::<Quote>(&name).is_ok()), "seed {seed}");
                 drop(registered);
             }
-            let (recorder, _heard) = Recorder::start();
+            let (recorder, _heard) = subscriber();
             let subscribed = nodes[0].topic::<Price>("prices").subscribe(recorder).unwrap();
             subscribed.known(secs(20)).await.unwrap();
             for node in &nodes {

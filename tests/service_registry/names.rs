@@ -5,7 +5,7 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::{Config, PeerMessage};
 use actix_memberlist_services::{Choice, Ended, Entry, NotFound, RegisterError, ServiceEvent, Services};
-use memberlist_tests::listen::heard;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
 
@@ -101,7 +101,7 @@ fn watch_reports_each_end_once_with_its_reason() {
             kept.push(services.register::<Quote>("desk/eur", Desk(i as u32).start()).unwrap());
         }
         sleep(PROPAGATION_DELAY).await;
-        let (heard, recorder) = heard::<ServiceEvent>();
+        let (heard, recorder) = record::<ServiceEvent>();
         let _watch = nodes[0].watch("desk/*", recorder).unwrap();
         let ends: Vec<_> = nodes[0].all::<Quote>("desk/eur").iter().map(|found| found.ended()).collect();
         sleep(PROPAGATION_DELAY).await;
@@ -171,7 +171,7 @@ fn lookup_prefers_reachable_nodes_and_watches_report_reachability() {
         let _kept = [(3, "desk"), (4, "desk"), (4, "only")]
             .map(|(i, name)| nodes[i].register::<Quote>(name, Desk(i as u32).start()).unwrap());
         sleep(PROPAGATION_DELAY).await;
-        let (heard, recorder) = heard::<ServiceEvent>();
+        let (heard, recorder) = record::<ServiceEvent>();
         let _watch = nodes[0].watch("desk", recorder).unwrap();
         let is_unreachable = |world: &World| world.nodes[0].view().is_unreachable("n004");
 

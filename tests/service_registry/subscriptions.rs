@@ -24,6 +24,7 @@ use actix_memberlist::Config;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist_services::{Registration, Services, Topic, TopicEvent};
 use memberlist_tests::campaign::{Story, put, seeds};
+use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -43,16 +44,9 @@ struct Received {
     missed: u64,
 }
 
-struct Recorder(Rc<RefCell<Received>>);
-
-impl Actor for Recorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<TopicEvent<Numbered>> for Recorder {
-    type Result = ();
-    fn handle(&mut self, event: TopicEvent<Numbered>, _: &mut Context<Self>) {
-        let mut received = self.0.borrow_mut();
+fn recorder(received: Rc<RefCell<Received>>) -> Addr<Recorder<TopicEvent<Numbered>>> {
+    Recorder::spawn(move |event: TopicEvent<Numbered>| {
+        let mut received = received.borrow_mut();
         match event {
             TopicEvent::Message(m) => {
                 received.numbers.entry(m.msg.0).or_default().push(m.msg.1);
@@ -62,7 +56,7 @@ impl Handler<TopicEvent<Numbered>> for Recorder {
             }
             TopicEvent::Missed(count) => received.missed += count,
         }
-    }
+    })
 }
 
 struct Subscriber {
@@ -127,7 +121,7 @@ impl Campaign {
         let on = self.rng.random_range(0..self.test_nodes.len());
         let received = Rc::<RefCell<Received>>::default();
         let topic = self.test_nodes[on].services.topic::<Numbered>("prices");
-        let here = topic.subscribe(Recorder(received.clone()).start()).unwrap();
+        let here = topic.subscribe(recorder(received.clone())).unwrap();
         let before = self.published.iter().map(|(run, all)| (*run, all.len() as u64)).collect();
         self.story.tell(|| format!("{on} subscribes"));
         self.subscribers.push(Subscriber { on, received, before, at: Instant::now(), _here: here });
@@ -248,7 +242,7 @@ fn subscriber_gets_messages_from_before_its_publisher_knew_of_it() {
         assert_eq!(publish(1).await.reached.len(), 0);
         sleep(ms(100)).await;
         let topic = nodes[0].topic::<Numbered>("room");
-        let _here = topic.subscribe(Recorder(received.clone()).start()).unwrap();
+        let _here = topic.subscribe(recorder(received.clone())).unwrap();
         assert_eq!(publish(2).await.reached.len(), 0, "the publisher should not know the subscription yet");
         // Once the publisher knows the subscription, it asks when the node's first subscription began.
         while nodes[1].list("room").unwrap().is_empty() {
@@ -270,8 +264,7 @@ fn late_subscriber_gets_the_retained_messages_first() {
             drop(room.publish(&Numbered(0, i as u64 + 1)).unwrap());
             sleep(secs(100)).await;
             let received = Rc::<RefCell<Received>>::default();
-            let here =
-                nodes[on].topic::<Numbered>("room").subscribe(Recorder(received.clone()).start()).unwrap();
+            let here = nodes[on].topic::<Numbered>("room").subscribe(recorder(received.clone())).unwrap();
             subscribed.push((received, here));
         }
         sleep(secs(1)).await;

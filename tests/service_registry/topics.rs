@@ -2,13 +2,15 @@
 
 use actix::prelude::*;
 use actix_memberlist::{Cause, NotSent, PeerMessage};
+use actix_memberlist_services::TopicEvent;
 use actix_memberlist_services::{Missed, Reach, Topic};
 use bytes::Bytes;
+use memberlist_tests::recorder::Recorder;
 use memberlist_tests::{World, addr, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::actors::{Numeric, PROPAGATION_DELAY, Price, Received, Recorder, Stop, with_cluster};
+use super::actors::{Numeric, PROPAGATION_DELAY, Price, Received, Stop, subscriber, with_cluster};
 
 fn price(from: usize, n: u32) -> Received {
     Received::Price(format!("n{from:03}"), n)
@@ -21,7 +23,7 @@ fn each_message_is_sent_once_per_node_and_delivered_once_per_subscriber() {
         let mut subscribers = Vec::new();
         for topic in &topics[..3] {
             for i in 0..10 {
-                let (recorder, received) = Recorder::start();
+                let (recorder, received) = subscriber();
                 let label = if i == 0 { "first" } else { "" };
                 subscribers.push((topic.subscribe_as(label, recorder.clone()).unwrap(), recorder, received));
             }
@@ -63,7 +65,7 @@ fn each_message_is_sent_once_per_node_and_delivered_once_per_subscriber() {
 fn subscriber_is_notified_of_every_lost_message_including_the_last() {
     with_cluster(12, 3, async |world, nodes| {
         let topics: Vec<Topic<Price>> = nodes.iter().map(|services| services.topic("prices")).collect();
-        let (recorder, received) = Recorder::start();
+        let (recorder, received) = subscriber();
         let _here = topics[1].subscribe(recorder).unwrap();
         sleep(PROPAGATION_DELAY).await;
         drop(topics[0].publish(&Price(1)).unwrap());
@@ -98,7 +100,7 @@ fn subscriber_is_notified_of_every_lost_message_including_the_last() {
 fn subscriber_misses_nothing_if_its_unreachable_node_recovers_in_time() {
     with_cluster(19, 4, async |world, nodes| {
         let topic: Topic<Price> = nodes[0].topic("prices");
-        let (recorder, received) = Recorder::start();
+        let (recorder, received) = subscriber();
         let _here = nodes[1].topic::<Price>("prices").subscribe(recorder).unwrap();
         sleep(PROPAGATION_DELAY).await;
         topic.publish(&Price(0)).unwrap().await;
@@ -136,8 +138,8 @@ fn subscriber_misses_nothing_if_its_unreachable_node_recovers_in_time() {
 fn slow_subscriber_is_notified_of_losses_and_delays_no_other_subscriber() {
     with_cluster(13, 2, async |_world, nodes| {
         let topic: Topic<Price> = nodes[0].topic("prices");
-        let (quick, received) = Recorder::start();
-        let (slow, late) = Recorder::start();
+        let (quick, received) = subscriber();
+        let (slow, late) = subscriber();
         let _here = [
             nodes[1].topic::<Price>("prices").subscribe(quick),
             nodes[1].topic::<Price>("prices").subscribe(slow.clone()),
@@ -161,7 +163,7 @@ fn slow_subscriber_is_notified_of_losses_and_delays_no_other_subscriber() {
 #[rtype(result = "()")]
 struct Sleep;
 
-impl Handler<Sleep> for Recorder {
+impl Handler<Sleep> for Recorder<TopicEvent<Price>> {
     type Result = ();
     fn handle(&mut self, _: Sleep, ctx: &mut Context<Self>) {
         ctx.wait(sleep(secs(500)).into_actor(self));
@@ -184,7 +186,7 @@ fn large_and_small_messages_stay_in_order() {
     with_cluster(14, 2, async |_world, nodes| {
         let mut all = Vec::new();
         for services in &nodes {
-            let (recorder, received) = Recorder::start();
+            let (recorder, received) = subscriber();
             all.push((services.topic::<Blob>("blobs").subscribe(recorder).unwrap(), received));
         }
         sleep(PROPAGATION_DELAY).await;
@@ -208,7 +210,7 @@ fn large_and_small_messages_stay_in_order() {
 #[test]
 fn subscriber_that_leaves_and_returns_gets_later_messages() {
     with_cluster(15, 2, async |world, nodes| {
-        let (recorder, received) = Recorder::start();
+        let (recorder, received) = subscriber();
         let _here = nodes[1].topic::<Price>("prices").subscribe(recorder).unwrap();
         sleep(PROPAGATION_DELAY).await;
         // The application looks the topic up for each message instead of keeping the handle.
@@ -253,7 +255,7 @@ impl Numeric for OtherRate {
 #[test]
 fn topic_counts_messages_of_another_type_as_missed() {
     with_cluster(21, 2, async |_world, nodes| {
-        let (recorder, received) = Recorder::start();
+        let (recorder, received) = subscriber();
         let _here = nodes[1].topic::<OtherRate>("rates").subscribe(recorder).unwrap();
         sleep(PROPAGATION_DELAY).await;
         let reach = nodes[0].topic::<Rate>("rates").publish(&Rate { buy: 2, sell: 1 }).unwrap().await;
@@ -267,7 +269,7 @@ fn topic_counts_messages_of_another_type_as_missed() {
 #[test]
 fn subscribers_to_another_kind_are_reported_to_the_publisher() {
     with_cluster(22, 2, async |world, nodes| {
-        let (recorder, received) = Recorder::start();
+        let (recorder, received) = subscriber();
         let before = nodes[0].topic::<Blob>("prices");
         assert_eq!(before.publish(&Blob(1, Bytes::new())).unwrap().await, Reach::default());
         let here = nodes[1].topic::<Price>("prices").subscribe(recorder).unwrap();

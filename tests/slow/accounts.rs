@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use actix_memberlist_services::{PostgresRegister, Register};
 use futures_util::future::join_all;
-use memberlist_full_tests::process::Process;
 use memberlist_full_tests::programs;
+use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tokio::time::timeout;

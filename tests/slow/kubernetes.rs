@@ -5,7 +5,7 @@
 //! ```
 
 mod client;
-mod hosts;
+pub(crate) mod hosts;
 mod leases;
 mod manifests;
 mod server;

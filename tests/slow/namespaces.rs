@@ -13,7 +13,6 @@ use memberlist_slow_tests::netns::allowed;
 use memberlist_tests::secs;
 
 mod detection;
-#[path = "routes.rs"]
 mod routes;
 
 /// The guaranteed maximum time from healing the network until all views agree.

@@ -7,7 +7,7 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::path::Path;
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,7 +17,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
 
-const REPLICAS: usize = 3;
+pub(crate) const REPLICAS: usize = 3;
 
 /// A completed run. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Deserialize)]
@@ -32,6 +32,8 @@ struct Completion {
 #[derive(Default)]
 struct Service {
     agents: Agents,
+    /// The program of each replica, in the order of their starts. Further replicas run the last program.
+    programs: Vec<PathBuf>,
     /// The options that select the register.
     options: Vec<String>,
     /// The numbers of the running replicas, oldest first.
@@ -42,7 +44,7 @@ struct Service {
 impl Service {
     fn start_replica(&mut self) {
         let (number, from) = (self.started, self.agents.now());
-        let program = Path::new(env!("CARGO_BIN_EXE_scheduled_job"));
+        let program = &self.programs[number.min(self.programs.len() - 1)];
         let options: Vec<_> = self.options.iter().map(String::as_str).collect();
         self.agents.start(number, program, self.running.back().copied(), &options);
         self.agents
@@ -83,18 +85,23 @@ fn each_occurrence_completes_exactly_once_during_rolling_deploys() {
         "DATABASE_URL is missing: put tests/postgres before the command"
     );
     let seconds = std::env::var("SCHEDULE_SECONDS").map_or(30, |text| text.parse().expect("a number"));
-    assert_exactly_once_during_deploys(seconds, Vec::new());
+    assert_exactly_once_during_deploys(seconds, vec![current_program()], Vec::new());
 }
 
-/// Replaces replicas for `seconds`, and checks the runs. Each replica gets `options`.
-pub(crate) fn assert_exactly_once_during_deploys(seconds: u64, options: Vec<String>) {
+pub(crate) fn current_program() -> PathBuf {
+    env!("CARGO_BIN_EXE_scheduled_job").into()
+}
+
+/// Replaces replicas for `seconds`, and until all `programs` have started. Then checks the runs. Each replica
+/// gets `options`.
+pub(crate) fn assert_exactly_once_during_deploys(seconds: u64, programs: Vec<PathBuf>, options: Vec<String>) {
     let (mut service, mut rng) =
-        (Service { options, ..Service::default() }, Xoshiro256PlusPlus::seed_from_u64(1));
+        (Service { programs, options, ..Service::default() }, Xoshiro256PlusPlus::seed_from_u64(1));
     (0..REPLICAS).for_each(|_| service.start_replica());
     service.wait_for_next_occurrence();
 
     let end = Instant::now() + Duration::from_secs(seconds);
-    while Instant::now() < end {
+    while Instant::now() < end || service.started < service.programs.len() {
         let stops_first = rng.random_ratio(1, 3);
         if stops_first {
             service.stop_oldest_replica();

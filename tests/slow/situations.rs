@@ -3,14 +3,15 @@
 //! root; see `tests/netns`.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use memberlist_full_tests::programs;
 use memberlist_slow_tests::netns::{Network, allowed};
+use memberlist_tests::process::{Process, Signal};
+use memberlist_tests::tools;
 use serde_json::Value;
 
 /// Timeout for a finding to appear or disappear.
@@ -25,11 +26,11 @@ const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 /// Hosts `n1` to `n7`, each running an agent. The agents' Unix sockets are reachable from outside the network
 /// namespaces.
 struct Site {
-    agents: Vec<Child>,
+    agents: Vec<Process>,
     /// The Prometheus process, which runs on a separate host.
-    prometheus: Option<Child>,
+    prometheus: Option<Process>,
     /// Running `memberlist events` commands.
-    followers: Vec<Child>,
+    followers: Vec<Process>,
     network: Network,
     dir: PathBuf,
 }
@@ -60,7 +61,7 @@ impl Site {
         site
     }
 
-    fn start(&self, host: usize) -> Child {
+    fn start(&self, host: usize) -> Process {
         let log = File::create(self.dir.join(format!("n{host}.log"))).unwrap();
         let (name, addr, seed, http) =
             (format!("n{host}"), self.network.addr(host), self.network.addr(1), self.http(host));
@@ -82,7 +83,7 @@ impl Site {
             "--token-file",
         ]);
         agent.arg(self.dir.join("token")).env("XDG_RUNTIME_DIR", &self.dir);
-        agent.stdout(Stdio::null()).stderr(log).spawn().unwrap()
+        Process::spawn(agent.stdout(Stdio::null()).stderr(log))
     }
 
     /// Builds a site with Prometheus on an additional host. If Prometheus is not installed, the alerts are
@@ -101,15 +102,8 @@ impl Site {
         let option = |name: &str, file: &str| format!("--{name}={}", site.dir.join(file).display());
         prometheus
             .args([option("config.file", "prometheus.yaml"), option("storage.tsdb.path", "prometheus")]);
-        match prometheus.stdout(Stdio::null()).spawn() {
-            Ok(process) if is_installed("prometheus") && is_installed("promtool") => {
-                site.prometheus = Some(process)
-            }
-            Ok(mut process) => drop((process.kill(), process.wait())),
-            Err(_) => {}
-        }
-        if site.prometheus.is_none() {
-            println!("skipping the alert checks: Prometheus is not installed");
+        if tools::has("prometheus") && tools::has("promtool") {
+            site.prometheus = Some(Process::spawn(prometheus.stdout(Stdio::null())));
         }
         site
     }
@@ -230,23 +224,19 @@ impl Site {
         }
     }
 
-    fn signal(&self, host: usize, signal: &str) {
-        let agent = self.agents[host - 1].id().to_string();
-        assert!(Command::new("kill").args([signal, &agent]).status().unwrap().success());
+    fn signal(&self, host: usize, signal: Signal) {
+        self.agents[host - 1].signal(signal);
     }
 }
 
 impl Drop for Site {
     fn drop(&mut self) {
-        for process in self.agents.iter_mut().chain(&mut self.prometheus).chain(&mut self.followers) {
-            let _ = (process.kill(), process.wait());
-        }
+        // Stop the processes before their files are removed.
+        self.agents.clear();
+        self.prometheus = None;
+        self.followers.clear();
         let _ = std::fs::remove_dir_all(&self.dir);
     }
-}
-
-fn is_installed(program: &str) -> bool {
-    Command::new(program).arg("--version").output().is_ok()
 }
 
 /// Replaces each word that is a number with `#`.
@@ -292,9 +282,9 @@ fn doctor_reports_a_paused_host_once_and_then_clears_the_finding() {
         return;
     }
     let site = Site::build("frozen", 7);
-    site.signal(3, "-STOP");
+    site.signal(3, Signal::SIGSTOP);
     sleep(Duration::from_secs(10));
-    site.signal(3, "-CONT");
+    site.signal(3, Signal::SIGCONT);
     site.wait_for_finding(&[1, 3], "paused n3 was paused for # s");
     site.wait_until_healthy();
 }
@@ -335,8 +325,8 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
         return;
     }
     let mut site = Site::build("flapping", 7);
-    let mut follower = site.program(1, "events").stdout(Stdio::piped()).spawn().unwrap();
-    let mut events = BufReader::new(follower.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let mut follower = Process::spawn(site.program(1, "events").stdout(Stdio::piped()));
+    let mut events = follower.lines();
     site.followers.push(follower);
     let back = "probation n4 is back but flapping, and will count as alive in # s";
     for _ in 0..5 {
@@ -379,13 +369,13 @@ fn doctor_finds_nothing_a_minute_after_an_hour_of_faults() {
     for (fault, seconds) in faults.into_iter().cycle().zip([15, 40, 7].into_iter().cycle()) {
         let (command, host) = fault.split_once(' ').unwrap();
         match command {
-            "freeze" => site.signal(host.parse().unwrap(), "-STOP"),
+            "freeze" => site.signal(host.parse().unwrap(), Signal::SIGSTOP),
             _ => site.network.run(fault),
         }
         sleep(Duration::from_secs(seconds));
         println!("{:6.0} s  {fault} for {seconds} s: {:?}", begin.elapsed().as_secs_f64(), site.found(1));
         match command {
-            "freeze" => site.signal(host.parse().unwrap(), "-CONT"),
+            "freeze" => site.signal(host.parse().unwrap(), Signal::SIGCONT),
             "unplug" => site.network.run("plug 2"),
             "lossy" => site.network.run("lossy 6 0"),
             _ => site.network.run("mend"),

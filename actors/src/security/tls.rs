@@ -43,6 +43,7 @@ use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
 use crate::runtime::logs::LogCause;
+use crate::security::lifetime::Lifetime;
 use crate::supervisor::lock;
 
 pub use tokio_rustls::rustls;
@@ -60,7 +61,7 @@ mod pem;
 mod verifier;
 
 pub use pem::Unusable;
-use verifier::{ClusterVerifier, Lifetime};
+use verifier::ClusterVerifier;
 
 /// The TLS settings for a node's streams: its certificate, its private key and the trusted CAs.
 ///
@@ -338,7 +339,7 @@ impl Tls {
 
     /// Returns a warning if this node's certificate is not currently valid or expires soon.
     pub(crate) fn warning(&self) -> Option<String> {
-        self.settings().own.and_then(|own| own.warning(UnixTime::now()))
+        self.settings().own.and_then(|own| own.warning(Duration::from_secs(UnixTime::now().as_secs())))
     }
 
     /// Logs the certificate warning, unless it is identical to the previous warning.

@@ -1,5 +1,6 @@
 //! Commands that change something report what really happened.
 
+use memberlist_tests::process::Signal;
 use serde_json::json;
 
 use super::{pair, run};
@@ -58,13 +59,13 @@ fn unsaved_tags_fail_the_command_and_are_saved_later() {
 
     std::fs::remove_dir(&obstacle).unwrap();
     wait_until(|| Some(dir.log("n1")).filter(|log| !log.contains("saved the tags set by commands after")));
-    assert!(!agent.stop("-KILL"));
+    assert!(!agent.stop(Signal::SIGKILL));
     agent = start();
     assert_eq!(tags(), json!({ "drain": "true", "role": "db" }));
 
     // A successful command has already written the file.
     assert_eq!(dir.json("n1", &["drain", "--off"])["saved"], true);
-    assert!(!agent.stop("-KILL"));
+    assert!(!agent.stop(Signal::SIGKILL));
     let _agent = start();
     assert_eq!(tags(), json!({ "role": "db" }));
 }

@@ -1,5 +1,6 @@
 //! The findings of `doctor` and `status` for faults of real agents.
 
+use memberlist_tests::process::Signal;
 use serde_json::{Value, json};
 
 use super::{pair, run, until_all_alive};
@@ -48,7 +49,7 @@ fn dead_member_is_the_only_finding_also_after_a_refused_rotation() {
     let [n1, _n2] = pair(&dir);
     let mut n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     until_all_alive(&dir, &["n1", "n2", "n3"]);
-    n3.stop("-KILL");
+    n3.stop(Signal::SIGKILL);
     for node in ["n1", "n2"] {
         dir.until(node, |answer| count(answer, "dead") == 1);
     }
@@ -65,7 +66,7 @@ fn dead_member_is_the_only_finding_also_after_a_refused_rotation() {
 fn new_node_reports_a_member_that_died_before_it_joined() {
     let dir = TestDir::new("unseen-death");
     let [n1, mut n2] = pair(&dir);
-    n2.stop("-KILL");
+    n2.stop(Signal::SIGKILL);
     dir.until("n1", |answer| count(answer, "dead") == 1);
     let _n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     assert_eq!(only_finding(&dir, "n3", "dead", "n2")["reporters"], json!(["n1"]));
@@ -78,7 +79,7 @@ fn new_node_reports_a_member_that_died_before_it_joined() {
 fn new_node_does_not_lock_out_a_member_that_only_its_peers_expect_back() {
     let dir = TestDir::new("expected-by-peers");
     let [n1, mut n2] = pair(&dir);
-    assert!(n2.stop("-TERM"));
+    assert!(n2.stop(Signal::SIGTERM));
     dir.until("n1", |answer| count(answer, "left") == 1);
     let _n3 = Agent::start(&dir, "n3", "127.0.0.1:0", &["--join", &n1.addr]);
     dir.until("n3", |answer| count(answer, "alive") == 2);
@@ -114,7 +115,7 @@ fn restart_after_a_rotation_causes_no_warning_finding() {
     let dir = TestDir::new("restart-after-rotation");
     let [n1, mut n2] = pair(&dir);
     assert_eq!(run(&dir, "n1", &["keys", "rotate", &dir.file("new.key")]).0, 0);
-    assert!(n2.stop("-TERM"));
+    assert!(n2.stop(Signal::SIGTERM));
     let _n2 = Agent::start(&dir, "n2", &n2.addr, &["--join", &n1.addr]);
     until_all_alive(&dir, &["n1", "n2"]);
     assert!(dir.log("n2").contains("instead of the configured key"), "{}", dir.log("n2"));
@@ -130,7 +131,7 @@ fn seed_with_an_old_key_is_blamed_on_both_sides_until_it_is_repaired() {
     until_all_alive(&dir, &["n1", "n2", "n3"]);
     assert_eq!(run(&dir, "n1", &["keys", "rotate", &dir.file("new.key")]).0, 0);
     let mut restart_without_keyring = || {
-        assert!(odd.stop("-TERM"));
+        assert!(odd.stop(Signal::SIGTERM));
         std::fs::remove_file(dir.file("n3.keys")).unwrap();
         let _ = std::fs::remove_file(dir.file("n3.keys.replaced"));
         odd = Agent::start(&dir, "n3", &odd.addr, &["--join", &n1.addr]);

@@ -3,6 +3,7 @@
 use actix_memberlist::{Cluster, Config, Until, Wire};
 use actix_memberlist_admin::Admin;
 use memberlist_tests::loopback::WAIT_LIMIT;
+use memberlist_tests::process::Signal;
 
 use super::{run, until_all_alive};
 use crate::agents::{Agent, TestDir};
@@ -78,7 +79,7 @@ fn members_and_info_show_the_step_of_a_tls_rollout() {
         "{printed}"
     );
 
-    assert!(n2.stop("-TERM"));
+    assert!(n2.stop(Signal::SIGTERM));
     n2 = Agent::start(&dir, "n2", "127.0.0.1:0", &["--join", &n1.addr, "--config", &settings("n2", "heard")]);
     for (agent, name, step, expected) in [
         (&n1, "n1", "spoken", ["spoken", "heard"]),

@@ -1,12 +1,14 @@
 //! A duplicate signal does not abort a graceful shutdown, but a later signal does.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use actix_memberlist::{Cluster, GracefulShutdown};
 use futures_util::FutureExt;
+use memberlist_tests::http::Connection;
+use memberlist_tests::process::{Process, Signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
@@ -20,23 +22,17 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Starts a request to `n1` and withholds its body. The agent's shutdown waits for this request, and would
 /// otherwise end before a second signal can arrive.
-fn open_request(dir: &TestDir) -> UnixStream {
-    let mut stream = UnixStream::connect(dir.file("memberlist/n1.sock")).unwrap();
-    let headers =
-        "host: localhost\r\ncontent-type: application/json\r\ncontent-length: 2\r\nexpect: 100-continue";
-    write!(stream, "POST /v1/tags HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
-    assert_eq!(BufReader::new(&stream).lines().next().unwrap().unwrap(), "HTTP/1.1 100 Continue");
-    stream
+fn open_request(dir: &TestDir) -> Connection<UnixStream> {
+    let mut connection = Connection::over(UnixStream::connect(dir.file("memberlist/n1.sock")).unwrap());
+    let headers = "content-type: application/json\r\nexpect: 100-continue\r\n";
+    assert_eq!(connection.begin("POST", "/v1/tags", headers, 2, "").unwrap().status, 100);
+    connection
 }
 
 /// Sends `signal` to the process every 50 ms until the process exits. Returns the exit status.
-fn signal_until_exit(agent: &mut Agent, signal: &str) -> Option<i32> {
-    let agent = std::cell::RefCell::new(agent);
-    wait_until(|| {
-        let is_running = agent.borrow_mut().process.try_wait().unwrap().is_none();
-        is_running.then(|| agent.borrow().signal(signal))
-    });
-    agent.into_inner().process.wait().unwrap().code()
+fn signal_until_exit(process: &mut Process, signal: Signal) -> Option<i32> {
+    wait_until(|| process.try_wait().unwrap().is_none().then(|| process.signal(signal)));
+    process.wait().unwrap().code()
 }
 
 #[test]
@@ -58,13 +54,13 @@ fn agent_stops_immediately_after_a_later_sigterm() {
     let mut n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let _request = open_request(&dir);
     let begin = Instant::now();
-    assert_eq!(signal_until_exit(&mut n1, "-TERM"), Some(130), "{}", dir.log("n1"));
+    assert_eq!(signal_until_exit(&mut n1.process, Signal::SIGTERM), Some(130), "{}", dir.log("n1"));
     assert!(begin.elapsed() >= DUPLICATE_WINDOW);
 }
 
-/// Runs `application` in a child process that receives `signal_name` every 50 ms. The child is this test
+/// Runs `application` in a child process that receives `repeated` every 50 ms. The child is this test
 /// program, restricted to the current test, because signal handlers stay installed for the life of a process.
-fn under_repeated_signals(signal_name: &str, application: impl AsyncFnOnce(Cluster)) {
+fn under_repeated_signals(repeated: Signal, application: impl AsyncFnOnce(Cluster)) {
     const IS_CHILD: &str = "SIGNAL_TEST_CHILD";
     if std::env::var_os(IS_CHILD).is_some() {
         return actix::System::new().block_on(async {
@@ -77,16 +73,15 @@ fn under_repeated_signals(signal_name: &str, application: impl AsyncFnOnce(Clust
     }
     let mut program = Command::new(std::env::current_exe().unwrap());
     program.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]).env(IS_CHILD, "1");
-    let mut process = program.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-    let mut child = Agent { process, addr: String::new() };
-    assert!(lines.any(|line| line.unwrap() == "ready"));
-    assert_eq!(signal_until_exit(&mut child, signal_name), Some(0));
+    let mut child = Process::spawn(program.stdout(Stdio::piped()));
+    let mut lines = child.lines();
+    assert!(lines.any(|line| line == "ready"));
+    assert_eq!(signal_until_exit(&mut child, repeated), Some(0));
 }
 
 #[test]
 fn shutdown_on_signal_waits_for_requests_until_a_later_sigterm() {
-    under_repeated_signals("-TERM", async |node| {
+    under_repeated_signals(Signal::SIGTERM, async |node| {
         let begin = Instant::now();
         let report = node.shutdown_on_signal(HOUR, std::future::pending::<()>).await.unwrap();
         assert!(report.requests_abandoned && begin.elapsed() >= DUPLICATE_WINDOW, "{:?}", begin.elapsed());
@@ -95,7 +90,7 @@ fn shutdown_on_signal_waits_for_requests_until_a_later_sigterm() {
 
 #[test]
 fn graceful_shutdown_drains_until_a_later_sigint() {
-    under_repeated_signals("-INT", async |node| {
+    under_repeated_signals(Signal::SIGINT, async |node| {
         let begin = Instant::now();
         let shutdown = GracefulShutdown::on_signal(&node).unwrap().deadline(HOUR).drain_delay(HOUR / 4);
         shutdown.run(shutdown.stop_serving().map(Ok)).await.unwrap();

@@ -4,11 +4,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::secs;
+use memberlist_tests::tools;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
@@ -64,6 +66,10 @@ impl Prometheus {
 
     /// Returns the differences between the expected and the firing alerts as an error.
     pub(super) fn check_alerts(&self) -> Result<(), String> {
+        static HAS_PROMTOOL: LazyLock<bool> = LazyLock::new(|| tools::has("promtool"));
+        if !*HAS_PROMTOOL {
+            return Ok(());
+        }
         let series = self.series.borrow();
         let input = series.iter().map(|(name, values)| json!({ "series": name, "values": expand(values) }));
         let (interval, input) = (format!("{INTERVAL}s"), input.collect::<Vec<_>>());
@@ -75,13 +81,7 @@ impl Prometheus {
         let directory = Directory::new();
         directory.write("rules.yaml", RULES);
         let file = directory.write("test.yaml", test.to_string());
-        let output = match Command::new("promtool").args(["test", "rules"]).arg(file).output() {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("promtool is not installed; skipping the alerts");
-                return Ok(());
-            }
-            output => output.unwrap(),
-        };
+        let output = Command::new("promtool").args(["test", "rules"]).arg(file).output().unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         // Omit the query, which promtool repeats for each difference.
         let lines = text.lines().map(|line| line.rfind("time: ").map_or(line, |at| &line[at..]).trim());

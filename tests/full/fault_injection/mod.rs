@@ -1,17 +1,16 @@
 //! Fault injection between nodes, in memory and on sockets. Each test checks the effect of a fault and that
 //! the cluster recovers.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use actix::{Actor, Context, Handler, Message};
+use actix::Message;
 use actix_memberlist::network::faulty::{Everyone, Faulty, NoSuchPeer};
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::network::{Network, SystemNetwork};
 use actix_memberlist::{Cause, Cluster, Config, MemberState, NotSent, PeerMessage, Until, Upload};
 use memberlist_tests::loopback::{local, started};
 use memberlist_tests::members::with_cluster;
+use memberlist_tests::recorder::{Recorder, Records};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -25,39 +24,19 @@ const WAIT_TIMEOUT: Duration = secs(60);
 #[rtype(result = "()")]
 struct Note(u64);
 
-/// Records the numbers of the messages that it handles.
-#[derive(Default)]
-struct Recorder(Rc<RefCell<Vec<u64>>>);
-
-impl Actor for Recorder {
-    type Context = Context<Self>;
-}
-
-impl Handler<Note> for Recorder {
-    type Result = ();
-    fn handle(&mut self, note: Note, _: &mut Context<Self>) {
-        self.0.borrow_mut().push(note.0);
-    }
-}
-
 /// The head of an upload.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Parcel(u64);
 
-impl Handler<Upload<Parcel>> for Recorder {
-    type Result = ();
-    fn handle(&mut self, parcel: Upload<Parcel>, _: &mut Context<Self>) {
-        self.0.borrow_mut().push(parcel.head.0);
-    }
-}
-
 /// Records the numbers of the notes and parcels that a node receives after this call.
-fn listen(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
-    let heard = Rc::<RefCell<Vec<u64>>>::default();
-    let recorder = Recorder(heard.clone()).start();
-    node.serve::<Note>(recorder.clone().recipient()).unwrap().detach();
-    node.serve_upload::<Parcel>(recorder.recipient()).unwrap().detach();
+fn listen(node: &Cluster) -> Records<u64> {
+    let heard = Records::default();
+    let (notes, parcels) = (heard.clone(), heard.clone());
+    let notes = Recorder::spawn(move |note: Note| notes.borrow_mut().push(note.0));
+    let parcels = Recorder::spawn(move |parcel: Upload<Parcel>| parcels.borrow_mut().push(parcel.head.0));
+    node.serve(notes.recipient()).unwrap().detach();
+    node.serve_upload(parcels.recipient()).unwrap().detach();
     heard
 }
 

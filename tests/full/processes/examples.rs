@@ -1,16 +1,18 @@
 //! Runs the interactive examples as processes and checks their output.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    io::Write,
     path::{Path, PathBuf},
-    process::{ChildStdin, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
     sync::mpsc::{self, Receiver, RecvTimeoutError},
     thread,
     time::{Duration, Instant, SystemTime},
 };
 
-use memberlist_full_tests::process::{Process, http};
 use memberlist_full_tests::programs;
+use memberlist_tests::http::http;
+use memberlist_tests::process::Process;
+use memberlist_tests::tools;
 use nix::sys::signal::Signal;
 
 /// Timeout for a process to start, a message to arrive or a crash to be detected.
@@ -23,7 +25,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 struct Program {
     name: String,
     process: Process,
-    input: Option<ChildStdin>,
     lines: Receiver<String>,
     read: Vec<String>,
     /// The node's address.
@@ -38,19 +39,10 @@ impl Program {
         if let Some(seed) = seed {
             command.args(["--join", seed]);
         }
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (child.stdin.take(), child.stdout.take().unwrap());
         let (sender, lines) = mpsc::channel();
-        thread::spawn(move || {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if sender.send(line).is_err() {
-                    return;
-                }
-            }
-        });
-        let process = Process(child);
+        let process = Process::reading(&mut command, move |line| sender.send(line).is_ok());
         let (read, addr) = Default::default();
-        let mut started = Self { name: name.into(), process, input, lines, read, addr };
+        let mut started = Self { name: name.into(), process, lines, read, addr };
         let line = started.wait("listens on");
         started.addr = line.split_whitespace().nth(3).unwrap().into();
         started
@@ -82,7 +74,7 @@ impl Program {
     }
 
     fn type_in(&mut self, line: &str) {
-        writeln!(self.input.as_mut().unwrap(), "{line}").unwrap();
+        writeln!(self.process.input(), "{line}").unwrap();
     }
 
     /// Waits for the process to exit.
@@ -153,7 +145,7 @@ fn chat_example_delivers_messages_and_shows_joins_and_leaves() {
     ann.wait("* carol is dead");
     ann.wait_anywhere("* to carol: ");
     // Closing standard input makes the node leave.
-    ann.input = None;
+    ann.process.stdin = None;
     assert!(ann.end().success());
     assert!(!ann.read.iter().any(|line| line.contains("eve")), "{:?}", ann.read);
 }
@@ -367,8 +359,8 @@ fn node_among_simulated_members_joins_and_sees_broadcasts_and_restarts() {
 
 #[test]
 fn comparison_with_redis_reports_every_figure_with_and_without_encryption() {
-    if Command::new("redis-server").arg("--version").output().is_err() {
-        return eprintln!("redis-server is missing; skipping the comparison with Redis");
+    if !tools::has("redis-server") {
+        return;
     }
     let arguments = ["--workload", "redis", "--count", "500", "--rounds", "1"];
     let output = Command::new(programs::binary("measure")).args(arguments).output().unwrap();

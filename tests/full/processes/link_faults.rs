@@ -7,16 +7,16 @@
 use std::{
     cell::Cell,
     collections::BTreeMap,
-    io::{BufRead, BufReader, Write},
+    io::Write,
     net::SocketAddr,
-    process::{ChildStdin, Command, Stdio},
+    process::{Command, Stdio},
     sync::mpsc::{self, Receiver, Sender},
     thread,
     time::{Duration, Instant},
 };
 
 use memberlist_full_tests::faulty_proxy::{Proxy, Strike};
-use memberlist_full_tests::process::Process;
+use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -27,18 +27,16 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// One of the two processes.
 struct Talker {
     process: Process,
-    input: ChildStdin,
 }
 
 impl Talker {
     fn start(node: usize, proxy: &Proxy, lines: &Sender<(usize, Value)>) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_talker"));
         command.args([name(node), &proxy.door(node).to_string()]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        let lines = lines.clone();
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let (output, lines) = (process.lines(), lines.clone());
         thread::spawn(move || {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
+            for line in output {
                 // The last line of a killed process may be incomplete.
                 let Ok(line) = serde_json::from_str(&line) else { break };
                 if lines.send((node, line)).is_err() {
@@ -47,11 +45,11 @@ impl Talker {
             }
             let _ = lines.send((node, json!({"event": "ended output"})));
         });
-        Self { process: Process(child), input }
+        Self { process }
     }
 
     fn order(&mut self, order: &Value) {
-        writeln!(self.input, "{order}").unwrap();
+        writeln!(self.process.input(), "{order}").unwrap();
     }
 }
 

@@ -8,8 +8,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 
-use memberlist_full_tests::process::http;
 use memberlist_full_tests::programs;
+use memberlist_tests::http::http;
 
 use self::replicas::{Deployment, KEY, Replica, wait_until};
 use self::traffic::Client;

@@ -2,8 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    io::{BufRead, BufReader, Read, Write},
-    net::TcpStream,
     path::Path,
     process::{Command, Stdio},
     thread,
@@ -11,8 +9,9 @@ use std::{
 };
 
 use actix_memberlist::{Cluster, Config};
-use memberlist_full_tests::process::{Process, http};
 use memberlist_full_tests::programs;
+use memberlist_tests::http::{Connection, http};
+use memberlist_tests::process::Process;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -39,23 +38,23 @@ struct Service {
 
 impl Service {
     fn start(program: &Path, name: &str, seeds: &str) -> Self {
-        let mut child = Command::new(program)
+        let mut command = Command::new(program);
+        command
             .env("MEMBERLIST_NAME", name)
             .env("MEMBERLIST_BIND", "127.0.0.1:0")
             .env("MEMBERLIST_JOIN", seeds)
             .env("MEMBERLIST_KEY", "000102030405060708090a0b0c0d0e0f")
             .env("HTTP_ADDR", "127.0.0.1:0")
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let http = lines.find_map(|line| Some(line.ok()?.strip_prefix("serving http://")?.to_owned()));
+            .stderr(Stdio::null());
+        let mut process = Process::spawn(&mut command);
+        let mut lines = process.lines();
+        let http = lines.find_map(|line| Some(line.strip_prefix("serving http://")?.to_owned()));
         let http = http.unwrap_or_else(|| panic!("{name} ends before it serves"));
         // Drain the output, so that the process does not block.
         thread::spawn(move || lines.for_each(drop));
         let own = members(&http).into_iter().find(|member| member["name"] == name).unwrap();
-        Self { process: Process(child), addr: own["addr"].as_str().unwrap().to_owned(), http }
+        Self { process, addr: own["addr"].as_str().unwrap().to_owned(), http }
     }
 
     /// Waits until the service sees `count` live members.
@@ -91,27 +90,16 @@ fn wait(mut done: impl FnMut() -> bool) {
 /// Writes names until the server stops responding, and returns the acknowledged names. Every second writer
 /// uses keep-alive.
 fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
-    let connect = || {
-        let stream = TcpStream::connect(http).ok()?;
-        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-        Some(BufReader::new(stream))
-    };
     let (mut acknowledged, mut kept) = (Vec::new(), None);
     for i in 0.. {
         let name = format!("{path}-{writer}-{i}");
-        let Some(mut stream) = kept.take().or_else(connect) else { break };
-        let request = format!("PUT /{name} HTTP/1.1\r\nhost: {http}\r\ncontent-length: 4\r\n\r\ntext");
-        if stream.get_mut().write_all(request.as_bytes()).is_err() {
-            break;
+        let Some(mut connection) = kept.take().or_else(|| Connection::open(http).ok()) else { break };
+        let Ok(response) = connection.request("PUT", &format!("/{name}"), "", "text") else { break };
+        match response.status {
+            204 => acknowledged.push(name),
+            status => assert_eq!(status, 503, "{response:?}"),
         }
-        let head: Vec<String> =
-            stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-        match head.first() {
-            Some(status) if status.starts_with("HTTP/1.1 204") => acknowledged.push(name),
-            Some(status) => assert!(status.starts_with("HTTP/1.1 503"), "{status}"),
-            None => break,
-        }
-        kept = Some(stream).filter(|_| writer.is_multiple_of(2));
+        kept = Some(connection).filter(|_| writer.is_multiple_of(2));
         thread::sleep(WRITE_INTERVAL);
     }
     acknowledged

@@ -5,8 +5,8 @@ use actix_memberlist::{
     Cluster, ClusterBuilder, Config, EncryptionMode, JoinError, Key, Keyring, Refusal, UserBytes,
 };
 use bytes::Bytes;
-use memberlist_tests::listen::heard;
 use memberlist_tests::log::Log;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, paused, secs, seed};
 
 use super::sealed_cluster::{agree, key, sealed, unsealed, with_key};
@@ -80,7 +80,7 @@ fn bytes_for_an_address_arrive_at_each_step_towards_encryption() {
         world.add(with_key(&world, 2, 1)).await;
         let sender = &world.nodes[0];
         for (i, node) in world.nodes.iter().enumerate().skip(1) {
-            let (heard, ear) = heard::<UserBytes>();
+            let (heard, ear) = record::<UserBytes>();
             node.serve_bytes(ear.recipient()).expect("the node should be running").detach();
             let mut sent = Vec::new();
             for sealing in [EncryptionMode::Required, EncryptionMode::Outgoing, EncryptionMode::Off] {
@@ -131,7 +131,7 @@ fn compressed_messages_of_every_length_arrive() {
                 world.add(if with_seals { with_key(&world, i, 1) } else { world.builder(i) }).await;
             }
             world.join_to(1, 0).await;
-            let (_, ear) = heard::<UserBytes>();
+            let (_, ear) = record::<UserBytes>();
             world.nodes[0]
                 .serve_bytes(ear.recipient())
                 .expect("no handler should be registered yet")

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix::{Actor, Context, Handler, Recipient};
+use actix::Recipient;
 use actix_memberlist::{
     Broadcast, Cluster, ClusterBuilder, Config, EncryptionMode, Evidence, MemberEvent, MemberState, Replay,
     Rollout, Sent, Until, UserBytes,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
-use memberlist_tests::listen::heard;
+use memberlist_tests::recorder::{Recorder, Records, record};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -62,21 +62,14 @@ enum Absence {
     UntilDead,
 }
 
-/// Records the suspicions and deaths that one steady member observes.
-struct SuspicionObserver {
+/// Records the suspicions and deaths that the steady member `at` observes. While `is_away` is set, a member is
+/// partitioned, and suspicions by and of that member are expected.
+fn record_verdicts(
     at: usize,
-    verdicts: Rc<RefCell<Vec<String>>>,
-    /// Whether a member is partitioned. Suspicions by and of that member are then expected.
-    away: Rc<Cell<bool>>,
-}
-
-impl Actor for SuspicionObserver {
-    type Context = Context<Self>;
-}
-
-impl Handler<MemberEvent> for SuspicionObserver {
-    type Result = ();
-    fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
+    verdicts: Records<String>,
+    is_away: Rc<Cell<bool>>,
+) -> actix::Addr<Recorder<MemberEvent>> {
+    Recorder::spawn(move |event| {
         let (member, why) = match &event {
             MemberEvent::Suspected { member, why, .. } | MemberEvent::Dead { member, why, .. } => {
                 (member, why)
@@ -86,13 +79,13 @@ impl Handler<MemberEvent> for SuspicionObserver {
         let away = format!("n{AWAY:03}");
         // The partitioned member's suspicions also arrive by push/pull.
         let its_word = &*why.by == away.as_str() || why.evidence == Evidence::PushPull;
-        let excused = self.away.get() && (member.name() == away || its_word);
+        let excused = is_away.get() && (member.name() == away || its_word);
         // This member is killed deliberately and restarts immediately.
         let gone = member.name() == format!("n{RESTARTED:03}");
         if !excused && !gone {
-            self.verdicts.borrow_mut().push(format!("n{:03}: {event:?}", self.at));
+            verdicts.borrow_mut().push(format!("n{at:03}: {event:?}"));
         }
-    }
+    })
 }
 
 struct LoadScenario {
@@ -117,7 +110,7 @@ impl LoadScenario {
         let sealed = change != Change::Seals;
         let config =
             Config { gossip_verify_incoming: sealed, gossip_verify_outgoing: sealed, ..Config::lan() };
-        let (heard, ear) = heard();
+        let (heard, ear) = record();
         let mut stage = Self {
             world: World::new(seed, config),
             change,
@@ -146,9 +139,9 @@ impl LoadScenario {
         }
         for (at, node) in stage.world.nodes.iter().enumerate() {
             assert_eq!(node.ready(Until::Members(NODES), ROTATION_TIMEOUT).await, Ok(true));
-            let judge = SuspicionObserver { at, verdicts: stage.verdicts.clone(), away: stage.away.clone() };
             if at < STEADY {
-                node.subscribe(judge.start().recipient(), Replay::None)
+                let recorder = record_verdicts(at, stage.verdicts.clone(), stage.away.clone());
+                node.subscribe(recorder.recipient(), Replay::None)
                     .expect("the node should be running")
                     .detach();
             }

@@ -13,7 +13,7 @@ use actix_memberlist::{
     Replay, UserBytes,
 };
 use bytes::Bytes;
-use memberlist_tests::listen::heard;
+use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
@@ -67,9 +67,9 @@ struct ObservedNode {
 impl ObservedNode {
     async fn at(builder: ClusterBuilder) -> Self {
         let node = builder.start().await.expect("the node should start");
-        let (bytes, ear) = heard::<UserBytes>();
+        let (bytes, ear) = record::<UserBytes>();
         node.serve_bytes(ear.recipient()).expect("the node should be running").detach();
-        let (events, ear) = heard::<MemberEvent>();
+        let (events, ear) = record::<MemberEvent>();
         node.subscribe(ear.recipient(), Replay::None).expect("the node should be running").detach();
         Self { node, bytes, events }
     }

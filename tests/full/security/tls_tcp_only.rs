@@ -4,8 +4,8 @@ use actix_memberlist::Config;
 use actix_memberlist::MemberState::{Alive, Dead};
 use bytes::Bytes;
 use memberlist_full_tests::certificates::Authority;
-use memberlist_tests::listen::user_bytes;
 use memberlist_tests::networks::{Disturbance, Environment};
+use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{sleep, timeout};
 

@@ -9,9 +9,9 @@ use actix_memberlist::{Broadcast, MemberEvent, PeerMessage, Replay, Until, UserB
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
-use memberlist_tests::listen::user_bytes;
 use memberlist_tests::log::Log;
 use memberlist_tests::loopback::{local, real, started};
+use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{events, secs};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;

@@ -11,8 +11,8 @@ use actix::System;
 use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::{Cluster, Config, MemberState, NodeEvent, StartError, Until, View};
 use memberlist_tests::altered_network::{Alteration, Altered};
-use memberlist_tests::listen::node_events;
 use memberlist_tests::loopback::local;
+use memberlist_tests::recorder::node_events;
 use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 

@@ -8,10 +8,9 @@ use std::sync::mpsc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::Value;
-
-use crate::process::Process;
 
 /// Time for an update to reach all nodes, and for a process to start or to end. Updates that gossip
 /// misses come by push/pull, every 15 s.

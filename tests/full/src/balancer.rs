@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
-use crate::process::try_http;
+use memberlist_tests::http::try_http;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 

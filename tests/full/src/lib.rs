@@ -6,7 +6,6 @@ pub mod balancer;
 pub mod certificates;
 pub mod dns;
 pub mod faulty_proxy;
-pub mod process;
 pub mod programs;
 pub mod sources;
 

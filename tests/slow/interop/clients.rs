@@ -1,13 +1,14 @@
 //! Interoperability with Serf and Alertmanager, using the unmodified Debian packages.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::Command;
 
 use actix_memberlist::{Broadcast, Cluster, Config, MemberState, VersionRange, Wire};
-use memberlist_slow_tests::hashicorp_nodes::{Process, TIMEOUT, host};
+use memberlist_slow_tests::hashicorp_nodes::{TIMEOUT, host};
 use memberlist_tests::directory::Directory;
+use memberlist_tests::http::try_http;
 use memberlist_tests::loopback::wait_until;
+use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -95,10 +96,7 @@ fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
 
 /// Returns the number of members that an Alertmanager reports.
 fn alertmanager(web: SocketAddr) -> Option<u32> {
-    let mut stream = TcpStream::connect(web).ok()?;
-    write!(stream, "GET /metrics HTTP/1.0\r\n\r\n").ok()?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).ok()?;
+    let text = try_http(web, "GET", "/metrics", "", "").ok()?.body;
     text.lines().find_map(|line| line.strip_prefix("alertmanager_cluster_members "))?.trim().parse().ok()
 }
 

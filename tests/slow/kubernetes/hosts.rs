@@ -9,7 +9,7 @@ use actix::prelude::*;
 use actix_memberlist::{Cluster, Config, PeerMessage};
 use actix_memberlist_services::{Key, Keyed, Register, Services, Term};
 use futures_util::future::join_all;
-use memberlist_full_tests::process::Process;
+use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::server::{Namespace, TIMEOUT, run_command_in, shell, wait_until};
 use crate::accounts::{accounts, assert_summary};
-use crate::scheduled_jobs::assert_exactly_once_during_deploys;
+use crate::scheduled_jobs::{assert_exactly_once_during_deploys, current_program};
 
 #[test]
 #[ignore = "needs tests/kubernetes, and takes a minute"]
@@ -68,11 +68,17 @@ fn accounts_lose_nothing_through_a_token_rotation_and_an_api_server_restart() {
 #[actix_rt::test]
 #[ignore = "needs tests/kubernetes, and takes 20 s"]
 async fn scheduled_job_completes_each_occurrence_once_during_rolling_deploys() {
-    let namespace = Namespace::new("jobs");
+    let namespace = namespace_for_the_job("jobs").await;
+    assert_exactly_once_during_deploys(12, vec![current_program()], namespace.options());
+}
+
+/// Creates a namespace with the empty Leases that the program `scheduled_job` needs.
+pub(crate) async fn namespace_for_the_job(name: &'static str) -> Namespace {
+    let namespace = Namespace::new(name);
     for name in ["job/tick", "schedule/tick"] {
         run_command_in(&namespace.register().read(name).await.unwrap_err());
     }
-    assert_exactly_once_during_deploys(12, namespace.options());
+    namespace
 }
 
 static RUNNING_ACTORS: AtomicUsize = AtomicUsize::new(0);

@@ -14,17 +14,17 @@ use super::{file, released, wait_for_rejoin_file};
 const KEY: &str = "000102030405060708090a0b0c0d0e0f";
 
 /// The released versions. Agent `RELEASED[i]` runs `VERSIONS[i]`.
-const VERSIONS: [&str; 3] = ["0.1.0", "0.1.1", "0.1.2"];
-const RELEASED: [usize; 3] = [0, 1, 2];
+const VERSIONS: [&str; 4] = ["0.1.0", "0.1.1", "0.1.2", "0.1.3"];
+const RELEASED: [usize; 4] = [0, 1, 2, 3];
 
 /// The agents that run the current code.
-const CURRENT: [usize; 2] = [3, 4];
+const CURRENT: [usize; 2] = [4, 5];
 
 /// A cluster of all versions. All rejoin files are in one directory.
 struct Mixed {
     agents: Agents,
     /// The released binaries, indexed by agent number.
-    released: [PathBuf; 3],
+    released: [PathBuf; 4],
     /// The agents that still run a released binary.
     old: BTreeSet<usize>,
     dir: Directory,
@@ -88,7 +88,7 @@ fn released_and_current_agents_stay_one_cluster_through_upgrades() {
     let mut mixed = Mixed { agents, released, old: RELEASED.into(), dir };
 
     // Current agents join through released agents, and vice versa.
-    for (number, seed) in [(0, None), (3, Some(0)), (1, Some(3)), (2, Some(3)), (4, Some(2))] {
+    for (number, seed) in [(0, None), (4, Some(0)), (1, Some(4)), (2, Some(4)), (3, Some(4)), (5, Some(3))] {
         mixed.start(number, seed);
     }
     for number in all_agents() {
@@ -99,13 +99,13 @@ fn released_and_current_agents_stay_one_cluster_through_upgrades() {
     }
 
     // Kill one released and one current agent. Each rejoins using only its rejoin file.
-    for number in [1, 4] {
+    for number in [1, 5] {
         mixed.crash(number);
         mixed.restart(number, None);
     }
     // Released and current agents leave and restart. They need a seed, because a node that has left does not
     // rejoin automatically.
-    for (number, seed) in [(1, 3), (2, 4), (4, 1)] {
+    for (number, seed) in [(1, 4), (2, 5), (3, 5), (5, 2), (5, 1)] {
         mixed.leave(number);
         mixed.restart(number, Some(seed));
     }
@@ -114,7 +114,7 @@ fn released_and_current_agents_stay_one_cluster_through_upgrades() {
     mixed.leave(0);
     mixed.old.remove(&0);
     mixed.restart(0, Some(1));
-    for number in [1, 2] {
+    for number in [1, 2, 3] {
         mixed.crash(number);
         mixed.old.remove(&number);
         mixed.restart(number, None);

@@ -1,4 +1,4 @@
-//! Keyed actors and jobs in a cluster of release 0.1.2 and the current code.
+//! Keyed actors and jobs in a cluster of a release and the current code.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +28,7 @@ struct Bank {
 }
 
 impl Bank {
-    /// Starts three replicas of release 0.1.2.
+    /// Starts three replicas of the release.
     fn start(mut replicas: Replicas) -> Self {
         for number in REPLICAS {
             replicas.start(number, Version::Released);
@@ -95,10 +95,8 @@ impl Bank {
     }
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback() {
-    let mut bank = Bank::start(Replicas::default());
+fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
+    let mut bank = Bank::start(Replicas::new(release));
     for version in [Version::Current, Version::Released] {
         for number in REPLICAS {
             bank.replace(number, version);
@@ -106,10 +104,8 @@ fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback() {
     }
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters() {
-    let mut bank = Bank::start(Replicas::with_voters());
+fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters(release: &'static str) {
+    let mut bank = Bank::start(Replicas::with_voters(release));
     let (first_terms, first_job_term) = (bank.account_terms.clone(), bank.job_term);
     assert!(first_job_term.is_some() && first_terms.iter().all(Option::is_some));
     for number in REPLICAS {
@@ -121,10 +117,8 @@ fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters() {
     assert!(bank.job_term > first_job_term);
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened() {
-    let mut bank = Bank::start(Replicas::with_voters());
+fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened(release: &'static str) {
+    let mut bank = Bank::start(Replicas::with_voters(release));
     // Moving actors raises the register's version above the value that a new, empty register would reach.
     bank.replace(0, Version::Released);
     let (last_terms, last_job_term) = (bank.account_terms.clone(), bank.job_term);
@@ -140,3 +134,9 @@ fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reope
     assert!(bank.account_terms.iter().zip(last_terms).all(|(term, last)| *term > last));
     assert!(bank.job_term > last_job_term);
 }
+
+since_0_1_2!(
+    keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback,
+    numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters,
+    fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened,
+);

@@ -8,12 +8,40 @@ use std::{env, fs, thread};
 use memberlist_full_tests::agents::{NEWS, name};
 use memberlist_tests::directory::Directory;
 
+/// Declares a module with one test for each function, which gets the version of a release.
+macro_rules! tests_against {
+    ($module:ident, $release:literal, $($test:ident,)+) => {
+        mod $module {
+            $(
+                #[test]
+                #[ignore = "requires the released programs, which tests/released/run builds"]
+                fn $test() {
+                    super::$test($release);
+                }
+            )+
+        }
+    };
+}
+
+// Each macro runs its tests against one release, and passes them on to the macro of the next release.
+macro_rules! since_0_1_1 {
+    ($($tests:tt)+) => { tests_against!(v0_1_1, "0.1.1", $($tests)+); since_0_1_2!($($tests)+); };
+}
+macro_rules! since_0_1_2 {
+    ($($tests:tt)+) => { tests_against!(v0_1_2, "0.1.2", $($tests)+); since_0_1_3!($($tests)+); };
+}
+macro_rules! since_0_1_3 {
+    ($($tests:tt)+) => { tests_against!(v0_1_3, "0.1.3", $($tests)+); };
+}
+
 mod agents;
 mod keyed_actors;
 mod raft;
+mod registers;
 mod registries;
 mod replicas;
 mod shared_values;
+mod shops;
 
 /// Returns the path of a program that `tests/released/run` has built against a release.
 fn released(program: &str, version: &str) -> PathBuf {

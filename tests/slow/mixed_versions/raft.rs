@@ -1,4 +1,4 @@
-//! Raft replication between voters of release 0.1.2 and of the current code, and compatibility with that
+//! Raft replication between voters of a release and of the current code, and compatibility with that
 //! release's files.
 
 use memberlist_full_tests::agents::name;
@@ -13,8 +13,8 @@ struct Journal {
 }
 
 impl Journal {
-    fn start(versions: [Version; 3]) -> Self {
-        let mut replicas = Replicas::with_voters();
+    fn start(release: &'static str, versions: [Version; 3]) -> Self {
+        let mut replicas = Replicas::with_voters(release);
         for (number, version) in versions.into_iter().enumerate() {
             replicas.start(number, version);
         }
@@ -53,8 +53,8 @@ impl Journal {
 }
 
 /// Makes voter 0 the leader of voter 1, which needs a snapshot and then takes over.
-fn replicate(leader: Version, follower: Version) {
-    let mut journal = Journal::start([leader, follower, leader]);
+fn replicate(release: &'static str, leader: Version, follower: Version) {
+    let mut journal = Journal::start(release, [leader, follower, leader]);
     for number in REPLICAS {
         journal.append_through(number, 3);
     }
@@ -76,22 +76,16 @@ fn replicate(leader: Version, follower: Version) {
     journal.check();
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn released_leader_replicates_its_log_and_snapshot_to_a_current_voter() {
-    replicate(Version::Released, Version::Current);
+fn released_leader_replicates_its_log_and_snapshot_to_a_current_voter(release: &'static str) {
+    replicate(release, Version::Released, Version::Current);
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn current_leader_replicates_its_log_and_snapshot_to_a_released_voter() {
-    replicate(Version::Current, Version::Released);
+fn current_leader_replicates_its_log_and_snapshot_to_a_released_voter(release: &'static str) {
+    replicate(release, Version::Current, Version::Released);
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn raft_files_of_the_release_keep_their_snapshot_log_and_voters() {
-    let mut journal = Journal::start([Version::Released; 3]);
+fn raft_files_of_the_release_keep_their_snapshot_log_and_voters(release: &'static str) {
+    let mut journal = Journal::start(release, [Version::Released; 3]);
     journal.append_until_compacted(0);
     journal.append_through(0, 3);
     let ids = |status: Value| -> Vec<Value> {
@@ -111,3 +105,9 @@ fn raft_files_of_the_release_keep_their_snapshot_log_and_voters() {
     journal.append_through(1, 3);
     journal.check();
 }
+
+since_0_1_2!(
+    released_leader_replicates_its_log_and_snapshot_to_a_current_voter,
+    current_leader_replicates_its_log_and_snapshot_to_a_released_voter,
+    raft_files_of_the_release_keep_their_snapshot_log_and_voters,
+);

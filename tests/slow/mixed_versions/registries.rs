@@ -147,19 +147,9 @@ impl Mixed {
     }
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn registries_of_0_1_1_and_current_code_agree_through_upgrades() {
-    agree_through_upgrades("0.1.1");
-}
+since_0_1_1!(registries_agree_through_upgrades,);
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn registries_of_0_1_2_and_current_code_agree_through_upgrades() {
-    agree_through_upgrades("0.1.2");
-}
-
-fn agree_through_upgrades(version: &str) {
+fn registries_agree_through_upgrades(version: &str) {
     let released = released("registry", version);
     let (agents, dir) = (Agents::default(), Directory::new());
     let mut mixed = Mixed { agents, released, running: BTreeMap::new(), dir, rounds: 0 };

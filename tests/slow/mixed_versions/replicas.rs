@@ -1,4 +1,4 @@
-//! A cluster of `replica` processes, each of which runs either release 0.1.2 or the current code.
+//! A cluster of `replica` processes, each of which runs either a release or the current code.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -25,16 +25,22 @@ pub enum Version {
 #[derive(Default)]
 pub struct Replicas {
     agents: Agents,
+    /// The release that [`Version::Released`] stands for.
+    release: &'static str,
     running: BTreeMap<usize, Version>,
     /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
 }
 
 impl Replicas {
+    pub fn new(release: &'static str) -> Self {
+        Self { release, ..Self::default() }
+    }
+
     /// Returns a cluster whose replicas run Raft voters, with fenced placement for the keyed actors and the
     /// job.
-    pub fn with_voters() -> Self {
-        Self { raft_dir: Some(Directory::new()), ..Self::default() }
+    pub fn with_voters(release: &'static str) -> Self {
+        Self { raft_dir: Some(Directory::new()), ..Self::new(release) }
     }
 
     pub fn running(&self) -> Vec<usize> {
@@ -44,7 +50,7 @@ impl Replicas {
     /// Starts a replica. If a replica of the other version is running, the new replica joins through it.
     pub fn start(&mut self, number: usize, version: Version) {
         let program = match version {
-            Version::Released => released("replica", "0.1.2"),
+            Version::Released => released("replica", self.release),
             Version::Current => PathBuf::from(env!("CARGO_BIN_EXE_replica")),
         };
         let seed = self.running.iter().min_by_key(|(_, other)| **other == version).map(|(seed, _)| *seed);

@@ -1,4 +1,4 @@
-//! Shared maps, sets, cells and counters in a cluster of release 0.1.2 and the current code.
+//! Shared maps, sets, cells and counters in a cluster of a release and the current code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,10 +37,8 @@ impl Expected {
     }
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn shared_values_survive_a_rolling_upgrade_and_a_rollback() {
-    let (mut replicas, mut expected) = (Replicas::default(), Expected::default());
+fn shared_values_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
+    let (mut replicas, mut expected) = (Replicas::new(release), Expected::default());
     for number in REPLICAS {
         replicas.start(number, Version::Released);
     }
@@ -69,10 +67,10 @@ enum Holder {
 }
 
 /// The warning that release 0.1.2 logs if no peer confirms a handoff.
-const RELEASED_HANDOFF_WARNING: &str = "no member has confirmed that it has this shared value";
+const OLD_HANDOFF_WARNING: &str = "no member has confirmed that it has this shared value";
 
-/// The warning that the current code logs if no peer confirms a handoff.
-const CURRENT_HANDOFF_WARNING: &str = "no member confirmed the handoff of a shared value";
+/// The warning that later versions log if no peer confirms a handoff.
+const HANDOFF_WARNING: &str = "no member confirmed the handoff of a shared value";
 
 fn sessions(replicas: &mut Replicas, number: usize, action: Value) -> Value {
     replicas.call(number, json!({ "command": "sessions", "action": action }))
@@ -107,8 +105,8 @@ impl Keys {
 
 /// Checks replication between two holders: `first` writes alone, `second` fetches a copy, both write, and
 /// `first` hands the map off.
-fn replicate(first: Holder, second: Holder) {
-    let (mut replicas, mut keys) = (Replicas::default(), Keys::default());
+fn replicate(release: &'static str, first: Holder, second: Holder) {
+    let (mut replicas, mut keys) = (Replicas::new(release), Keys::default());
     start_holder(&mut replicas, 0, first);
     keys.write(&mut replicas, 0, 4_000);
     start_holder(&mut replicas, 1, second);
@@ -132,41 +130,34 @@ fn replicate(first: Holder, second: Holder) {
 
     keys.write(&mut replicas, 0, 4_000);
     let warnings = replicas.leave(0);
-    assert!(!warnings.contains(RELEASED_HANDOFF_WARNING), "{warnings}");
-    assert!(!warnings.contains(CURRENT_HANDOFF_WARNING), "{warnings}");
+    assert!(!warnings.contains(OLD_HANDOFF_WARNING), "{warnings}");
+    assert!(!warnings.contains(HANDOFF_WARNING), "{warnings}");
     assert!(keys.is_on(&mut replicas, 1), "the last writes of {first:?} are missing after its leave");
     replicas.assert_all_messages_were_decoded();
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn map_replicates_from_the_release_to_the_current_code() {
-    replicate(Holder::Released, Holder::Current);
-    replicate(Holder::Released, Holder::CurrentWithTtl);
+fn map_replicates_from_the_release_to_the_current_code(release: &'static str) {
+    replicate(release, Holder::Released, Holder::Current);
+    replicate(release, Holder::Released, Holder::CurrentWithTtl);
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn map_replicates_from_the_current_code_to_the_release() {
-    replicate(Holder::Current, Holder::Released);
-    replicate(Holder::CurrentWithTtl, Holder::Released);
+fn map_replicates_from_the_current_code_to_the_release(release: &'static str) {
+    replicate(release, Holder::Current, Holder::Released);
+    replicate(release, Holder::CurrentWithTtl, Holder::Released);
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened() {
-    let mut replicas = Replicas::default();
+fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened(release: &'static str) {
+    let mut replicas = Replicas::new(release);
     replicas.start(0, Version::Current);
     start_holder(&mut replicas, 1, Holder::Released);
     Keys::default().write(&mut replicas, 1, 4);
     let warnings = replicas.leave(1);
-    assert!(warnings.contains(RELEASED_HANDOFF_WARNING), "{warnings}");
+    let expected = if release == "0.1.2" { OLD_HANDOFF_WARNING } else { HANDOFF_WARNING };
+    assert!(warnings.contains(expected), "{warnings}");
 }
 
-#[test]
-#[ignore = "requires the released programs, which tests/released/run builds"]
-fn flush_waits_for_a_released_holder_that_has_only_read_the_map() {
-    let (mut replicas, mut keys) = (Replicas::default(), Keys::default());
+fn flush_waits_for_a_released_holder_that_has_only_read_the_map(release: &'static str) {
+    let (mut replicas, mut keys) = (Replicas::new(release), Keys::default());
     start_holder(&mut replicas, 0, Holder::Current);
     start_holder(&mut replicas, 1, Holder::Released);
     keys.write(&mut replicas, 0, 4);
@@ -174,3 +165,11 @@ fn flush_waits_for_a_released_holder_that_has_only_read_the_map() {
     assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(1)] }));
     assert!(keys.is_on(&mut replicas, 1));
 }
+
+since_0_1_2!(
+    shared_values_survive_a_rolling_upgrade_and_a_rollback,
+    map_replicates_from_the_release_to_the_current_code,
+    map_replicates_from_the_current_code_to_the_release,
+    current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened,
+    flush_waits_for_a_released_holder_that_has_only_read_the_map,
+);

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use actix_memberlist_services::{PostgresRegister, Register};
-use memberlist_full_tests::process::Process;
+use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -113,7 +113,7 @@ impl Server {
             // Both programs refuse to run as root.
             command.uid(owner.uid()).gid(owner.gid()).current_dir(&self.directory);
             command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
-            let mut process = Process(command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}")));
+            let mut process = Process::spawn(&mut command);
             let is_ready = || fs::read_to_string(&log).unwrap().contains(ready);
             wait_until("the server is ready", async || is_ready() || process.try_wait().unwrap().is_some())
                 .await;

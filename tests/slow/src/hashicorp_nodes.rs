@@ -9,11 +9,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use memberlist_tests::process::Process;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-
-pub use memberlist_full_tests::process::Process;
 
 /// Timeout for an expected event, long enough for a slow machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,10 +10,10 @@ use std::sync::mpsc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use memberlist_tests::process::{Process, read_lines};
 use serde_json::{Value, json};
 
 use crate::netns::Network;
-use memberlist_full_tests::process::{Process, read_lines};
 use memberlist_full_tests::programs;
 
 /// Timeout for all agents to start and form a cluster on a slow machine, without network faults.

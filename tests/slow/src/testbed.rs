@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use memberlist_full_tests::process::Process;
+use memberlist_tests::process::Process;
 use memberlist_tests::secs;
 use rand::rngs::{SysRng, Xoshiro256PlusPlus};
 use rand::seq::IndexedRandom;

@@ -1,16 +1,15 @@
 //! Starts and stops the replicas, and collects their output.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use memberlist_full_tests::balancer::Balancer;
-use memberlist_full_tests::process::{Process, read_lines, try_http};
 use memberlist_full_tests::programs;
 use memberlist_tests::directory::Directory;
+use memberlist_tests::http::{Connection, try_http};
+use memberlist_tests::process::{Process, read_lines};
 use nix::sys::signal::Signal;
 
 pub const KEY: &str = "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60";
@@ -115,13 +114,9 @@ impl Replica {
     }
 
     fn keeps_connections_alive(&self) -> bool {
-        let mut stream = TcpStream::connect(&self.http_addr).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream.write_all(b"GET /me HTTP/1.1\r\nhost: web\r\n\r\n").unwrap();
-        let lines = BufReader::new(stream).lines().map(Result::unwrap);
-        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-        assert_eq!(head[0], "HTTP/1.1 401 Unauthorized");
-        !head.iter().any(|line| line == "connection: close")
+        let response = Connection::open(&self.http_addr).unwrap().request("GET", "/me", "", "").unwrap();
+        assert_eq!(response.status, 401);
+        response.header("connection") != Some("close")
     }
 
     /// Sends SIGTERM, and checks that the replica reports "not ready", keeps serving, and exits successfully.

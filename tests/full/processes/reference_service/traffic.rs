@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
-use memberlist_full_tests::process::{Response, try_http};
+use memberlist_tests::http::{Response, try_http};
 
 /// The delay before each request.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(15);

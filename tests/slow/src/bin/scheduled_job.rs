@@ -5,7 +5,7 @@
 //! scheduled_job --kubernetes URL --credentials DIR --name NAME --bind ADDR [--join SEED]
 //! ```
 //!
-//! The replica prints one JSON line for each event, and leaves on SIGTERM.
+//! `--job` sets the job's name, which is `tick` by default. The replica prints one JSON line for each event, and leaves on SIGTERM.
 
 use std::error::Error;
 use std::time::{Duration, SystemTime};
@@ -55,7 +55,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
         None => services.numbered(PostgresRegister::new(&std::env::var("DATABASE_URL")?)?),
     };
-    fenced.schedule("tick", Schedule::every(Duration::from_secs(1))).run(work)?.detach();
+    let job = option("--job").unwrap_or("tick".to_owned());
+    fenced.schedule(&job, Schedule::every(Duration::from_secs(1))).run(work)?.detach();
     println!("{}", json!({ "event": "started", "addr": node.view().local().addr }));
 
     let report_readiness = async {
@@ -66,7 +67,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let (report, ()) = tokio::join!(node.shutdown_on_signal(GRACE_PERIOD, async || ()), report_readiness);
     report?;
-    let metrics = node.metrics().schedules.remove("tick").ok_or("the job has no metrics")?;
+    let metrics = node.metrics().schedules.remove(job.as_str()).ok_or("the job has no metrics")?;
     println!("{}", json!({ "event": "stopped", "skipped": metrics.skipped, "failures": metrics.failures }));
     Ok(())
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::thread::available_parallelism;
 
-use memberlist_full_tests::process::Process;
 use memberlist_full_tests::programs;
 use memberlist_slow_tests::netns::Network;
 use memberlist_slow_tests::testbed::{Disturbance, Event, Program, Setup, Testbed};
+use memberlist_tests::process::Process;
 
 use crate::options::{Fault, Options};
 use crate::report;

@@ -19,10 +19,10 @@ pub enum Action {
     Remove(Range<u32>),
     /// Returns the sorted keys of the entries that have the expected value.
     Read,
-    #[cfg(not(feature = "released"))]
+    #[cfg(not(feature = "before_0_1_3"))]
     OpenWithTtl,
     /// Returns whether the flush was complete, and the names of the holders that confirmed it.
-    #[cfg(not(feature = "released"))]
+    #[cfg(not(feature = "before_0_1_3"))]
     Flush,
 }
 
@@ -56,12 +56,12 @@ impl Sessions {
                 keys.sort_unstable();
                 return Ok(json!(keys));
             }
-            #[cfg(not(feature = "released"))]
+            #[cfg(not(feature = "before_0_1_3"))]
             Action::OpenWithTtl => {
                 let options = actix_memberlist::MapOptions::new().ttl(std::time::Duration::from_secs(3600));
                 keep(node.shared_map_with(NAME, options).await?)?;
             }
-            #[cfg(not(feature = "released"))]
+            #[cfg(not(feature = "before_0_1_3"))]
             Action::Flush => {
                 let report = map()?.flush(crate::TIMEOUT).await;
                 let confirmed: Vec<_> = report.confirmed.iter().map(|holder| holder.name()).collect();
