@@ -68,10 +68,7 @@ struct Kept {
 }
 
 #[test]
-#[cfg_attr(
-    debug_assertions,
-    ignore = "takes a minute: .ci/run replays these schedules with `simulate again`"
-)]
+#[cfg_attr(debug_assertions, ignore = "takes a minute: the stage `simulate` of .ci/run runs it")]
 fn kept_schedules_break_no_rule() {
     hush();
     let kept = include_str!("../kept.jsonl").lines().map(|line| serde_json::from_str(line).expect(line));

@@ -110,6 +110,8 @@ mod options;
 mod record;
 mod revocations;
 mod store;
+#[cfg(test)]
+mod tests;
 
 pub use self::error::SessionError;
 pub use self::options::SessionOptions;

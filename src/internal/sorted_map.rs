@@ -3,6 +3,7 @@
 mod iter;
 
 use std::borrow::Borrow;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::{fmt, mem};
 
 use self::iter::{Iter, IterMut};
@@ -283,6 +284,10 @@ impl<'a, K, V> Entry<'a, K, V> {
         self.or_insert_with(V::default)
     }
 }
+
+// Released types contain this map, and must keep the auto traits that they had with a `BTreeMap`.
+impl<K, V> Unpin for SortedMap<K, V> {}
+impl<K: RefUnwindSafe, V: RefUnwindSafe> UnwindSafe for SortedMap<K, V> {}
 
 impl<K, V> Default for SortedMap<K, V> {
     fn default() -> Self {

@@ -4,12 +4,11 @@
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::{ActorFutureExt, Context, Handler, Message, ResponseActFuture};
 use memberlist_protocol::membership::NodeId;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::Replicator;
 use super::legacy::{Changes, HandOver, Pull};
 use super::wire::{Announce, Confirm, Fetch, Greet, Push};
+use crate::public_types::peer_message::PeerMessage;
 use crate::send_queues::answers::HandlerResult;
 
 /// A message from a peer, with its sender if the message does not name the sender itself.
@@ -33,15 +32,13 @@ pub(crate) enum Response {
     Pending(ResponseActFuture<Replicator, HandlerResult>),
 }
 
+// These functions take the message type `M`, because peers decode the response as an `M::Result`.
 impl Response {
-    fn ready<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
+    fn ready<M: PeerMessage>(result: M::Result, max: usize) -> Self {
         Self::Ready(HandlerResult::encode(result, max))
     }
 
-    fn pending<R: Serialize + DeserializeOwned + 'static>(
-        result: ResponseActFuture<Replicator, R>,
-        max: usize,
-    ) -> Self {
+    fn pending<M: PeerMessage>(result: ResponseActFuture<Replicator, M::Result>, max: usize) -> Self {
         Self::Pending(Box::pin(result.map(move |result, _, _| HandlerResult::encode(result, max))))
     }
 }
@@ -62,20 +59,22 @@ impl Handler<PeerCall> for Replicator {
     fn handle(&mut self, call: PeerCall, _: &mut Context<Self>) -> Response {
         let max = self.node.config.max_message_size;
         match call {
-            PeerCall::Greet(greet) => Response::ready(self.on_greet(greet), max),
-            PeerCall::Fetch(fetch) => Response::pending(self.on_fetch(fetch), max),
-            PeerCall::Push(push) => Response::ready(self.on_push(push), max),
-            PeerCall::Confirm(confirm) => Response::pending(self.on_confirm(confirm), max),
+            PeerCall::Greet(greet) => Response::ready::<Greet>(self.on_greet(greet), max),
+            PeerCall::Fetch(fetch) => Response::pending::<Fetch>(self.on_fetch(fetch), max),
+            PeerCall::Push(push) => Response::ready::<Push>(self.on_push(push), max),
+            PeerCall::Confirm(confirm) => Response::pending::<Confirm>(self.on_confirm(confirm), max),
             PeerCall::Announce(from, announce) => {
                 self.on_announce(&from, &announce);
-                Response::ready((), max)
+                Response::ready::<Announce>((), max)
             }
             PeerCall::Changes(from, changes) => {
                 self.on_changes(&from, changes);
-                Response::ready((), max)
+                Response::ready::<Changes>((), max)
             }
-            PeerCall::Pull(from, pull) => Response::pending(self.on_pull(from, pull), max),
-            PeerCall::HandOver(from, maps) => Response::pending(self.on_hand_over(from, &maps), max),
+            PeerCall::Pull(from, pull) => Response::pending::<Pull>(self.on_pull(from, pull), max),
+            PeerCall::HandOver(from, maps) => {
+                Response::pending::<HandOver>(self.on_hand_over(from, &maps), max)
+            }
         }
     }
 }

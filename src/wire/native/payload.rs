@@ -41,9 +41,9 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
 ///
 /// Decoding is subject to these limits:
 ///
-/// - The memory that the input may require is limited to 16 times the input size. This limit is rounded up to
-///   64 KiB, 1 MiB, 16 MiB or 1 GiB, and never exceeds 1 GiB.
-/// - The number of elements that the input may declare has the same limit.
+/// - The input may declare 16 times as many elements as it has bytes. This limit is rounded up to 2^16, 2^20,
+///   2^24 or 2^30, and never exceeds 2^30.
+/// - Its strings and numbers may require at most 1 GiB.
 /// - A list preallocates memory for at most 64 elements, regardless of its declared length.
 /// - Nesting is limited to 128 levels.
 ///
