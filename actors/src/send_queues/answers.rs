@@ -42,7 +42,7 @@ pub(crate) enum HandlerResult {
     Unfit(String),
 }
 
-/// What a handler can return: a value to encode, or a result that the handler has encoded itself.
+/// The return type of a handler: either a value to encode, or a result that is already encoded.
 pub(crate) trait IntoHandlerResult {
     /// Returns the encoded result, which must not exceed `max` bytes.
     fn into_handler_result(self, max: usize) -> HandlerResult;

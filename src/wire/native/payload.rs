@@ -12,7 +12,7 @@ use crate::wire::WireError;
 mod all_fields;
 mod bounds;
 
-/// The most memory, in bytes, that a payload may require.
+/// Maximum memory, in bytes, that a payload may require.
 const MAX_MEMORY: usize = 1 << 30;
 
 /// Encodes a value and appends it to `out`.
