@@ -2,48 +2,31 @@
 #![doc = include_str!("../README.md")]
 
 mod backoff;
-mod claims;
-mod entry;
-mod error;
-mod exchange;
-mod inner;
-mod job;
-mod join_gate;
 mod keyed;
-mod register;
-mod registration;
+mod lease_store;
 mod registry;
-mod relay;
-mod schedule;
 mod scheduler;
-mod service;
 mod services;
 #[cfg(feature = "session")]
 pub mod session;
-mod standby;
-mod state;
-mod stopped_actors;
-mod subscriber;
+mod singleton;
 mod topic;
-mod watch;
 
-pub use self::entry::{Ended, Entry, MAX_NAME};
-pub use self::error::{NotFound, RegisterError};
-pub use self::exchange::NotKnown;
 pub use self::keyed::{
     Key, Keyed, KeyedActor, KeyedBuilder, KeyedError, KeyedStats, MAX_KEY, NotHandled, Numbered, StopReason,
     Term,
 };
 #[cfg(feature = "kubernetes")]
-pub use self::register::KubernetesRegister;
+pub use self::lease_store::KubernetesRegister;
 #[cfg(feature = "postgres")]
-pub use self::register::PostgresRegister;
-pub use self::register::{MemoryRegister, Register, RegisterFailure};
-pub use self::registration::Registration;
-pub use self::schedule::{Schedule, ScheduleError};
-pub use self::scheduler::{JobError, JobResult, Run, ScheduleBuilder, ScheduledJob};
-pub use self::service::{Choice, Service};
+pub use self::lease_store::PostgresRegister;
+pub use self::lease_store::{MemoryRegister, Register, RegisterFailure};
+pub use self::registry::entry::{Ended, Entry, MAX_NAME};
+pub use self::registry::error::{NotFound, RegisterError};
+pub use self::registry::exchange::NotKnown;
+pub use self::registry::registration::Registration;
+pub use self::registry::service::{Choice, Service};
+pub use self::registry::watch::{ServiceEvent, Watch};
+pub use self::scheduler::{JobError, JobResult, Run, Schedule, ScheduleBuilder, ScheduleError, ScheduledJob};
 pub use self::services::{MAX_BYTES, Services};
-pub use self::subscriber::{TopicEvent, TopicMessage};
-pub use self::topic::{MAX_PUBLISHED, Missed, Published, Reach, Topic};
-pub use self::watch::{ServiceEvent, Watch};
+pub use self::topic::{MAX_PUBLISHED, Missed, Published, Reach, Topic, TopicEvent, TopicMessage};

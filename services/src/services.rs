@@ -9,17 +9,17 @@ use actix::Recipient;
 use actix_memberlist::{Cluster, PeerMessage, Stopped, WeakCluster};
 use tokio::sync::{Notify, watch};
 
-use crate::entry::{Entry, Pattern, Record, Role};
-use crate::error::{NotFound, RegisterError};
-use crate::exchange;
-use crate::inner::Inner;
-use crate::registration::Registration;
-use crate::relay;
-use crate::service::{Choice, Service};
-use crate::state::{IsConnected, ServeClaim, State};
-use crate::stopped_actors::StoppedActors;
+use crate::registry::entry::{Entry, Pattern, Record, Role};
+use crate::registry::error::{NotFound, RegisterError};
+use crate::registry::exchange;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
+use crate::registry::relay;
+use crate::registry::service::{Choice, Service};
+use crate::registry::state::{IsConnected, ServeClaim, State};
+use crate::registry::stopped_actors::StoppedActors;
+use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
 use crate::topic::Topic;
-use crate::watch::{Next, ServiceEvent, Watch, WatchQueue};
 
 /// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
 pub const MAX_BYTES: usize = 64 << 20;

@@ -140,7 +140,7 @@ impl Activation {
             last_active: AtomicCell::new(clock::now()),
             unanswered_bytes: AtomicCell::new(0),
             latest_deadline: AtomicCell::new(None),
-            poll_began: AtomicCell::new(crate::state::now()),
+            poll_began: AtomicCell::new(crate::registry::state::now()),
             panic: Mutex::default(),
             lease_end: AtomicCell::new(None),
             late_polls: AtomicCell::new(0),
@@ -178,8 +178,10 @@ impl Activation {
     /// deadline.
     pub(super) fn limit_end(&self) {
         let limit = self.limits.stop_within.unwrap_or_else(|| {
-            let awaited =
-                self.latest_deadline.load().map(|at| at.saturating_duration_since(crate::state::now()));
+            let awaited = self
+                .latest_deadline
+                .load()
+                .map(|at| at.saturating_duration_since(crate::registry::state::now()));
             awaited.unwrap_or_default().clamp(STOP_TIMEOUT, MAX_DRAIN_TIME)
         });
         let limit = self.permit.stop_deadline().into_iter().fold(clock::now() + limit, Instant::min);
@@ -275,7 +277,7 @@ impl Activation {
                 waker = cx.waker().clone();
                 lock(&self.waker).clone_from(&waker);
             }
-            let began = crate::state::now();
+            let began = crate::registry::state::now();
             let now = clock::from_monotonic(began);
             let next = match self.check(now) {
                 Ok(next) => next,

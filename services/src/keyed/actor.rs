@@ -33,7 +33,7 @@ use super::slot::Loss;
 use super::state_types::StateTypes;
 use super::turns::TIME_SLICE;
 use super::{clock, lock};
-use crate::state::now;
+use crate::registry::state::now;
 
 /// The maximum number of requests that are passed to an actor before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;

@@ -21,8 +21,8 @@ use super::key::MAX_KEY;
 use super::messages::{Deliver, Outcome, Refusal, decode};
 use super::placement::{HostId, Rendezvous, Slot, slot_of};
 use super::stats::KeyedStats;
-use crate::entry::check_name;
-use crate::inner::Inner;
+use crate::registry::entry::check_name;
+use crate::registry::inner::Inner;
 use crate::services::Services;
 
 /// The minimum and maximum delay before a request is retried. Within these bounds, the delay is a quarter of

@@ -22,8 +22,8 @@ use super::row::Numbering;
 use super::runner::{NewBody, Runner};
 use super::state_types::{KeyOnly, StateTypes};
 use super::workers::Workers;
-use crate::error::RegisterError;
-use crate::inner::Inner;
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
 use crate::services::Services;
 
 const DEFAULT_LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };

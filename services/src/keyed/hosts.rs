@@ -10,8 +10,8 @@ use std::time::Duration;
 use actix_memberlist::{Cluster, Peer};
 
 use super::placement::{HostId, MAX_LEASE, Offer, Rule};
-use crate::entry::{Entry, HOST, OFFER, Record, Role};
-use crate::state::State;
+use crate::registry::entry::{Entry, HOST, OFFER, Record, Role};
+use crate::registry::state::State;
 
 /// The type of a host. A host runs one of three things: keyed actors with best-effort placement, keyed actors
 /// with fenced placement, or a fenced job.

@@ -8,7 +8,7 @@ use crossbeam_utils::atomic::AtomicCell;
 
 use super::clock;
 use super::host::Presence;
-use crate::inner::Inner;
+use crate::registry::inner::Inner;
 
 /// How long requests rely on one check of the node's contact with its peers. The check costs about as much as
 /// a whole request, and peers need seconds to declare a node dead.

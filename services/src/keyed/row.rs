@@ -9,7 +9,7 @@ use super::hosts::Hosting;
 use super::key::Term;
 use super::messages::{decode, encode};
 use super::placement::Placement;
-use crate::register::{Register, RegisterFailure};
+use crate::lease_store::{Register, RegisterFailure};
 
 /// The version of the placement encoding. It is stored as the first byte of each value in the register.
 const FORMAT: u8 = 1;

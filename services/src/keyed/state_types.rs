@@ -7,7 +7,7 @@ use actix_memberlist::{MessageType, PeerMessage, from_bytes};
 use serde::{Deserialize, Serialize};
 
 use super::messages::HandedState;
-use crate::error::RegisterError;
+use crate::registry::error::RegisterError;
 
 /// A placeholder for the state of an actor that has no state to hand off. It is sent when `resume_after_move`
 /// is enabled without `hand_over`. It carries no data, and only tells the new host which key to restart.

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use crate::state::now;
+use crate::registry::state::now;
 
 /// How long actors may block the thread before they must yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);

@@ -11,11 +11,11 @@ use actix_memberlist::{MapOptions, ShareError, Stopped};
 use super::candidate::Mode;
 use super::plan::Policy;
 use super::run::{JobResult, Run};
+use super::schedule::{Schedule, ScheduleError};
 use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
 use super::task::{self, MAX_JOBS, ScheduledJob};
-use crate::entry::check_name;
 use crate::keyed::{Numbered, Term};
-use crate::schedule::{Schedule, ScheduleError};
+use crate::registry::entry::check_name;
 use crate::services::Services;
 
 const DEFAULT_POLICY: Policy = Policy { retries: 10, catch_up: 1 };

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::RegisterError;
-use crate::inner::Inner;
 use crate::keyed::{self, Numbered, OnLeave, Term};
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
 use crate::services::Services;
 
 pub(super) enum Mode {

@@ -10,9 +10,9 @@ use actix_memberlist::{Cluster, LogCause, NodeId};
 use super::builder::JobSettings;
 use super::plan::{Skip, SkipReason};
 use super::record::{Occurrence, Record};
+use super::schedule::Schedule;
 use super::time::{MINUTE, Millis, display, millis, system_time};
-use crate::schedule::Schedule;
-use crate::state::now;
+use crate::registry::state::now;
 
 /// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
 /// bound. Twice the duration of the job's last successful run is added after the bounds are applied.

@@ -1,8 +1,8 @@
 //! Decides the next step of a scheduled job, based on the job's progress record and the current time.
 
 use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
+use super::schedule::Schedule;
 use super::time::{MINUTE, Millis, SECOND};
-use crate::schedule::Schedule;
 
 /// The longest delay that a handoff between replicas is assumed to cause. If a due occurrence is delayed for
 /// longer, the delay is treated as downtime, unless the job is running.

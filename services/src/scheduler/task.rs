@@ -14,17 +14,17 @@ use tokio::time::{sleep, timeout};
 
 use super::builder::{JobError, JobSettings};
 use super::candidate::{Candidate, Mode};
-use super::job::Job;
+use super::job_state::Job;
 use super::monitor::log;
 use super::run::{Stop, StopSignal};
 use super::store::Store;
 use super::turn::{Turn, TurnEnd, Work, until};
 use crate::backoff::Backoff;
-use crate::error::RegisterError;
-use crate::inner::Inner;
-use crate::job::Leave;
 use crate::keyed::panic_text;
-use crate::state::now;
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
+use crate::registry::state::now;
+use crate::singleton::job::Leave;
 
 /// The maximum number of scheduled jobs per node. A node has 256 metric names and 256 shared maps, and each
 /// job uses one of each. The limit leaves some for the application.

@@ -8,7 +8,7 @@ use actix_memberlist::Stopped;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
-use super::job::{Job, MAX_READ_INTERVAL};
+use super::job_state::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
 use super::plan::{Attempt, InForce, Step, Times, next_step};
 use super::record::{Record, RunOutcome};
@@ -17,7 +17,7 @@ use super::store::Version;
 use super::time::{Millis, display, millis, system_time};
 use crate::backoff::Backoff;
 use crate::keyed::Term;
-use crate::state::now;
+use crate::registry::state::now;
 
 /// How often the scheduler rereads the wall clock while it waits for an occurrence. Polling is needed because
 /// timers do not follow adjustments of the wall clock.

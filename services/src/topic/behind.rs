@@ -189,8 +189,8 @@ mod tests {
 
     use super::super::recent::Recent;
     use super::*;
-    use crate::entry::{Entry, Record, Role};
-    use crate::registry::Event;
+    use crate::registry::entry::{Entry, Record, Role};
+    use crate::registry::replica::Event;
 
     #[test]
     fn sync_hubs_returns_when_the_node_has_stopped_and_a_hub_is_behind() {

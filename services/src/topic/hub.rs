@@ -12,11 +12,11 @@ use super::TopicKey;
 use super::hubs::OpenHub;
 use super::kept::{KeepsLast, Kept, RETAINS_LABEL};
 use super::publication::{MAX_PUBLISHED, Position, Publication};
-use crate::entry::{Ended, Record, Role};
-use crate::error::RegisterError;
-use crate::inner::Inner;
-use crate::registration::Registration;
-use crate::subscriber::{Subscriber, TopicEvent};
+use super::subscriber::{Subscriber, TopicEvent};
+use crate::registry::entry::{Ended, Record, Role};
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
 
 impl OpenHub {
     fn subscribers<M: Send + Sync + 'static>(&self) -> Option<Arc<Subscribers<M>>> {

@@ -15,8 +15,8 @@ use super::kept::KeepsLast;
 use super::publication::{AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, publications};
 use super::reach::{Delivery, Missed, Published, Reach, SentLater};
 use super::recent::Recent;
-use crate::entry::Ended;
-use crate::registry::Event;
+use crate::registry::entry::Ended;
+use crate::registry::replica::Event;
 
 /// The publisher of one topic on this node.
 pub(crate) struct Publisher(Mutex<PublisherState>);

@@ -11,8 +11,8 @@ use super::TopicKey;
 use super::behind::sync_hubs;
 use super::publisher::Publisher;
 use super::recent::{MAX_TOTAL_BYTES, Recent};
-use crate::entry::Entry;
-use crate::registry::{Event, Registry};
+use crate::registry::entry::Entry;
+use crate::registry::replica::{Event, Registry};
 
 /// The name and KIND of a topic, as stored in a registry entry.
 type EntryTopicKey = (Arc<str>, Arc<str>);

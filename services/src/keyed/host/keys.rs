@@ -162,7 +162,7 @@ impl Host {
         if entry.activation.is_none() {
             self.start_if_wanted(slot, &key, ctx);
         }
-        let left = expires.saturating_duration_since(crate::state::now());
+        let left = expires.saturating_duration_since(crate::registry::state::now());
         if is_new {
             self.keys.backlog.push((slot, key));
         }
@@ -281,7 +281,7 @@ impl Host {
         if self.keys.sweep_at.take_if(|at| *at <= now).is_none() {
             return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at, ctx));
         }
-        let (time, may_begin) = (crate::state::now(), self.permit.may_begin());
+        let (time, may_begin) = (crate::registry::state::now(), self.permit.may_begin());
         let mut next: Option<Instant> = None;
         for (slot, key) in std::mem::take(&mut self.keys.backlog) {
             let Some(entry) = self.keys.get(slot, &key).filter(|entry| entry.is_in_backlog) else { continue };

@@ -238,7 +238,11 @@ impl Handler<BeforeLeave> for Host {
 
     fn handle(&mut self, leave: BeforeLeave, ctx: &mut Context<Self>) -> Self::Result {
         let (done, is_done) = oneshot::channel();
-        self.leave(Some(leave.deadline.saturating_duration_since(crate::state::now())), Some(done), ctx);
+        self.leave(
+            Some(leave.deadline.saturating_duration_since(crate::registry::state::now())),
+            Some(done),
+            ctx,
+        );
         Box::pin(async { _ = is_done.await })
     }
 }

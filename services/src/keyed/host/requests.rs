@@ -14,15 +14,15 @@ use tokio::time::timeout_at;
 use tracing::Span;
 
 use super::{Host, Source};
-use crate::error::RegisterError;
-use crate::inner::Inner;
 use crate::keyed::clock;
 use crate::keyed::envelope::{Caller, Envelope, Load, Outlet, margin};
 use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::runner::Runner;
 use crate::keyed::slot::Phase;
-use crate::state::now;
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
+use crate::registry::state::now;
 
 /// The maximum number of requests for which the host delays its response until the actor's result is ready.
 /// For any further request, the host responds immediately and sends the result later as a separate message.

@@ -16,14 +16,14 @@ use tokio::time::sleep;
 
 use super::{Host, HostSettings, TICK_INTERVAL};
 use crate::backoff::Backoff;
-use crate::error::RegisterError;
-use crate::inner::Inner;
 use crate::keyed::activation::catch;
 use crate::keyed::actor::Running;
 use crate::keyed::hosts::Hosting;
 use crate::keyed::reporter::Reporter;
 use crate::keyed::stats::{KeyedStats, SharedStats};
-use crate::state::now;
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
+use crate::registry::state::now;
 
 /// The initial and maximum backoff before a failed host is restarted.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));

@@ -14,9 +14,9 @@ use actix_memberlist::{
 use tokio::time::sleep;
 
 use super::PREFIX;
-use crate::inner::Inner;
+use crate::registry::inner::Inner;
+use crate::registry::state::now;
 use crate::scheduler::record::Record;
-use crate::state::now;
 
 /// How long to wait for a write of the job's record to be flushed. A flush replicates the write to the other
 /// nodes that hold the shared map, and saves it to the map's file.

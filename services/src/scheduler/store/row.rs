@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::{PREFIX, Version};
 use crate::keyed::{Numbering, panic_text};
-use crate::register::RegisterFailure;
+use crate::lease_store::RegisterFailure;
 use crate::scheduler::record::Record;
 
 pub(in crate::scheduler) struct RowStore {

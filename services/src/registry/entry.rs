@@ -1,0 +1,200 @@
+//! Registry entries and name patterns.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use actix_memberlist::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The maximum length of a name, label or KIND, in bytes.
+pub const MAX_NAME: usize = 255;
+
+/// The KIND of the registry entry that marks a node as a standby, that is, as waiting to claim a name.
+pub(crate) const STANDBY: &str = "services.waits/1";
+
+/// The KIND of the registry entry for a host of keyed actors. The entry's label holds the host's placement
+/// mode.
+pub(crate) const HOST: &str = "services.host/1";
+
+/// The KIND of a registry entry that announces that a host of keyed actors is ready to own slots (shards of
+/// keys). The entry's label holds two values: the host's registration number, and its lease duration in
+/// milliseconds.
+pub(crate) const OFFER: &str = "services.offer/1";
+
+/// The type of a registry entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Role {
+    /// An actor that handles messages. Several actors may share a name.
+    Actor,
+    /// An actor that claims exclusive use of its name. The claim with the lowest priority number wins; see
+    /// [`claims`](crate::registry::claims).
+    Claim(u64),
+    /// A topic hub, which receives each published message once for all subscribers on its node. Standbys
+    /// ([`STANDBY`]) and hosts of keyed actors also use this role.
+    Hub,
+    /// A subscriber of a topic.
+    Subscriber,
+}
+
+/// The part of a registry entry that is replicated to other nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) name: Arc<str>,
+    pub(crate) kind: Arc<str>,
+    pub(crate) label: Option<Arc<str>>,
+    pub(crate) role: Role,
+}
+
+impl Record {
+    /// Returns the entry's approximate memory usage in bytes, which counts against the registry's size limit.
+    pub(crate) fn cost(&self) -> usize {
+        256 + self.text()
+    }
+
+    /// Returns the total length of the name, KIND and label, in bytes.
+    pub(crate) fn text(&self) -> usize {
+        self.name.len() + self.kind.len() + self.label.as_ref().map_or(0, |label| label.len())
+    }
+
+    pub(crate) fn is_claim(&self) -> bool {
+        matches!(self.role, Role::Claim(_))
+    }
+
+    /// Returns whether the name, KIND and label are valid. Entries received from peers are validated too.
+    pub(crate) fn is_valid(&self) -> bool {
+        let label = self.label.as_deref().unwrap_or("");
+        check_name(&self.name).is_ok() && [label, &self.kind].iter().all(|text| text.len() <= MAX_NAME)
+    }
+}
+
+/// A registry entry, which describes a registered actor.
+///
+/// An entry is bound to one actor on one node instance, and ends when either of them stops.
+pub struct Entry {
+    pub(crate) record: Record,
+    pub(crate) node: NodeId,
+    /// The registration number, which is unique on the entry's node. Messages to the actor are addressed with
+    /// this number.
+    pub(crate) number: u64,
+    /// The reason why the entry ended. Unset while the entry is live.
+    pub(crate) ended: OnceLock<Ended>,
+    /// The number of requests in flight from this node to the actor.
+    pub(crate) busy: AtomicU32,
+    /// Whether the entry's node is unreachable. All entries of a node share this flag.
+    pub(crate) unreachable: Arc<AtomicBool>,
+}
+
+impl Entry {
+    pub(crate) fn new(node: NodeId, number: u64, record: Record) -> Self {
+        let (ended, busy, unreachable) = Default::default();
+        Self { record, node, number, ended, busy, unreachable }
+    }
+
+    /// Creates a new entry for the same actor. This is needed when the node gets a new instance ID, or after
+    /// this entry has ended.
+    pub(crate) fn renewed(&self, node: &NodeId) -> Self {
+        let unreachable = self.unreachable.clone();
+        Self { unreachable, ..Self::new(node.clone(), self.number, self.record.clone()) }
+    }
+
+    /// Returns the name under which the actor is registered, or the topic of a subscriber.
+    pub fn name(&self) -> &str {
+        &self.record.name
+    }
+
+    /// Returns the [`KIND`](actix_memberlist::PeerMessage::KIND) of the messages that the actor handles.
+    pub fn kind(&self) -> &str {
+        &self.record.kind
+    }
+
+    /// Returns the actor's label if it is a topic subscriber, or an empty string otherwise.
+    pub fn label(&self) -> &str {
+        self.record.label.as_deref().unwrap_or("")
+    }
+
+    /// Returns the registration number, which is unique on the actor's node and distinguishes actors with the
+    /// same name.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the node on which the actor runs.
+    pub fn node(&self) -> &NodeId {
+        &self.node
+    }
+
+    /// Returns whether the actor's node is currently [unreachable](actix_memberlist::View::is_unreachable),
+    /// which means that its machine does not respond. Lookups then prefer other actors with the same name.
+    pub fn is_unreachable(&self) -> bool {
+        self.unreachable.load(Relaxed)
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.node, self.number, &self.record) == (&other.node, other.number, &other.record)
+    }
+}
+
+impl Eq for Entry {}
+
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} of {:?} on {} (number {})", self.name(), self.kind(), self.node, self.number)
+    }
+}
+
+/// The reason why a registration ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ended {
+    /// The actor stopped, or its registration was dropped.
+    Stopped,
+    /// The actor's node was declared dead. If the node is still running and reconnects, the actor reappears
+    /// as a new entry.
+    NodeDead,
+    /// The actor's node left the cluster.
+    NodeLeft,
+    /// Another actor claimed the same name and won. The state of the replaced actor may be stale.
+    Replaced,
+    /// The local node stopped, so it cannot tell what happened to the registration.
+    Unknown,
+    /// The claim was made [by majority](crate::Services::by_majority), and the actor's node lost contact with
+    /// a quorum of the members.
+    NoMajority,
+}
+
+/// Checks that a name has 1 to [`MAX_NAME`] bytes and contains neither control characters nor the wildcard
+/// `*`.
+pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
+    match name {
+        "" => Err("it is empty"),
+        _ if name.len() > MAX_NAME => Err("it is longer than 255 bytes"),
+        _ if name.contains('*') => Err("the wildcard * is allowed only at the end of a pattern"),
+        _ if name.chars().any(char::is_control) => Err("it contains control characters"),
+        _ => Ok(()),
+    }
+}
+
+/// A pattern that matches one name, or all names with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Pattern {
+    pub(crate) text: String,
+    pub(crate) any_end: bool,
+}
+
+impl Pattern {
+    /// Parses a pattern such as `"desk/eur"` or `"desk/*"`.
+    pub(crate) fn read(text: &str) -> Result<Self, &'static str> {
+        let (text, any_end) = text.strip_suffix('*').map_or((text, false), |start| (start, true));
+        if !(any_end && text.is_empty()) {
+            check_name(text)?;
+        }
+        Ok(Self { text: text.to_owned(), any_end })
+    }
+
+    pub(crate) fn matches(&self, name: &str) -> bool {
+        if self.any_end { name.starts_with(&self.text) } else { name == self.text }
+    }
+}

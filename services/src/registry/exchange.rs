@@ -1,0 +1,550 @@
+//! The actor that replicates the registry. It broadcasts local changes and pulls missing entries from peers.
+//!
+//! ```text
+//!   register, drop ──► changes ──► broadcast ──► apply ──┬─► done
+//!                                                        └─► gap in the sequence: pull from the sender
+//!   push/pull ──► digest of versions by node ──► the peer is ahead: pull from the peer
+//!   a member returns ──► pull from a returned member
+//! ```
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use actix::prelude::*;
+use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
+use actix_memberlist::{
+    AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, LinkEvent, MemberEvent, Merge, NodeId, NotSent,
+    PeerMessage, Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
+};
+use serde::{Deserialize, Serialize};
+
+use super::entry::Ended;
+use super::inner::Inner;
+use super::replica::{Change, Event as Happened, NodeVersion, Registry, Update};
+use super::state::now;
+use crate::topic::behind::OpenFor;
+
+mod known;
+mod past_claims;
+
+pub use self::known::NotKnown;
+use self::past_claims::PullClaims;
+
+/// The interval between two ticks, in which the replication actor does its periodic work.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The minimum time between two broadcasts. Local changes are batched in the meantime.
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The maximum time that startup waits for the registry entries of peers, in ticks.
+const STARTUP_TICKS: u32 = 12;
+
+/// The number of ticks to wait for a new member to announce its registry entries. After that, this node pulls
+/// the entries itself.
+const ANNOUNCE_TICKS: u32 = 3;
+
+/// The timeout for a registry replication request to a peer.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A broadcast of changes to the sender's registry entries. The first change has version `first`.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.changes/1")]
+pub(crate) struct Changes {
+    first: u64,
+    changes: Vec<Change>,
+}
+
+/// A request for the registry updates that the sender is missing. The request covers the nodes listed in
+/// `known`, or all nodes if `of_all` is set.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Missing")]
+#[peer_message(kind = "services.pull/1")]
+pub(crate) struct Pull {
+    known: Vec<NodeVersion>,
+    of_all: bool,
+}
+
+#[derive(MessageResponse, Serialize, Deserialize)]
+pub(crate) struct Missing {
+    updates: Vec<Update>,
+    more: bool,
+}
+
+/// The version of the sender's copy of each node's registry entries. This digest is included in every
+/// push/pull exchange.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.digest/1")]
+struct Digest(Vec<NodeVersion>);
+
+/// Starts the actor that replicates the registry. The actor runs on the node's thread.
+pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
+    let node = inner.node.upgrade().ok_or(Stopped)?;
+    let (inner, weak) = (inner.clone(), node.downgrade());
+    // Create the guard outside the task, because the task may be dropped before its first poll.
+    let end = ShutdownGuard(inner.clone());
+    node.spawn(async move {
+        let _end = end;
+        // Restart without limit. If the registry ended on a running node, peers would keep its entries and
+        // claims.
+        let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
+        let supervisor = Supervisor::start(policy, |event| match event {
+            Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
+                tracing::error!(%panic, "service registry panicked; restarting");
+            }
+            event => tracing::error!(?event, "service registry supervisor reported an event"),
+        });
+        let exchange = supervise(&supervisor, &inner);
+        let subscribed = weak.upgrade().ok_or(Stopped).and_then(|node| subscribe(&node, &exchange));
+        if subscribed.is_ok() {
+            let reason = supervisor.ended().await;
+            tracing::error!(?reason, "service registry stopped because its supervisor ended");
+        }
+    })
+}
+
+/// A guard that ends all watches, pending waits and registrations when it is dropped at node shutdown.
+struct ShutdownGuard(Arc<Inner>);
+
+impl Drop for ShutdownGuard {
+    fn drop(&mut self) {
+        let mut state = self.0.write();
+        state.closed = true;
+        state.watchers.close();
+        let (ends, own) = (std::mem::take(&mut state.ends), std::mem::take(&mut state.own));
+        drop(state);
+        self.0.started_up.send_replace(true);
+        self.0.complete.send_replace(true);
+        drop((ends, own));
+    }
+}
+
+fn supervise(supervisor: &Supervisor, inner: &Arc<Inner>) -> Addr<Exchange> {
+    let inner = Arc::downgrade(inner);
+    supervisor.supervise("services", 64, move || Exchange { inner: inner.clone(), ..Exchange::default() })
+}
+
+fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
+    node.serve_from::<Changes>(exchange.clone().recipient())?.detach();
+    node.serve::<Pull>(exchange.clone().recipient())?.detach();
+    node.serve_from::<known::HasChanges>(exchange.clone().recipient())?.detach();
+    node.serve::<PullClaims>(exchange.clone().recipient())?.detach();
+    node.serve::<OpenFor>(exchange.clone().recipient())?.detach();
+    node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
+    node.before_leave(exchange.clone().recipient());
+    node.subscribe_links(exchange.clone().recipient())?.detach();
+    node.subscribe_pings(exchange.clone().recipient())?.detach();
+    // The HashiCorp wire protocol has no typed messages, and its single shared state belongs to the
+    // application.
+    if !matches!(node.broadcast(&Changes { first: 1, changes: Vec::new() }), Err(SendError::Untyped(_))) {
+        node.share(exchange.clone())?.detach();
+    }
+    Ok(())
+}
+
+/// Broadcasts local changes. The first change is sent immediately, and changes that follow shortly afterwards
+/// are batched.
+async fn broadcast_changes(inner: Arc<Inner>) {
+    // A panic may have interrupted the previous run of this task.
+    if inner.read().is_unsent() {
+        inner.changed.notify_one();
+    }
+    loop {
+        inner.changed.notified().await;
+        loop {
+            let mut state = inner.write();
+            if !state.is_unsent() {
+                break;
+            }
+            let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
+            let known = first + changes.len() as u64;
+            // If the changes have been evicted from the log, the broadcast is empty and carries only the next
+            // version.
+            (state.unsent, state.announces) = (known, false);
+            drop(state);
+            let Some(node) = inner.node.upgrade() else { return };
+            tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
+            // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
+            let _ = node.broadcast(&Changes { first, changes });
+        }
+        tokio::time::sleep(BROADCAST_INTERVAL).await;
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Exchange {
+    inner: Weak<Inner>,
+    /// Whether a pull request is in flight. `catching_up` is also set if the request is a catch-up after this
+    /// node lost contact with its peers.
+    pulling: bool,
+    catching_up: bool,
+    ticks: u32,
+    /// The number of consecutive ticks with at least one unconfirmed member. A member is unconfirmed until
+    /// this node knows that its copy of the member's registry entries is up to date.
+    unconfirmed_ticks: u32,
+    /// The total number of messages that the links to peers had dropped when the counter was last read.
+    undelivered: u64,
+    /// Set when a suspected or dead member is alive again. Holds that member and the time at which contact
+    /// was lost (the earliest time, if several members have returned). On the next tick, this node asks the
+    /// member which claims have ended since that time.
+    away: Option<(NodeId, Instant)>,
+}
+
+impl Actor for Exchange {
+    type Context = Context<Self>;
+}
+
+impl Supervised for Exchange {}
+
+impl Child for Exchange {
+    fn boot(&mut self, ctx: &mut Context<Self>) {
+        ctx.run_later(TICK_INTERVAL, Self::tick);
+        if let Some(inner) = self.inner.upgrade() {
+            ctx.spawn(broadcast_changes(inner).into_actor(self));
+        }
+    }
+}
+
+/// Returns the total number of messages that the links have dropped.
+fn undelivered(node: &Cluster) -> u64 {
+    node.metrics().lanes.values().map(|lane| lane.undelivered).sum()
+}
+
+impl Exchange {
+    fn tick(&mut self, ctx: &mut Context<Self>) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        self.ticks += 1;
+        let state = inner.read();
+        let stopped: Vec<u64> =
+            state.own.iter().filter(|(_, own)| !(own.is_connected)()).map(|(n, _)| *n).collect();
+        let alone = state.registry.members() <= 1;
+        self.unconfirmed_ticks =
+            if state.registry.unconfirmed().is_empty() { 0 } else { self.unconfirmed_ticks + 1 };
+        drop(state);
+        stopped.into_iter().for_each(|number| inner.withdraw_stopped(number));
+        if self.ticks.is_multiple_of(40) {
+            let undelivered = inner.node.upgrade().map_or(0, |node| undelivered(&node));
+            let mut state = inner.write();
+            state.forget(now());
+            // `LinkEvent::Dropped` can itself be lost under overload or in a panic, so check the counter too.
+            if std::mem::replace(&mut self.undelivered, undelivered) != undelivered {
+                state.publishers.schedule_notices(|_| true);
+            }
+        }
+        match inner.node.upgrade().filter(Cluster::is_running) {
+            Some(node) => {
+                inner.read().publishers.sync_hubs(&node);
+                inner.jobs.stop_if_refused(&node);
+            }
+            None => return ctx.stop(),
+        }
+        // A node that is still trying to join does not count as alone.
+        let is_first = || inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
+        if alone && (self.ticks >= STARTUP_TICKS || self.ticks > 1 && is_first()) {
+            self.complete(true);
+        }
+        if self.ticks >= STARTUP_TICKS {
+            inner.started_up.send_if_modified(|ready| !std::mem::replace(ready, true));
+        }
+        if let Some((returned, since)) = self.away.take() {
+            self.pull_claims(&returned, Some(since), ctx);
+        }
+        self.catch_up(&inner, ctx);
+        let paused = std::mem::take(&mut *inner.paused_jobs());
+        paused.into_iter().for_each(Waker::wake);
+        self.pull(None, ctx);
+        ctx.run_later(TICK_INTERVAL, Self::tick);
+    }
+
+    /// Pulls all registry entries from a peer. Called when this node regains contact with the cluster,
+    /// because it missed all broadcasts while it was disconnected.
+    fn catch_up(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
+        if self.pulling {
+            return;
+        }
+        self.catching_up = false;
+        if inner.is_up_to_date() || !inner.node.upgrade().is_some_and(|node| node.is_in_touch()) {
+            return;
+        }
+        let state = inner.read();
+        let others: Vec<NodeId> = state.registry.digest().iter().map(NodeVersion::id).collect();
+        let others: Vec<_> = others.into_iter().filter(|id| *id != state.id).collect();
+        drop(state);
+        match others.get(self.ticks as usize % others.len().max(1)) {
+            Some(other) => {
+                self.catching_up = true;
+                self.pull(Some(other), ctx);
+            }
+            // No peer has registered anything.
+            None => inner.behind.store(false, Relaxed),
+        }
+    }
+
+    /// Records whether this node has received the registry entries of all peers. When the flag changes to
+    /// `true`, wakes the tasks that are waiting for those entries.
+    fn complete(&self, is_complete: bool) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)
+            && is_complete
+        {
+            inner.started_up.send_replace(true);
+            inner.read().notify_all_claimants();
+        }
+    }
+
+    /// Pulls any missing registry entries from a peer. If given, `first` is a peer that is known to have
+    /// newer entries than this node.
+    fn pull(&mut self, first: Option<&NodeId>, ctx: &mut Context<Self>) {
+        let Some(inner) = self.inner.upgrade().filter(|_| !self.pulling) else { return };
+        let Some(node) = inner.node.upgrade() else { return };
+        let state = inner.read();
+        let (incomplete, unconfirmed) = (state.registry.incomplete(), state.registry.unconfirmed());
+        let everything = !*inner.complete.borrow();
+        if everything && incomplete.is_empty() && unconfirmed.is_empty() && state.registry.members() > 1 {
+            drop(state);
+            // Every member has either sent its entries or has no registry.
+            return self.complete(true);
+        }
+        // Spread the requests, so that not all nodes pull from the same peer.
+        let any = |nodes: &[NodeId]| {
+            let at = (state.id.run() ^ u64::from(self.ticks)) as usize % nodes.len().max(1);
+            nodes.get(at).cloned()
+        };
+        let of_all = everything || first.is_some();
+        let about = if incomplete.is_empty() { &unconfirmed } else { &incomplete };
+        let asks = of_all || !incomplete.is_empty() || self.unconfirmed_ticks >= ANNOUNCE_TICKS;
+        let Some(to) = first.cloned().or_else(|| any(about)).filter(|_| asks) else { return };
+        let known = if of_all { state.registry.all_known() } else { state.registry.known(about) };
+        // A response that covers all nodes also covers the unconfirmed nodes.
+        let about = if of_all { unconfirmed } else { about.clone() };
+        let announced = state.registry.announced(&to);
+        drop(state);
+        let Some(peer) = node.peer(&to) else { return };
+        let pull = Pull { known, of_all };
+        self.pulling = true;
+        let answered = async move { peer.ask(&pull, REQUEST_TIMEOUT).await }.into_actor(self);
+        ctx.spawn(
+            answered.map(move |answer, this, ctx| this.answered((&to, announced), &about, answer, ctx)),
+        );
+    }
+
+    fn answered(
+        &mut self,
+        (from, announced): (&NodeId, u64),
+        about: &[NodeId],
+        answer: Result<Missing, AskError>,
+        ctx: &mut Context<Self>,
+    ) {
+        self.pulling = false;
+        let Some(inner) = self.inner.upgrade() else { return };
+        let was_unconfirmed = inner.read().registry.unconfirmed().contains(from);
+        match answer {
+            Ok(Missing { updates, more }) => {
+                let own = inner.read().id.clone();
+                let made_progress = inner.change(|registry, events| {
+                    let mut made_progress = false;
+                    for update in updates.into_iter().filter(|update| update.id() != own) {
+                        made_progress |= registry.update(update, events);
+                    }
+                    if !more {
+                        about.iter().for_each(|node| registry.confirm(node, events));
+                    } else if !made_progress {
+                        // The peer has sent its own entries, but is still missing the entries of other nodes.
+                        registry.confirm(from, events);
+                    }
+                    made_progress
+                });
+                match (more, made_progress) {
+                    (true, true) => self.pull(Some(from), ctx),
+                    // Try another peer without waiting for the next tick.
+                    (true, false) if was_unconfirmed => self.pull(None, ctx),
+                    (true, false) => {}
+                    (false, _) => {
+                        inner.change(|registry, _| registry.has_all_of(from, announced));
+                        if std::mem::take(&mut self.catching_up) {
+                            inner.behind.store(false, Relaxed);
+                        }
+                        if !*inner.complete.borrow() {
+                            self.pull_claims(from, None, ctx);
+                        }
+                    }
+                }
+            }
+            // The peer has no registry, or the wire protocol has no typed messages.
+            Err(
+                AskError::NotSent(NotSent::Never(Cause::NoHandler)) | AskError::Send(SendError::Untyped(_)),
+            ) => {
+                inner.change(|registry, events| registry.confirm(from, events));
+                if was_unconfirmed {
+                    self.pull(None, ctx);
+                }
+            }
+            // The next tick retries with another peer.
+            Err(error) => tracing::debug!(%from, %error, "failed to pull registry entries"),
+        }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Happened>) -> T) -> Option<T> {
+        self.inner.upgrade().map(|inner| inner.change(change))
+    }
+}
+
+impl Handler<FromPeer<Changes>> for Exchange {
+    type Result = ();
+    fn handle(&mut self, m: FromPeer<Changes>, ctx: &mut Context<Self>) {
+        let Changes { first, changes } = m.msg;
+        let applied = self.change(|registry, events| registry.apply(&m.from, first, changes, events));
+        if applied == Some(false) {
+            self.pull(None, ctx);
+        }
+    }
+}
+
+impl Handler<Pull> for Exchange {
+    type Result = Missing;
+    fn handle(&mut self, m: Pull, _: &mut Context<Self>) -> Missing {
+        let Some(inner) = self.inner.upgrade() else { return Missing { updates: Vec::new(), more: true } };
+        let (updates, more) = inner.read().registry.missing(&m.known, m.of_all);
+        // A node whose own registry is incomplete must not report the response as complete.
+        Missing { updates, more: more || m.of_all && !*inner.complete.borrow() }
+    }
+}
+
+impl Handler<MemberEvent> for Exchange {
+    type Result = ();
+    fn handle(&mut self, event: MemberEvent, ctx: &mut Context<Self>) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        let at = now();
+        let Some(own) = inner.node.upgrade().map(|node| node.view().local().id.clone()) else { return };
+        if own != inner.read().id {
+            let mut state = inner.write();
+            let removed = state.become_instance(own.clone());
+            inner.finish(state, removed);
+        }
+        let Some(view) = inner.node.upgrade().map(|node| node.view()) else { return };
+        let change = inner.write().reachability.apply_event(&event, &view, at);
+        if let Some(since) = change.returned
+            && let Some(member) = event.member()
+        {
+            let since = self.away.take().map_or(since, |(_, known)| known.min(since));
+            self.away = Some((member.id.clone(), since));
+        }
+        let was_alone = inner.read().registry.members() <= 1;
+        match event {
+            MemberEvent::Snapshot(view) => {
+                inner.change(|registry, events| {
+                    let gone = registry.present_nodes().filter(|id| **id != own && !is_present(&view, id));
+                    let gone: Vec<_> = gone.cloned().collect();
+                    gone.iter().for_each(|id| registry.gone(id, Ended::NodeDead, at, events));
+                    view.alive().for_each(|member| registry.present(&member.id, at, events));
+                });
+                let mut state = inner.write();
+                view.alive()
+                    .for_each(|member| state.set_unreachable(&member.id, view.is_unreachable(member.name())));
+            }
+            // The local entries stay in the local registry while this node is not a member.
+            event if event.member().is_some_and(|member| member.name() == own.name()) => {}
+            MemberEvent::Left { member, .. } => {
+                inner.change(|registry, events| registry.gone(&member.id, Ended::NodeLeft, at, events));
+            }
+            MemberEvent::Dead { member, .. } => {
+                inner.change(|registry, events| registry.gone(&member.id, Ended::NodeDead, at, events));
+            }
+            MemberEvent::Joined { member, .. } | MemberEvent::Refuted { member, .. } => {
+                inner.change(|registry, events| registry.present(&member.id, at, events));
+                inner.write().set_unreachable(&member.id, false);
+            }
+            MemberEvent::Unreachable { member, .. } => inner.write().set_unreachable(&member.id, true),
+            // This may be a new suspicion, after a refutation that this node missed.
+            MemberEvent::Suspected { member, .. } => inner.write().set_unreachable(&member.id, false),
+            _ => {}
+        }
+        if let Some(since) = change.partitioned_since {
+            inner.renumber_claims(since);
+        }
+        inner.end_claims_without_quorum();
+        // The first peers have appeared, and they do not have this node's entries yet.
+        if was_alone && inner.read().registry.members() > 1 {
+            self.complete(false);
+            let mut state = inner.write();
+            (state.unsent, state.announces) = (1, true);
+            inner.finish(state, Vec::new());
+            self.pull(None, ctx);
+        }
+    }
+}
+
+fn is_present(view: &View, id: &NodeId) -> bool {
+    view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
+}
+
+impl Handler<BeforeLeave> for Exchange {
+    type Result = ResponseActFuture<Self, ()>;
+    fn handle(&mut self, leave: BeforeLeave, _: &mut Context<Self>) -> Self::Result {
+        let inner = self.inner.upgrade();
+        let stopped = async move {
+            let Some(inner) = inner else { return };
+            let node = inner.read().id.clone();
+            inner.jobs.stop_for_leave(node, leave).await;
+        };
+        Box::pin(stopped.into_actor(self))
+    }
+}
+
+impl Handler<LinkEvent> for Exchange {
+    type Result = ();
+    fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
+        if let (LinkEvent::Dropped { peer, .. }, Some(inner)) = (event, self.inner.upgrade()) {
+            inner.read().publishers.schedule_notices(|node| *node == peer);
+        }
+    }
+}
+
+impl Handler<Pinged> for Exchange {
+    type Result = ();
+    fn handle(&mut self, pinged: Pinged, _: &mut Context<Self>) {
+        if let Some(inner) = self.inner.upgrade() {
+            let mut state = inner.write();
+            state.reachability.answered(&pinged.member.id, now());
+            let known = state.round_trips.entry(pinged.member.id.clone()).or_insert(pinged.rtt);
+            *known = (*known * 7 + pinged.rtt) / 8;
+        }
+    }
+}
+
+impl Handler<OpenFor> for Exchange {
+    type Result = Option<Duration>;
+    fn handle(&mut self, OpenFor(hub): OpenFor, _: &mut Context<Self>) -> Option<Duration> {
+        let inner = self.inner.upgrade()?;
+        inner.read().own.get(&hub).map(|own| now().saturating_duration_since(own.since))
+    }
+}
+
+impl SharedState for Exchange {
+    const KEY: &'static str = "services/1";
+}
+
+impl Handler<Export> for Exchange {
+    type Result = MessageResult<Export>;
+    fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
+        let digest = self.inner.upgrade().map(|inner| inner.read().registry.digest());
+        let digest = digest.filter(|digest| !digest.is_empty());
+        MessageResult(digest.and_then(|digest| to_bytes(&Digest(digest)).ok()).unwrap_or_default())
+    }
+}
+
+impl Handler<Merge> for Exchange {
+    type Result = ();
+    fn handle(&mut self, merge: Merge, ctx: &mut Context<Self>) {
+        let Ok(Digest(theirs)) = from_bytes(&merge.state) else { return };
+        let Some(own) = self.inner.upgrade().map(|inner| inner.read().id.clone()) else { return };
+        // No peer can have a newer version of this node's own entries.
+        let theirs: Vec<_> = theirs.into_iter().filter(|known| known.id() != own).collect();
+        if self.change(|registry, _| registry.is_behind(&theirs)) == Some(true) {
+            self.pull(Some(&merge.from), ctx);
+        }
+    }
+}

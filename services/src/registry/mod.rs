@@ -1,0 +1,18 @@
+//! The registry of named actors, which every node replicates. Topics, singletons and keyed actors announce
+//! themselves through its entries.
+//!
+//! `replica` and `claims` contain the rules, without I/O or a clock. `state` is what one lock guards, `inner`
+//! is what all handles share, and `exchange` is the actor that replicates the entries between nodes.
+
+pub(crate) mod claims;
+pub(crate) mod entry;
+pub(crate) mod error;
+pub(crate) mod exchange;
+pub(crate) mod inner;
+pub(crate) mod registration;
+pub(crate) mod relay;
+pub(crate) mod replica;
+pub(crate) mod service;
+pub(crate) mod state;
+pub(crate) mod stopped_actors;
+pub(crate) mod watch;

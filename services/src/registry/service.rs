@@ -1,0 +1,177 @@
+//! Handles to registered actors, and load balancing between them.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use actix_memberlist::{AskError, Peer, PeerMessage, SendError, Sent};
+
+use super::entry::{Ended, Entry};
+use super::error::NotFound;
+use super::inner::Inner;
+use super::state::State;
+
+/// The load-balancing strategy that [`Services::find_by`](crate::Services::find_by) uses when several actors
+/// share a name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(alias = "load balancing")]
+pub enum Choice {
+    /// Selects the actors in round-robin order.
+    #[default]
+    Any,
+    /// Selects the actor whose node has the shortest round-trip time. A local actor is always the nearest.
+    Nearest,
+    /// Selects the actor with the fewest requests in flight from this node. Ties are broken in round-robin
+    /// order.
+    LeastLoaded,
+}
+
+/// A handle to a registered actor, which may be local or remote.
+///
+/// The handle always refers to the same actor. If that actor stops, look up the name again.
+pub struct Service<M> {
+    entry: Arc<Entry>,
+    services: Arc<Inner>,
+    _sends: PhantomData<fn(M)>,
+}
+
+impl<M> Clone for Service<M> {
+    fn clone(&self) -> Self {
+        Self { entry: self.entry.clone(), services: self.services.clone(), _sends: PhantomData }
+    }
+}
+
+impl<M> fmt::Debug for Service<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Service").field(&self.entry).finish()
+    }
+}
+
+/// A guard that counts a request as in flight to an actor. Dropping the guard decrements the actor's count.
+struct InFlightGuard(Arc<Entry>);
+
+impl InFlightGuard {
+    fn new(entry: &Arc<Entry>) -> Self {
+        entry.busy.fetch_add(1, Relaxed);
+        Self(entry.clone())
+    }
+}
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        self.0.busy.fetch_sub(1, Relaxed);
+    }
+}
+
+impl<M: PeerMessage> Service<M> {
+    pub(crate) fn new(inner: &Arc<Inner>, entry: &Arc<Entry>) -> Self {
+        Self { entry: entry.clone(), services: inner.clone(), _sends: PhantomData }
+    }
+
+    /// Finds an actor that is registered under a name and handles messages `M`.
+    pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
+        let state = inner.read();
+        // Choose an actor on an unreachable node only if there is no alternative.
+        let is_last_resort = state.actors(name, M::KIND).all(|entry| entry.is_unreachable());
+        let all = || state.actors(name, M::KIND).filter(|entry| entry.is_unreachable() == is_last_resort);
+        // Rotate the starting position on each call.
+        let in_turn = |count: usize| inner.turn.fetch_add(1, Relaxed) % count.max(1);
+        let entry = match choice {
+            Choice::Any => all().nth(in_turn(all().count())),
+            Choice::Nearest => all().min_by_key(|entry| inner.distance(&state, &entry.node)),
+            Choice::LeastLoaded => {
+                let least = all().map(|entry| entry.busy.load(Relaxed)).min();
+                let idle = || all().filter(|entry| Some(entry.busy.load(Relaxed)) == least);
+                idle().nth(in_turn(idle().count())).or_else(|| all().next())
+            }
+        };
+        entry.map(|entry| Self::new(inner, entry)).ok_or_else(|| not_found::<M>(&state, name))
+    }
+
+    /// Returns the actor's registry entry.
+    pub fn entry(&self) -> &Arc<Entry> {
+        &self.entry
+    }
+
+    /// Returns a [`Peer`] handle that sends messages to this actor.
+    fn peer(&self) -> Result<Peer, SendError> {
+        let (node, id) = (self.services.node.upgrade().ok_or(SendError::Stopped)?, &self.entry.node);
+        // Compare names only, because local actors keep running when this node becomes a new instance.
+        let is_own = id.name() == node.view().local().name();
+        let peer = if is_own { Some(node.loopback()) } else { node.peer(id) };
+        let gone = if node.is_running() { SendError::Gone } else { SendError::Stopped };
+        peer.map(|peer| peer.at(self.entry.number)).ok_or(gone)
+    }
+
+    /// Sends a message to the actor and waits for the result, like [`Peer::ask`].
+    ///
+    /// # Errors
+    /// Returns an [`AskError`]. After `NotSent(Never(..))` the request was not executed, so it is safe to
+    /// retry with another actor.
+    pub async fn ask(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
+        let _busy = InFlightGuard::new(&self.entry);
+        self.peer().map_err(AskError::Send)?.ask(msg, within).await
+    }
+
+    /// Sends a request like [`ask`](Self::ask), but applies backpressure by waiting for capacity in the queue
+    /// to the actor's node. See [`Peer::ask_wait`].
+    ///
+    /// # Errors
+    /// Returns any [`SendError`] except `Full`. The returned future fails with the same errors as
+    /// [`ask`](Self::ask).
+    pub async fn ask_wait(
+        &self,
+        msg: &M,
+        within: Duration,
+    ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
+        let busy = InFlightGuard::new(&self.entry);
+        let response = self.peer()?.ask_wait(msg, within).await?;
+        Ok(async move {
+            let _busy = busy;
+            response.await
+        })
+    }
+
+    /// Sends a message to the actor, like [`Peer::send`]. The returned future resolves to the delivery
+    /// result.
+    ///
+    /// # Errors
+    /// Returns a [`SendError`] if the message was not queued.
+    pub fn send(&self, msg: &M) -> Result<Sent, SendError> {
+        self.peer()?.send(msg)
+    }
+
+    /// Sends a message like [`send`](Self::send), but applies backpressure by waiting for capacity in the
+    /// queue to the actor's node. See [`Peer::send_wait`].
+    ///
+    /// # Errors
+    /// Returns any [`SendError`] except `Full`.
+    pub async fn send_wait(&self, msg: &M) -> Result<Sent, SendError> {
+        self.peer()?.send_wait(msg).await
+    }
+
+    /// Waits until the actor's registration ends, and returns the reason.
+    ///
+    /// The reason is never revised. For example, a partitioned node reports the actor's node as dead. That
+    /// result stands even if the node later learns that the registration ended for another reason.
+    ///
+    /// The future may complete before the actor's last messages have been handled, because registry updates
+    /// and messages are delivered independently.
+    pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<M> {
+        self.services.ended(&self.entry)
+    }
+}
+
+fn not_found<M: PeerMessage>(state: &State, name: &str) -> NotFound {
+    let mut kinds: Vec<_> =
+        state.registry.of_name(name).iter().map(|entry| format!("{:?}", entry.kind())).collect();
+    kinds.sort();
+    kinds.dedup();
+    match &kinds[..] {
+        [] => NotFound::Name(name.to_owned()),
+        _ => NotFound::Kind { name: name.to_owned(), kind: M::KIND, others: kinds.join(", ") },
+    }
+}

@@ -1,0 +1,33 @@
+//! Scheduled jobs, which run on one replica for each occurrence of a [`Schedule`](crate::Schedule).
+//!
+//! A job combines two existing mechanisms. A claim, as in `while_claimed`, selects the replica that runs the
+//! job. A shared map or a row of the register stores the job's progress, which is called its record.
+//!
+//! ```text
+//!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop or a lost claim
+//!                                   │
+//!  turn:    read all holders ──► load the record ──► plan ──► wait
+//!                                   ▲                  ├────► save a skip, a failure or a new schedule
+//!                                   └──────────────────┴────► save the start, run the job, save the result
+//! ```
+//!
+//! `record` and `plan` contain the scheduling rules, without I/O or a clock. `turn` applies those rules while
+//! this replica holds the claim, and `task` supervises the job from its start to its end.
+
+mod builder;
+mod candidate;
+mod job_state;
+mod monitor;
+mod plan;
+mod record;
+mod run;
+mod schedule;
+mod store;
+mod task;
+mod time;
+mod turn;
+
+pub use self::builder::{JobError, ScheduleBuilder};
+pub use self::run::{JobResult, Run};
+pub use self::schedule::{Schedule, ScheduleError};
+pub use self::task::ScheduledJob;

@@ -1,0 +1,8 @@
+//! Cluster singletons (leader election): an actor or a job that runs on the one node that has claimed its name.
+//!
+//! The registry decides which of two claims wins. The fenced variant of a job is a keyed actor with a single
+//! key; see `keyed::fenced_singleton`.
+
+pub(crate) mod job;
+pub(crate) mod join_gate;
+mod standby;

@@ -1,0 +1,185 @@
+//! Standbys, which wait for a claimed name and take it over when the current claim ends.
+//!
+//! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
+//! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
+//! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
+
+use std::cmp::Reverse;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::Recipient;
+use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::job::JOB;
+use super::join_gate::JoinGate;
+use crate::registry::claims::ClaimKey;
+use crate::registry::entry::{Entry, Record, Role, STANDBY, check_name};
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
+use crate::registry::state::{IsConnected, ServeClaim, State};
+use crate::services::{Services, handler};
+
+/// How long a new standby waits before it claims a free name. The delay lets nodes that start together
+/// discover each other.
+const SETTLING_TIME: Duration = Duration::from_millis(500);
+
+/// How long a standby gets to claim a free name before the next standby in line may try.
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
+
+const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Services {
+    /// Waits as a standby for `name`, and then [claims](Services::claim) the name. The wait ends when the
+    /// name is free and no other standby is ahead of this actor.
+    ///
+    /// To run work on one node, prefer [`schedule`](Services::schedule) or
+    /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a cluster singleton that receives
+    /// messages from peers. Run one standby actor on each node.
+    ///
+    /// All nodes can list the standbys with [`standing_by`](Services::standing_by). Dropping the future
+    /// cancels the wait.
+    ///
+    /// # Errors
+    /// Returns the errors of [`register`](Services::register). Temporary errors, such as
+    /// [`RegisterError::Taken`], are retried.
+    #[doc(alias = "standby", alias = "failover")]
+    pub async fn stand_by<M: PeerMessage>(
+        &self,
+        name: &str,
+        to: impl Into<Recipient<M>>,
+    ) -> Result<Registration, RegisterError> {
+        let (is_connected, serve) = handler(&self.inner, name, to.into())?;
+        self.wait_for((name.into(), M::KIND.into()), is_connected, serve, Duration::ZERO).await
+    }
+
+    /// Returns the nodes that are waiting as standbys to claim `name`, in the order in which they would take
+    /// over.
+    pub fn standing_by(&self, name: &str) -> Vec<NodeId> {
+        let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
+        let (view, state) = (node.view(), self.inner.read());
+        let mut all: Vec<_> = waiting(&state, name).collect();
+        all.sort_by_key(|entry| turn(entry, &view));
+        all.into_iter().map(|entry| entry.node.clone()).collect()
+    }
+
+    /// Sleeps for `delay`, and then waits as a standby until the name is claimed for this node. The wait runs
+    /// on the node's own runtime, so the caller may use any executor.
+    pub(crate) async fn wait_for(
+        &self,
+        key: ClaimKey,
+        is_connected: Arc<IsConnected>,
+        serve: Arc<ServeClaim>,
+        delay: Duration,
+    ) -> Result<Registration, RegisterError> {
+        let (mut reply, claimed) = oneshot::channel();
+        let services = self.clone();
+        self.inner.node.upgrade().ok_or(Stopped)?.spawn(async move {
+            let claim = async {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                services.claim_in_turn(key, is_connected, serve).await
+            };
+            let claim = tokio::select! {
+                biased;
+                () = reply.closed() => return,
+                claim = claim => claim,
+            };
+            // If the caller has given up, the claim is dropped here, which ends it.
+            let _ = reply.send(claim);
+        })?;
+        claimed.await.unwrap_or(Err(Stopped.into()))
+    }
+
+    async fn claim_in_turn(
+        &self,
+        key: ClaimKey,
+        is_connected: Arc<IsConnected>,
+        serve: Arc<ServeClaim>,
+    ) -> Result<Registration, RegisterError> {
+        let Self { inner, needs_majority } = self;
+        check_name(&key.0).map_err(|why| RegisterError::text(&key.0, why))?;
+        let record =
+            Record { name: key.0.clone(), kind: STANDBY.into(), label: Some(key.1.clone()), role: Role::Hub };
+        let enter =
+            || Registration::enter(inner, record.clone(), is_connected.clone(), None, |_, _| Ok(None));
+        let (mut place, mut gate) = (None, JoinGate::default());
+        let notifier = inner.write().claim_notifier(&key);
+        let alone = inner.read().registry.members() <= 1;
+        // Until the peers know of this standby, one of them may assume that it is first in line.
+        let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING_TIME };
+        let mut free_since = None;
+        loop {
+            let mut changed = pin!(notifier.notified());
+            changed.as_mut().enable();
+            if !is_connected() {
+                return Err(RegisterError::ActorStopped);
+            }
+            let may_claim = |node: Cluster| {
+                !inner.jobs.is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
+            };
+            if !inner.node.upgrade().filter(Cluster::is_running).map(may_claim).ok_or(Stopped)? {
+                // Leave the queue, because otherwise the next standby would wait for this node.
+                place = None;
+                sleep(JOIN_CHECK_INTERVAL).await;
+                // The registry learns of a join slightly later than the node.
+                (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
+                continue;
+            }
+            let own = place.take().map_or_else(enter, Ok)?;
+            let turn = position_in_line(inner, &key, &place.insert(own).entry())?;
+            free_since = turn.map(|_| free_since.unwrap_or_else(|| settles.max(Instant::now())));
+            let due = free_since.zip(turn).map(|(since, turn)| since + TURN_TIMEOUT * turn);
+            if due.is_some_and(|due| due <= Instant::now()) {
+                match Registration::claim(
+                    inner,
+                    key.clone(),
+                    is_connected.clone(),
+                    *needs_majority,
+                    serve.clone(),
+                ) {
+                    Err(RegisterError::Taken(_) | RegisterError::NotReady | RegisterError::NoMajority) => {}
+                    claimed => return claimed,
+                }
+            }
+            // Also check periodically, to detect a stopped actor or a lost notification.
+            let next_check = Instant::now() + TURN_TIMEOUT;
+            let next = due.filter(|due| *due > Instant::now()).map_or(next_check, |due| due.min(next_check));
+            tokio::select! {
+                () = changed => {}
+                () = sleep_until(next) => {}
+            }
+        }
+    }
+}
+
+/// Returns the number of standbys that are ahead of `own` in the line for the name in `key`. Returns `None`
+/// while the name is claimed.
+fn position_in_line(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, Stopped> {
+    let node = inner.node.upgrade().ok_or(Stopped)?;
+    let (view, state) = (node.view(), inner.read());
+    if state.closed {
+        return Err(Stopped);
+    }
+    let before = |entry: &&Arc<Entry>| {
+        entry.record.label.as_ref() == Some(&key.1) && turn(entry, &view) < turn(own, &view)
+    };
+    let first = waiting(&state, &key.0).filter(before).count();
+    Ok(state.holder(key).is_none().then_some(first as u32))
+}
+
+/// Returns the entries of the standbys for a name.
+fn waiting<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
+    state.registry.of_name(name).iter().filter(|entry| entry.kind() == STANDBY)
+}
+
+/// Returns the sort key of a standby. The lowest key is first in line.
+fn turn<'e>(entry: &'e Entry, view: &View) -> (Reverse<Option<std::time::SystemTime>>, &'e NodeId, u64) {
+    let started = view.get(entry.node.name()).and_then(|member| member.started());
+    (Reverse(started), &entry.node, entry.number)
+}

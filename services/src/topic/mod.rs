@@ -1,0 +1,185 @@
+//! Publish/subscribe topics. A message is sent once to each node with subscribers, where a hub fans it out.
+//!
+//! ```text
+//!  publish ──► one message per node ══ links ══► Hub ──► local subscribers
+//! ```
+//!
+//! A publisher learns of a hub only shortly after the hub opens. The publisher therefore buffers its recent
+//! messages. It asks how long a new hub has been open, and replays the messages from that period. Newer
+//! messages are sent after the replay.
+//!
+//! A publisher numbers the messages of each topic, so that a hub can detect gaps. It also sends the first and
+//! last sequence numbers when a hub is new, and after a link has dropped messages. This reveals losses at
+//! either end of the sequence.
+
+use std::marker::PhantomData;
+use std::sync::{Arc, OnceLock};
+
+use actix::Recipient;
+use actix_memberlist::{PeerMessage, SendError, to_bytes};
+
+use crate::registry::entry::{Entry, Record, Role};
+use crate::registry::error::RegisterError;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
+
+pub(crate) mod behind;
+mod hub;
+pub(crate) mod hubs;
+mod kept;
+mod publication;
+mod publisher;
+pub(crate) mod publishers;
+mod reach;
+mod recent;
+mod subscriber;
+
+use self::behind::sync_hubs;
+pub use self::publication::MAX_PUBLISHED;
+use self::publisher::Publisher;
+pub use self::reach::{Missed, Published, Reach};
+pub use self::subscriber::{TopicEvent, TopicMessage};
+
+/// The name of a topic and the KIND of its messages.
+pub(crate) type TopicKey = (Arc<str>, &'static str);
+
+/// A named publish/subscribe topic for messages of type `M`, returned by
+/// [`Services::topic`](crate::Services::topic).
+#[doc(alias = "pubsub")]
+pub struct Topic<M> {
+    inner: Arc<Inner>,
+    name: Arc<str>,
+    /// This node's publisher for the topic, created by the first call to `publish` or `keep_last`.
+    publisher: OnceLock<Arc<Publisher>>,
+    _publishes: PhantomData<fn(M)>,
+}
+
+impl<M> Clone for Topic<M> {
+    fn clone(&self) -> Self {
+        let (inner, name) = (self.inner.clone(), self.name.clone());
+        Self { inner, name, publisher: self.publisher.clone(), _publishes: PhantomData }
+    }
+}
+
+impl<M> std::fmt::Debug for Topic<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Topic").field(&self.name).finish()
+    }
+}
+
+impl<M: PeerMessage + Sync> Topic<M> {
+    pub(crate) fn new(inner: &Arc<Inner>, name: &str) -> Self {
+        Self { inner: inner.clone(), name: name.into(), publisher: OnceLock::new(), _publishes: PhantomData }
+    }
+
+    /// Subscribes an actor to all messages that any node publishes from now on.
+    ///
+    /// The messages of each publishing node arrive in order and at most once. [`TopicEvent::Missed`] reports
+    /// the number of messages that did not arrive.
+    ///
+    /// If a publisher learns of the subscription late, it replays the messages that it published in the
+    /// meantime. The replay may include a message from just before the subscription. Use
+    /// [`Registration::known`] to wait until all nodes know of the subscription.
+    ///
+    /// # Errors
+    /// Returns a [`RegisterError`] in these cases:
+    ///
+    /// - The topic's name is invalid.
+    /// - The registry is full.
+    /// - Another message type has the same KIND.
+    /// - The actor or the node has stopped.
+    pub fn subscribe(&self, to: impl Into<Recipient<TopicEvent<M>>>) -> Result<Registration, RegisterError> {
+        self.subscribe_as("", to)
+    }
+
+    /// Subscribes an actor like [`subscribe`](Topic::subscribe), with a label that
+    /// [`presence`](Topic::presence) reports.
+    ///
+    /// # Errors
+    /// Returns the errors of [`subscribe`](Topic::subscribe), or [`RegisterError::Text`] if the label is
+    /// longer than 255 bytes.
+    pub fn subscribe_as(
+        &self,
+        label: &str,
+        to: impl Into<Recipient<TopicEvent<M>>>,
+    ) -> Result<Registration, RegisterError> {
+        let to = to.into();
+        let number = hub::join(&self.inner, self.key(), to.clone())?;
+        let (inner, key) = (Arc::downgrade(&self.inner), self.key());
+        let leave = move || {
+            if let Some(inner) = inner.upgrade() {
+                hub::leave::<M>(&inner, &key, number);
+            }
+        };
+        let label = Some(label).filter(|label| !label.is_empty()).map(Into::into);
+        let record = Record { name: self.name.clone(), kind: M::KIND.into(), label, role: Role::Subscriber };
+        let is_connected = Arc::new(move || to.connected());
+        Registration::enter(&self.inner, record, is_connected, Some(Box::new(leave)), |_, _| Ok(None))
+    }
+
+    /// Retains the last `count` messages that this node publishes to the topic, and replays them to later
+    /// subscribers on any node.
+    ///
+    /// A new subscriber first receives the retained messages, marked by
+    /// [`TopicMessage::is_kept`](crate::TopicMessage::is_kept), and then the subsequent messages without a
+    /// gap.
+    ///
+    /// The setting applies to everything that this node publishes to the topic, until the node stops. At most
+    /// 4,096 messages or 4 MiB are retained per topic. When the node's total budget runs low, it evicts the
+    /// messages of the topics that have been idle longest. A subscriber receives [`TopicEvent::Missed`] for
+    /// evicted messages.
+    #[must_use]
+    #[doc(alias = "retain", alias = "replay")]
+    pub fn keep_last(self, count: usize) -> Self {
+        let publisher = self.publisher();
+        if publisher.keep_last(count)
+            && let Some(node) = self.inner.node.upgrade()
+        {
+            sync_hubs(publisher, &node);
+        }
+        self
+    }
+
+    fn publisher(&self) -> &Arc<Publisher> {
+        self.publisher.get_or_init(|| self.inner.write().publishers.open::<M>(self.key()))
+    }
+
+    /// Publishes a message to the subscribers on all nodes, including this node.
+    ///
+    /// This is the usual way to notify all nodes. To collect responses, use
+    /// [`Cluster::ask_all`](actix_memberlist::Cluster::ask_all).
+    ///
+    /// The message is sent immediately. The returned future reports which nodes received it, and dropping the
+    /// future does not cancel delivery. This method never waits: if the queue to a node is full, that node
+    /// misses the message and its subscribers receive [`TopicEvent::Missed`].
+    ///
+    /// # Errors
+    /// Nothing is sent if one of these errors is returned:
+    ///
+    /// - [`SendError::Encode`] if the message cannot be serialized.
+    /// - [`SendError::TooLarge`] if the message exceeds 20 MiB.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    pub fn publish(&self, msg: &M) -> Result<Published, SendError> {
+        let message = to_bytes(msg)?;
+        if message.len() > MAX_PUBLISHED {
+            return Err(SendError::TooLarge { len: message.len(), max: MAX_PUBLISHED });
+        }
+        let publisher = self.publisher();
+        let node = self.inner.node.upgrade().ok_or(SendError::Stopped)?;
+        publisher.publish(&node, &message)
+    }
+
+    /// Returns the subscribers on all nodes. Use [`Entry::is_unreachable`] to find the subscribers that are
+    /// currently unreachable.
+    pub fn presence(&self) -> Vec<Arc<Entry>> {
+        let state = self.inner.read();
+        let all = state.registry.of_name(&self.name).iter();
+        all.filter(|entry| entry.record.role == Role::Subscriber && entry.kind() == M::KIND)
+            .cloned()
+            .collect()
+    }
+
+    fn key(&self) -> TopicKey {
+        (self.name.clone(), M::KIND)
+    }
+}
