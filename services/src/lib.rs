@@ -10,6 +10,7 @@ mod services;
 #[cfg(feature = "session")]
 pub mod session;
 mod singleton;
+mod start;
 mod topic;
 
 pub use self::keyed::{
@@ -28,5 +29,6 @@ pub use self::registry::registration::Registration;
 pub use self::registry::service::{Choice, Service};
 pub use self::registry::watch::{ServiceEvent, Watch};
 pub use self::scheduler::{JobError, JobResult, Run, Schedule, ScheduleBuilder, ScheduleError, ScheduledJob};
-pub use self::services::{MAX_BYTES, Services};
+pub use self::services::Services;
+pub use self::start::MAX_BYTES;
 pub use self::topic::{MAX_PUBLISHED, Missed, Published, Reach, Topic, TopicEvent, TopicMessage};

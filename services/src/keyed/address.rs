@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::answers::Answers;
 use super::clock::MAX_DURATION;
 use super::envelope::margin;
 use super::error::{KeyedError, NotHandled};
@@ -63,6 +64,7 @@ pub struct KeyedActor {
 /// Routes each request for a named group of keyed actors to the host that owns the request's key.
 struct Route {
     inner: Arc<Inner>,
+    answers: Answers,
     name: Arc<str>,
     /// The cached list of hosts for this group of keyed actors, and a receiver that signals when the cache is
     /// stale.
@@ -96,13 +98,15 @@ impl Services {
 
 impl Keyed {
     pub(super) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<HostHandle>) -> Self {
-        inner.node.upgrade().iter().for_each(|node| inner.answers.serve(node));
+        let answers = inner.extensions.get::<Answers>().clone();
+        inner.node.upgrade().iter().for_each(|node| answers.serve(node));
         let mut changed = inner.write().host_changes(&name);
         changed.mark_changed();
         let hosts = Mutex::new((Rendezvous::default(), changed));
         Self {
             route: Arc::new(Route {
                 inner: inner.clone(),
+                answers,
                 invalid_name: check_name(&name).err(),
                 name,
                 hosts,
@@ -316,7 +320,7 @@ impl Route {
         if within.is_zero() {
             return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
         }
-        let mut ticket = self.inner.answers.ticket();
+        let mut ticket = self.answers.ticket();
         let outcome = match deliver(peer.clone(), ticket.number, within).await? {
             Some(outcome) => outcome,
             None => {

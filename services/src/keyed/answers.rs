@@ -13,6 +13,7 @@ use actix_memberlist::{Cluster, FromPeer};
 
 use super::lock;
 use super::messages::{Answer, Outcome};
+use crate::registry::extension::Extension;
 
 #[derive(Default)]
 struct Tickets {
@@ -28,16 +29,19 @@ struct Waiting {
 
 /// The table of requests from this node that are waiting for an answer. All keyed-actor handles on a node
 /// share one table.
+#[derive(Clone)]
 pub(crate) struct Answers {
     waiting: Arc<Mutex<Tickets>>,
-    served: Once,
+    served: Arc<Once>,
 }
 
 impl Default for Answers {
     fn default() -> Self {
-        Self { waiting: Arc::default(), served: Once::new() }
+        Self { waiting: Arc::default(), served: Arc::new(Once::new()) }
     }
 }
+
+impl Extension for Answers {}
 
 impl Answers {
     /// Registers the handler for [`Answer`] messages, unless it is already registered.

@@ -9,7 +9,6 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
@@ -24,7 +23,6 @@ use super::entry::Ended;
 use super::inner::Inner;
 use super::replica::{Change, Event as Happened, NodeVersion, Registry, Update};
 use super::state::now;
-use crate::topic::behind::OpenFor;
 
 mod known;
 mod past_claims;
@@ -79,6 +77,12 @@ pub(crate) struct Missing {
 #[rtype(result = "()")]
 #[peer_message(kind = "services.digest/1")]
 struct Digest(Vec<NodeVersion>);
+
+/// Asks a node how long one of its topic hubs has been open. The field is the hub's registration number.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Option<Duration>")]
+#[peer_message(kind = "services.open_for/1")]
+pub(crate) struct OpenFor(pub(crate) u64);
 
 /// Starts the actor that replicates the registry. The actor runs on the node's thread.
 pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
@@ -227,22 +231,15 @@ impl Exchange {
         stopped.into_iter().for_each(|number| inner.withdraw_stopped(number));
         if self.ticks.is_multiple_of(40) {
             let undelivered = inner.node.upgrade().map_or(0, |node| undelivered(&node));
-            let mut state = inner.write();
-            state.forget(now());
+            inner.write().forget(now());
             // `LinkEvent::Dropped` can itself be lost under overload or in a panic, so check the counter too.
             if std::mem::replace(&mut self.undelivered, undelivered) != undelivered {
-                state.publishers.schedule_notices(|_| true);
+                inner.extensions.iter().for_each(|extension| extension.on_dropped_messages(None));
             }
         }
-        match inner.node.upgrade().filter(Cluster::is_running) {
-            Some(node) => {
-                inner.read().publishers.sync_hubs(&node);
-                inner.jobs.stop_if_refused(&node);
-            }
-            None => return ctx.stop(),
-        }
+        let Some(node) = inner.node.upgrade().filter(Cluster::is_running) else { return ctx.stop() };
         // A node that is still trying to join does not count as alone.
-        let is_first = || inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
+        let is_first = || node.join_state().is_ready();
         if alone && (self.ticks >= STARTUP_TICKS || self.ticks > 1 && is_first()) {
             self.complete(true);
         }
@@ -253,8 +250,7 @@ impl Exchange {
             self.pull_claims(&returned, Some(since), ctx);
         }
         self.catch_up(&inner, ctx);
-        let paused = std::mem::take(&mut *inner.paused_jobs());
-        paused.into_iter().for_each(Waker::wake);
+        inner.extensions.iter().for_each(|extension| extension.on_tick(&node));
         self.pull(None, ctx);
         ctx.run_later(TICK_INTERVAL, Self::tick);
     }
@@ -488,7 +484,9 @@ impl Handler<BeforeLeave> for Exchange {
         let stopped = async move {
             let Some(inner) = inner else { return };
             let node = inner.read().id.clone();
-            inner.jobs.stop_for_leave(node, leave).await;
+            for extension in inner.extensions.iter() {
+                extension.before_leave(node.clone(), leave).await;
+            }
         };
         Box::pin(stopped.into_actor(self))
     }
@@ -498,7 +496,7 @@ impl Handler<LinkEvent> for Exchange {
     type Result = ();
     fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
         if let (LinkEvent::Dropped { peer, .. }, Some(inner)) = (event, self.inner.upgrade()) {
-            inner.read().publishers.schedule_notices(|node| *node == peer);
+            inner.extensions.iter().for_each(|extension| extension.on_dropped_messages(Some(&peer)));
         }
     }
 }

@@ -1,24 +1,20 @@
 //! The registry state that all handles share, and the side effects of changing it.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::task::Waker;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::{Duration, Instant, SystemTime};
 
 use actix_memberlist::internal::SortedMap;
-use actix_memberlist::{MessageType, NodeId, PeerMessage, WeakCluster};
+use actix_memberlist::{Cluster, MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
 use super::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
 use super::entry::{Ended, Entry, Role};
 use super::error::RegisterError;
+use super::extension::Extensions;
 use super::replica::{Change, Event, Registry};
 use super::state::{LocalActor, State};
 use super::stopped_actors::StoppedActors;
-use crate::keyed::Answers;
-use crate::singleton::job::Jobs;
-use crate::topic::behind::sync_hubs;
-use crate::topic::hubs::Hubs;
 
 /// The shared state of a node's registry.
 pub(crate) struct Inner {
@@ -33,23 +29,35 @@ pub(crate) struct Inner {
     pub(crate) started_up: watch::Sender<bool>,
     /// Set to `true` when this node has received the registry entries of its peers, or when the node stops.
     pub(crate) complete: watch::Sender<bool>,
-    /// The hubs of the topics that have local subscribers. Lock order: `hubs` before `state`.
-    pub(crate) hubs: Mutex<Hubs>,
     /// The message types of the actors on this node, by KIND.
     pub(crate) types: Mutex<SortedMap<&'static str, MessageType>>,
     pub(crate) turn: AtomicUsize,
     pub(crate) stopped: StoppedActors,
     /// Whether this node may have missed registry changes while it had no contact with its peers.
     pub(crate) behind: AtomicBool,
-    /// The wakers of jobs that are paused until this node has caught up with its peers. Each tick wakes the
-    /// jobs so that they check again.
-    pub(crate) paused_jobs: Mutex<Vec<Waker>>,
-    pub(crate) jobs: Jobs,
-    /// The requests that this node has sent to keyed actors and that are still waiting for an answer.
-    pub(crate) answers: Answers,
+    pub(crate) extensions: Extensions,
 }
 
 impl Inner {
+    pub(crate) fn new(node: &Cluster, max_bytes: usize, extensions: Extensions) -> Self {
+        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let started = node.view().local().started();
+        let started = started.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or(since);
+        Self {
+            node: node.downgrade(),
+            started: started.as_secs(),
+            state: RwLock::new(State::new(&node.view(), max_bytes, extensions.clone())),
+            changed: Notify::new(),
+            started_up: watch::Sender::new(false),
+            complete: watch::Sender::new(false),
+            types: Mutex::default(),
+            turn: AtomicUsize::new(0),
+            stopped: StoppedActors::default(),
+            behind: AtomicBool::new(false),
+            extensions,
+        }
+    }
+
     /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND.
     pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), RegisterError> {
         let this = MessageType::of::<M>();
@@ -69,10 +77,6 @@ impl Inner {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn hubs(&self) -> MutexGuard<'_, Hubs> {
-        self.hubs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether this node has contact with its peers and has caught up on any changes that it missed.
     pub(crate) fn is_up_to_date(&self) -> bool {
         let in_touch = self.node.upgrade().is_some_and(|node| node.is_in_touch());
@@ -82,11 +86,7 @@ impl Inner {
         in_touch && !self.behind.load(Relaxed)
     }
 
-    pub(crate) fn paused_jobs(&self) -> MutexGuard<'_, Vec<Waker>> {
-        self.paused_jobs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Changes the registry, and notifies watchers, waiters and publishers.
+    /// Changes the registry, and notifies watchers, waiters and extensions.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Event>) -> T) -> T {
         let mut state = self.write();
         let (result, removed) = state.change(change);
@@ -98,20 +98,15 @@ impl Inner {
     ///
     /// - Drops the removed local actors, which runs application code.
     /// - Triggers the broadcast.
-    /// - Synchronizes new topic hubs.
-    pub(crate) fn finish(&self, mut state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
-        let due = std::mem::take(&mut state.publishers.due);
+    /// - Notifies the extensions.
+    pub(crate) fn finish(&self, state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
         let is_unsent = state.is_unsent();
         drop(state);
         drop(removed);
         if is_unsent {
             self.changed.notify_one();
         }
-        if !due.is_empty()
-            && let Some(node) = self.node.upgrade()
-        {
-            due.iter().for_each(|publisher| sync_hubs(publisher, &node));
-        }
+        self.extensions.iter().for_each(|extension| extension.after_change(&self.node));
     }
 
     /// Ends the registration of a local actor that has stopped, and logs the removal.

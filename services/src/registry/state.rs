@@ -10,9 +10,9 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::claims::{ClaimKey, EndedClaim, EndedClaims, Reachability, key_of};
 use super::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, STANDBY};
+use super::extension::Extensions;
 use super::replica::{Change, Event, Registry};
 use super::watch::{ServiceEvent, Watchers};
-use crate::topic::publishers::Publishers;
 
 /// The state that a [`Registration`](crate::Registration) and the registry share.
 #[derive(Debug)]
@@ -115,13 +115,13 @@ pub(crate) struct State {
     /// The channels that notify waiting tasks when a registry entry ends, keyed by the entry's node and
     /// registration number.
     pub(crate) ends: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
-    pub(crate) publishers: Publishers,
+    extensions: Extensions,
     /// Round-trip times to other nodes.
     pub(crate) round_trips: BTreeMap<NodeId, Duration>,
 }
 
 impl State {
-    pub(crate) fn new(view: &View, max_bytes: usize) -> Self {
+    pub(crate) fn new(view: &View, max_bytes: usize, extensions: Extensions) -> Self {
         let id = view.local().id.clone();
         let mut registry = Registry::new(max_bytes);
         registry.present(&id, now(), &mut Vec::new());
@@ -139,7 +139,7 @@ impl State {
             host_changes: BTreeMap::new(),
             watchers: Watchers::default(),
             ends: BTreeMap::new(),
-            publishers: Publishers::default(),
+            extensions,
             round_trips: BTreeMap::new(),
         }
     }
@@ -222,7 +222,7 @@ impl State {
             }
         }
         (self.unsent, self.announces) = (1, true);
-        self.publishers.become_instance();
+        self.extensions.iter().for_each(|extension| extension.on_new_instance());
         self.change(|registry, events| registry.rename(&before, &id, now(), events)).1
     }
 
@@ -243,7 +243,9 @@ impl State {
             Role::Hub if [HOST, OFFER].contains(&entry.kind()) => {
                 self.host_changes.get(entry.name()).iter().for_each(|notifier| notifier.send_replace(()));
             }
-            Role::Hub => self.publishers.apply(&event, &self.id),
+            Role::Hub => {
+                self.extensions.iter().for_each(|extension| extension.on_hub_event(&event, &self.id))
+            }
             Role::Claim(number) => {
                 let key = key_of(entry);
                 match event {
@@ -298,14 +300,14 @@ impl State {
     ///
     /// - Expired registry entries.
     /// - Expired records of ended claims.
-    /// - Unused notifiers and publishers.
+    /// - Unused notifiers, and unused state of the extensions.
     /// - Measurements of nodes that the registry no longer knows.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.registry.forget(at);
         self.ended_claims.forget(at);
         self.claim_notifier.retain(|_, notifier| Arc::strong_count(notifier) > 1);
         self.host_changes.retain(|_, notifier| notifier.receiver_count() > 0);
-        self.publishers.forget_unused(&self.registry);
+        self.extensions.iter().for_each(|extension| extension.forget_unused(&self.registry));
         self.round_trips.retain(|node, _| self.registry.knows(node));
         self.reachability.forget(|node| self.registry.knows(node));
     }

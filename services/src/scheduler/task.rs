@@ -24,7 +24,7 @@ use crate::keyed::panic_text;
 use crate::registry::error::RegisterError;
 use crate::registry::inner::Inner;
 use crate::registry::state::now;
-use crate::singleton::job::Leave;
+use crate::singleton::node_jobs::{Leave, NodeJobs};
 
 /// The maximum number of scheduled jobs per node. A node has 256 metric names and 256 shared maps, and each
 /// job uses one of each. The limit leaves some for the application.
@@ -80,7 +80,7 @@ impl ScheduledJob {
 impl Drop for ScheduledJob {
     fn drop(&mut self) {
         if !self.is_detached {
-            self.inner.upgrade().inspect(|inner| _ = inner.jobs.scheduled().remove(&self.name));
+            self.inner.upgrade().inspect(|inner| _ = NodeJobs::of(inner).scheduled().remove(&self.name));
             self.stop.send_replace(Some(Stop { deadline: Some(now()) }));
         }
     }
@@ -100,7 +100,7 @@ pub(super) fn start(
 ) -> Result<ScheduledJob, JobError> {
     let (inner, name) = (mode.inner(), settings.name.clone());
     let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    match inner.jobs.scheduled() {
+    match NodeJobs::of(inner).scheduled() {
         names if names.contains(&name) => return Err(JobError::AlreadyScheduled(name.to_string())),
         names if names.len() >= MAX_JOBS => return Err(JobError::TooMany),
         mut names => names.insert(name.clone()),
@@ -177,7 +177,7 @@ impl Task {
         // If a new job with the same name has been scheduled, it shares the metrics and the map, so leave
         // them intact.
         let is_replaced = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some())
-            && self.mode.inner().jobs.scheduled().contains(&self.job.settings.name);
+            && NodeJobs::of(self.mode.inner()).scheduled().contains(&self.job.settings.name);
         if self.is_unscheduled() && !is_replaced {
             self.job.monitor.clear();
             self.job.store.close().await;
@@ -187,7 +187,7 @@ impl Task {
     /// Competes for ownership of the job and runs the job while this replica owns it. Returns when the job is
     /// unscheduled.
     async fn run(&self, work: &mut impl Work) -> Result<(), Fault> {
-        let jobs = &self.mode.inner().jobs;
+        let jobs = NodeJobs::of(self.mode.inner());
         self.unless_unscheduled(self.job.store.open()).await.transpose().map_err(Fault::Other)?;
         let (mut offer_time, mut has_offered) = (Backoff::new(OFFER_TIME.0, OFFER_TIME.1), false);
         while !self.is_unscheduled() {

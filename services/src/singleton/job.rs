@@ -3,18 +3,15 @@
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use actix_memberlist::internal::SortedSet;
 use actix_memberlist::metrics::JobMetrics;
-use actix_memberlist::{BeforeLeave, Cluster, NodeId, Stopped};
+use actix_memberlist::{Cluster, NodeId, Stopped};
 use futures_util::FutureExt;
-use tokio::sync::watch;
-use tokio::time::timeout_at;
 
-use super::join_gate::refusal;
+use super::node_jobs::NodeJobs;
 use crate::backoff::Backoff;
 use crate::keyed::panic_text;
 use crate::registry::entry::{Ended, check_name};
@@ -80,10 +77,10 @@ impl Services {
     ) -> Result<T, RegisterError> {
         let (mut runs, mut delay) = (JobRuns::new(&self.inner, name)?, Duration::ZERO);
         loop {
-            let mut leave = self.inner.jobs.leave.subscribe();
+            let mut leave = NodeJobs::of(&self.inner).leave.subscribe();
             let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
             // A graceful leave waits until this guard is dropped, which happens after the job is dropped.
-            let _running = self.inner.jobs.running.subscribe();
+            let _running = NodeJobs::of(&self.inner).running.subscribe();
             tokio::select! {
                 biased;
                 _ = leave.changed() => {}
@@ -113,7 +110,7 @@ impl Services {
         claim: &Registration,
         job: impl Future<Output = T>,
     ) -> Result<Option<T>, Stopped> {
-        let mut refusal = self.inner.jobs.refusal.subscribe();
+        let mut refusal = NodeJobs::of(&self.inner).refusal.subscribe();
         tokio::select! {
             biased;
             ended = claim.ended() => if ended == Ended::Unknown { Err(Stopped) } else { Ok(None) },
@@ -130,72 +127,10 @@ impl Services {
             if self.inner.is_up_to_date() {
                 return job.as_mut().poll(cx);
             }
-            let mut paused = self.inner.paused_jobs();
-            paused.retain(|waker| !waker.will_wake(cx.waker()));
-            paused.push(cx.waker().clone());
+            NodeJobs::of(&self.inner).wake_later(cx.waker());
             Poll::Pending
         })
         .await
-    }
-}
-
-/// A graceful departure of this node from the cluster.
-#[derive(Clone)]
-pub(crate) struct Leave {
-    node: NodeId,
-    /// The time at which the leaving node stops waiting for its jobs to finish.
-    pub(crate) deadline: Instant,
-    /// The time at which the graceful leave expires. If the node is still running with the same instance ID
-    /// after this time, the leave is assumed to have been cancelled.
-    cancelled_at: Instant,
-}
-
-/// Tracks the singleton jobs and scheduled jobs of a node. Jobs started with `Numbered::while_claimed` are
-/// not included, because each has a host that stops it.
-#[derive(Default)]
-pub(crate) struct Jobs {
-    /// The most recent graceful leave that this node started, if any.
-    pub(crate) leave: watch::Sender<Option<Leave>>,
-    /// Signalled when a seed rejects this node's join request. Jobs that have claimed their name are then
-    /// dropped.
-    refusal: watch::Sender<()>,
-    /// Tracks the running jobs, each of which holds a receiver. A graceful leave waits until all receivers
-    /// are dropped.
-    pub(crate) running: watch::Sender<()>,
-    /// The names of the jobs that are scheduled on this node.
-    scheduled: Mutex<SortedSet<Arc<str>>>,
-}
-
-impl Jobs {
-    /// Stops all jobs, and waits until they have ended.
-    pub(crate) async fn stop_for_leave(&self, node: NodeId, BeforeLeave { deadline, .. }: BeforeLeave) {
-        let cancelled_at = deadline + deadline.saturating_duration_since(now()) + Duration::from_secs(1);
-        self.leave.send_replace(Some(Leave { node: node.clone(), deadline, cancelled_at }));
-        if timeout_at(deadline.into(), self.running.closed()).await.is_err() {
-            let (node, jobs) = (node.name(), self.running.receiver_count());
-            tracing::warn!(
-                node,
-                jobs,
-                "leaving while a job is blocked; its successor may start before it stops"
-            );
-        }
-    }
-
-    /// Stops the running jobs if a seed has rejected this node's join request. A job may start while no seed
-    /// is reachable, so it can already be running when the rejection arrives.
-    pub(crate) fn stop_if_refused(&self, node: &Cluster) {
-        if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
-            self.refusal.send_replace(());
-        }
-    }
-
-    pub(crate) fn is_leaving(&self, node: &Cluster) -> bool {
-        let leave = self.leave.borrow();
-        leave.as_ref().is_some_and(|leave| leave.node == node.view().local().id && now() < leave.cancelled_at)
-    }
-
-    pub(crate) fn scheduled(&self) -> MutexGuard<'_, SortedSet<Arc<str>>> {
-        self.scheduled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,6 +3,8 @@
 //! The registry decides which of two claims wins. The fenced variant of a job is a keyed actor with a single
 //! key; see `keyed::fenced_singleton`.
 
+mod claim;
 pub(crate) mod job;
 pub(crate) mod join_gate;
+pub(crate) mod node_jobs;
 mod standby;

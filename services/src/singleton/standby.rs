@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::job::JOB;
 use super::join_gate::JoinGate;
+use super::node_jobs::NodeJobs;
 use crate::registry::claims::ClaimKey;
 use crate::registry::entry::{Entry, Record, Role, STANDBY, check_name};
 use crate::registry::error::RegisterError;
@@ -121,7 +122,7 @@ impl Services {
                 return Err(RegisterError::ActorStopped);
             }
             let may_claim = |node: Cluster| {
-                !inner.jobs.is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
+                !NodeJobs::of(inner).is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
             };
             if !inner.node.upgrade().filter(Cluster::is_running).map(may_claim).ok_or(Stopped)? {
                 // Leave the queue, because otherwise the next standby would wait for this node.

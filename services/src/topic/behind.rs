@@ -4,12 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::Message;
-use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, PeerMessage, Sent, WeakCluster};
-use serde::{Deserialize, Serialize};
+use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Sent, WeakCluster};
 use tokio::time::Instant;
 
 use super::publisher::{CatchUpState, Publisher};
+use crate::registry::exchange::OpenFor;
 
 /// The timeout for an [`OpenFor`] request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,18 +18,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_BATCH_MESSAGES: usize = 256;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Asks a node how long one of its topic hubs has been open. The field is the hub's registration number.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "Option<Duration>")]
-#[peer_message(kind = "services.open_for/1")]
-pub(crate) struct OpenFor(pub(crate) u64);
-
 /// Identifies a topic hub by its node and registration number.
 type HubAddress = (NodeId, u64);
 
 /// Brings the topic's hubs up to date. Each hub that may have missed messages is sent the publisher's last
 /// sequence number. For each hub that needs earlier messages replayed, a catch-up task is started.
-pub(crate) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
+pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
     let mut state = publisher.lock();
     let number = state.number;
     let mut tasks = Vec::new();

@@ -9,8 +9,8 @@ use actix::Recipient;
 use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
 
 use super::TopicKey;
-use super::hubs::OpenHub;
 use super::kept::{KeepsLast, Kept, RETAINS_LABEL};
+use super::node_topics::{NodeTopics, OpenHub};
 use super::publication::{MAX_PUBLISHED, Position, Publication};
 use super::subscriber::{Subscriber, TopicEvent};
 use crate::registry::entry::{Ended, Record, Role};
@@ -32,7 +32,7 @@ pub(super) fn join<M: PeerMessage + Sync>(
     to: Recipient<TopicEvent<M>>,
 ) -> Result<u64, RegisterError> {
     inner.check_type::<M>()?;
-    let mut hubs = inner.hubs();
+    let mut hubs = NodeTopics::of(inner).hubs();
     if let Some(hub) = hubs.open.get(&key).and_then(OpenHub::subscribers) {
         return Ok(hub.add(to));
     }
@@ -55,7 +55,7 @@ pub(super) fn join<M: PeerMessage + Sync>(
 
 /// Removes a subscriber from the local hub, and closes the hub if no subscribers remain.
 pub(super) fn leave<M: PeerMessage + Sync>(inner: &Inner, key: &TopicKey, number: u64) {
-    let mut hubs = inner.hubs();
+    let mut hubs = NodeTopics::of(inner).hubs();
     let subscribers = hubs.open.get(key).and_then(OpenHub::subscribers::<M>);
     let left = subscribers.map(|subscribers| subscribers.remove(number));
     let closed = left.as_ref().filter(|(_, is_empty)| *is_empty).and_then(|_| hubs.open.remove(key));

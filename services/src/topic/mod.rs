@@ -18,23 +18,26 @@ use std::sync::{Arc, OnceLock};
 use actix::Recipient;
 use actix_memberlist::{PeerMessage, SendError, to_bytes};
 
-use crate::registry::entry::{Entry, Record, Role};
+use crate::registry::entry::{Record, Role};
 use crate::registry::error::RegisterError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+use crate::services::Services;
 
-pub(crate) mod behind;
+mod behind;
 mod hub;
-pub(crate) mod hubs;
 mod kept;
+mod node_topics;
+mod presence;
 mod publication;
 mod publisher;
-pub(crate) mod publishers;
+mod publishers;
 mod reach;
 mod recent;
 mod subscriber;
 
 use self::behind::sync_hubs;
+pub(crate) use self::node_topics::NodeTopics;
 pub use self::publication::MAX_PUBLISHED;
 use self::publisher::Publisher;
 pub use self::reach::{Missed, Published, Reach};
@@ -67,11 +70,21 @@ impl<M> std::fmt::Debug for Topic<M> {
     }
 }
 
-impl<M: PeerMessage + Sync> Topic<M> {
-    pub(crate) fn new(inner: &Arc<Inner>, name: &str) -> Self {
-        Self { inner: inner.clone(), name: name.into(), publisher: OnceLock::new(), _publishes: PhantomData }
+impl Services {
+    /// Returns a handle to a publish/subscribe topic, whose messages go to subscribers on all nodes.
+    ///
+    /// Keep the handle for as long as you publish, because it holds the sequence numbers of the messages.
+    pub fn topic<M: PeerMessage + Sync>(&self, name: &str) -> Topic<M> {
+        Topic {
+            inner: self.inner.clone(),
+            name: name.into(),
+            publisher: OnceLock::new(),
+            _publishes: PhantomData,
+        }
     }
+}
 
+impl<M: PeerMessage + Sync> Topic<M> {
     /// Subscribes an actor to all messages that any node publishes from now on.
     ///
     /// The messages of each publishing node arrive in order and at most once. [`TopicEvent::Missed`] reports
@@ -141,7 +154,7 @@ impl<M: PeerMessage + Sync> Topic<M> {
     }
 
     fn publisher(&self) -> &Arc<Publisher> {
-        self.publisher.get_or_init(|| self.inner.write().publishers.open::<M>(self.key()))
+        self.publisher.get_or_init(|| NodeTopics::of(&self.inner).publishers().open::<M>(self.key()))
     }
 
     /// Publishes a message to the subscribers on all nodes, including this node.
@@ -167,16 +180,6 @@ impl<M: PeerMessage + Sync> Topic<M> {
         let publisher = self.publisher();
         let node = self.inner.node.upgrade().ok_or(SendError::Stopped)?;
         publisher.publish(&node, &message)
-    }
-
-    /// Returns the subscribers on all nodes. Use [`Entry::is_unreachable`] to find the subscribers that are
-    /// currently unreachable.
-    pub fn presence(&self) -> Vec<Arc<Entry>> {
-        let state = self.inner.read();
-        let all = state.registry.of_name(&self.name).iter();
-        all.filter(|entry| entry.record.role == Role::Subscriber && entry.kind() == M::KIND)
-            .cloned()
-            .collect()
     }
 
     fn key(&self) -> TopicKey {

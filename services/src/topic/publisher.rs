@@ -19,7 +19,7 @@ use crate::registry::entry::Ended;
 use crate::registry::replica::Event;
 
 /// The publisher of one topic on this node.
-pub(crate) struct Publisher(Mutex<PublisherState>);
+pub(super) struct Publisher(Mutex<PublisherState>);
 
 pub(super) struct PublisherState {
     pub(super) epoch: u64,

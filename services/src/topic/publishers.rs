@@ -19,7 +19,7 @@ type EntryTopicKey = (Arc<str>, Arc<str>);
 
 /// The publishers of a node, by topic.
 #[derive(Default)]
-pub(crate) struct Publishers {
+pub(super) struct Publishers {
     all: BTreeMap<TopicKey, Arc<Publisher>>,
     /// The number of publishers created so far on this node. Each new publisher uses the incremented count as
     /// its epoch.
@@ -31,7 +31,7 @@ pub(crate) struct Publishers {
     /// When a KIND mismatch was last logged.
     warned: Arc<Mutex<Option<Instant>>>,
     /// The publishers that need a call to `sync_hubs`, because a hub of their topic has opened or reappeared.
-    pub(crate) due: Vec<Arc<Publisher>>,
+    pub(super) due: Vec<Arc<Publisher>>,
 }
 
 impl Publishers {
@@ -69,7 +69,7 @@ impl Publishers {
     /// Updates the publishers after this node has rejoined as a new instance. From the peers' point of view,
     /// the new instance has published nothing yet. Peers are notified of the messages that were lost while
     /// the node was not a member.
-    pub(crate) fn become_instance(&mut self) {
+    pub(super) fn become_instance(&mut self) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
             let next = state.number + 1;
@@ -85,7 +85,7 @@ impl Publishers {
     }
 
     /// Handles the opening or closing of a hub. `own` is the ID of this node.
-    pub(crate) fn apply(&mut self, event: &Event, own: &NodeId) {
+    pub(super) fn apply(&mut self, event: &Event, own: &NodeId) {
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
         let key = (entry.record.name.clone(), entry.record.kind.clone());
         let hubs = self.hubs.entry(key.clone()).or_default();
@@ -108,7 +108,7 @@ impl Publishers {
     /// Marks hubs as needing a notice of each publisher's last sequence number. Only hubs on the nodes that
     /// `to_whom` selects are marked. Called when links have dropped messages, so that those hubs can detect
     /// the loss.
-    pub(crate) fn schedule_notices(&self, to_whom: impl Fn(&NodeId) -> bool) {
+    pub(super) fn schedule_notices(&self, to_whom: impl Fn(&NodeId) -> bool) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
             let those = state.to.iter_mut().filter(|to| to_whom(&to.node));
@@ -117,14 +117,14 @@ impl Publishers {
     }
 
     /// Calls [`sync_hubs`] for all publishers.
-    pub(crate) fn sync_hubs(&self, node: &Cluster) {
+    pub(super) fn sync_hubs(&self, node: &Cluster) {
         self.all.values().for_each(|publisher| sync_hubs(publisher, node));
     }
 
     /// Discards the state of nodes that are no longer in the registry, and discards unused topics. A topic is
     /// unused if it has no local handle, no subscribers and no buffered messages. A topic that is configured
     /// to retain messages is not treated as unused.
-    pub(crate) fn forget_unused(&mut self, registry: &Registry) {
+    pub(super) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
             let mut state = publisher.lock();
             state.to.retain(|to| to.is_present || registry.get(&to.node, to.hub).is_some());

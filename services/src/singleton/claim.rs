@@ -1,0 +1,59 @@
+//! Claims, which register an actor as the only one with its name.
+
+use actix::Recipient;
+use actix_memberlist::PeerMessage;
+
+use crate::registry::error::RegisterError;
+use crate::registry::registration::Registration;
+use crate::services::{Services, handler};
+
+impl Services {
+    /// Registers an actor as a cluster singleton: the only actor with this name for messages of type `M`.
+    ///
+    /// To run work on one node, prefer [`schedule`](Services::schedule) or
+    /// [`while_claimed`](Services::while_claimed), which handle failover for you. Use `claim` if peers need
+    /// to send messages to the singleton. The call fails if the name is taken. To wait for the name instead,
+    /// use [`stand_by`](Services::stand_by).
+    ///
+    /// Claims are best-effort. Two actors both get the name if they claim it concurrently, or on opposite
+    /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes.
+    /// The losing registration then [ends](Registration::ended). After a partition, the side that could reach
+    /// at least half of the members wins. If the claiming node was paused and another node took over the
+    /// name, that other node wins.
+    ///
+    /// # Errors
+    /// - [`RegisterError::Taken`] if this node knows of another claim to the name.
+    /// - [`RegisterError::NotReady`] if this node has not received the entries of its peers yet.
+    /// - [`RegisterError::NoMajority`] if this handle was created with [`by_majority`](Services::by_majority)
+    ///   and there is no quorum.
+    /// - The errors of [`register`](Services::register).
+    #[doc(alias = "singleton")]
+    pub fn claim<M: PeerMessage>(
+        &self,
+        name: &str,
+        to: impl Into<Recipient<M>>,
+    ) -> Result<Registration, RegisterError> {
+        let (is_connected, serve) = handler(&self.inner, name, to.into())?;
+        Registration::claim(
+            &self.inner,
+            (name.into(), M::KIND.into()),
+            is_connected,
+            self.needs_majority,
+            serve,
+        )
+    }
+
+    /// Returns a handle to the same registry. Claims made through the returned handle require a quorum.
+    ///
+    /// A quorum is more than half of the members, where dead members count towards the total. Without a
+    /// quorum, a new claim fails with [`RegisterError::NoMajority`], and an existing claim ends with
+    /// [`Ended::NoMajority`](crate::Ended::NoMajority).
+    ///
+    /// Nodes on the minority side of a partition therefore give up these claims once they detect the
+    /// partition, which takes a few seconds.
+    #[must_use]
+    #[doc(alias = "quorum")]
+    pub fn by_majority(&self) -> Self {
+        Self { inner: self.inner.clone(), needs_majority: true }
+    }
+}

@@ -1,0 +1,102 @@
+//! Stops and pauses all jobs of one node.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::SortedSet;
+use actix_memberlist::{BeforeLeave, Cluster, NodeId};
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::time::timeout_at;
+
+use super::join_gate::refusal;
+use crate::registry::extension::Extension;
+use crate::registry::inner::Inner;
+use crate::registry::state::now;
+
+/// A graceful departure of this node from the cluster.
+#[derive(Clone)]
+pub(crate) struct Leave {
+    node: NodeId,
+    /// The time at which the leaving node stops waiting for its jobs to finish.
+    pub(crate) deadline: Instant,
+    /// The time at which the graceful leave expires. If the node is still running with the same instance ID
+    /// after this time, the leave is assumed to have been cancelled.
+    cancelled_at: Instant,
+}
+
+/// Tracks the singleton jobs and scheduled jobs of a node. Jobs started with `Numbered::while_claimed` are
+/// not included, because each has a host that stops it.
+#[derive(Default)]
+pub(crate) struct NodeJobs {
+    /// The most recent graceful leave that this node started, if any.
+    pub(crate) leave: watch::Sender<Option<Leave>>,
+    /// Signalled when a seed rejects this node's join request. Jobs that have claimed their name are then
+    /// dropped.
+    pub(super) refusal: watch::Sender<()>,
+    /// Tracks the running jobs, each of which holds a receiver. A graceful leave waits until all receivers
+    /// are dropped.
+    pub(crate) running: watch::Sender<()>,
+    /// The names of the jobs that are scheduled on this node.
+    scheduled: Mutex<SortedSet<Arc<str>>>,
+    /// The wakers of jobs that are paused until this node has caught up with its peers. Each tick wakes the
+    /// jobs so that they check again.
+    paused: Mutex<Vec<Waker>>,
+}
+
+impl NodeJobs {
+    pub(crate) fn of(inner: &Inner) -> &Self {
+        inner.extensions.get()
+    }
+
+    /// Stops all jobs, and waits until they have ended.
+    async fn stop_for_leave(&self, node: NodeId, BeforeLeave { deadline, .. }: BeforeLeave) {
+        let cancelled_at = deadline + deadline.saturating_duration_since(now()) + Duration::from_secs(1);
+        self.leave.send_replace(Some(Leave { node: node.clone(), deadline, cancelled_at }));
+        if timeout_at(deadline.into(), self.running.closed()).await.is_err() {
+            let (node, jobs) = (node.name(), self.running.receiver_count());
+            tracing::warn!(
+                node,
+                jobs,
+                "leaving while a job is blocked; its successor may start before it stops"
+            );
+        }
+    }
+
+    /// Stops the running jobs if a seed has rejected this node's join request. A job may start while no seed
+    /// is reachable, so it can already be running when the rejection arrives.
+    fn stop_if_refused(&self, node: &Cluster) {
+        if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
+            self.refusal.send_replace(());
+        }
+    }
+
+    pub(crate) fn is_leaving(&self, node: &Cluster) -> bool {
+        let leave = self.leave.borrow();
+        leave.as_ref().is_some_and(|leave| leave.node == node.view().local().id && now() < leave.cancelled_at)
+    }
+
+    pub(crate) fn scheduled(&self) -> MutexGuard<'_, SortedSet<Arc<str>>> {
+        self.scheduled.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Wakes a paused job at the next tick.
+    pub(super) fn wake_later(&self, job: &Waker) {
+        let mut paused = self.paused.lock().unwrap_or_else(PoisonError::into_inner);
+        paused.retain(|waker| !waker.will_wake(job));
+        paused.push(job.clone());
+    }
+}
+
+impl Extension for NodeJobs {
+    fn on_tick(&self, node: &Cluster) {
+        self.stop_if_refused(node);
+        let paused = std::mem::take(&mut *self.paused.lock().unwrap_or_else(PoisonError::into_inner));
+        paused.into_iter().for_each(Waker::wake);
+    }
+
+    fn before_leave(&self, own: NodeId, leave: BeforeLeave) -> BoxFuture<'_, ()> {
+        Box::pin(self.stop_for_leave(own, leave))
+    }
+}

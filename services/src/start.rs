@@ -1,0 +1,69 @@
+//! Starts the registry of a node, together with the state of all features.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use actix_memberlist::{Cluster, Stopped, WeakCluster};
+
+use crate::keyed::Answers;
+use crate::registry::exchange;
+use crate::registry::extension::Extensions;
+use crate::registry::inner::Inner;
+use crate::services::Services;
+use crate::singleton::node_jobs::NodeJobs;
+use crate::topic::NodeTopics;
+
+/// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
+pub const MAX_BYTES: usize = 64 << 20;
+
+/// The registries of the nodes in this process. Each node has only one registry, because a second registry
+/// would replace the message handlers of the first.
+static RUNNING: Mutex<Vec<(WeakCluster, Weak<Inner>)>> = Mutex::new(Vec::new());
+
+impl Services {
+    /// Starts the node's registry, or returns the running registry.
+    ///
+    /// If the node has peers, this waits up to three seconds for their entries; see
+    /// [`ready`](Services::ready). With the HashiCorp wire protocol, which has no typed messages, no entries
+    /// are replicated.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the node has stopped.
+    pub async fn start(node: &Cluster) -> Result<Self, Stopped> {
+        Self::start_with(node, MAX_BYTES).await
+    }
+
+    /// Starts the registry like [`start`](Services::start), with a custom size limit in bytes.
+    ///
+    /// The size of an entry is 256 bytes plus the lengths of its name, KIND and label. Use the same limit on
+    /// all nodes. If the registry is already running, its limit does not change.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the node has stopped.
+    pub async fn start_with(node: &Cluster, max_bytes: usize) -> Result<Self, Stopped> {
+        let inner = Self::of(node, max_bytes)?;
+        let mut ready = inner.started_up.subscribe();
+        let _ = ready.wait_for(|ready| *ready).await;
+        if node.is_running() { Ok(Self { inner, needs_majority: false }) } else { Err(Stopped) }
+    }
+
+    /// Returns the registry of a node, starting it if necessary.
+    fn of(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
+        let weak = node.downgrade();
+        let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|(_, inner)| inner.strong_count() > 0);
+        if let Some((_, inner)) = running.iter().find(|(node, _)| *node == weak)
+            && let Some(inner) = inner.upgrade()
+        {
+            return Ok(inner);
+        }
+        let extensions = Extensions(Arc::new([
+            Box::new(NodeTopics::default()),
+            Box::new(NodeJobs::default()),
+            Box::new(Answers::default()),
+        ]));
+        let inner = Arc::new(Inner::new(node, max_bytes, extensions));
+        exchange::start(&inner)?;
+        running.push((weak, Arc::downgrade(&inner)));
+        Ok(inner)
+    }
+}
