@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use crate::internal::Backoff;
+
 old_names!(restart);
 
 /// The thresholds at which restarts of panicking actors escalate. Fields omitted from a configuration file
@@ -84,7 +86,7 @@ pub enum RestartDecision {
 #[derive(Clone, Debug, Default)]
 pub struct PanicHistory {
     recent: VecDeque<Instant>,
-    delay: Option<Duration>,
+    backoff: Option<Backoff>,
     last: Option<Instant>,
 }
 
@@ -109,7 +111,7 @@ impl RestartEscalation {
             return RestartDecision::GiveUp;
         }
         if history.last.is_some_and(|last| now - last >= policy.quiet) {
-            history.delay = None;
+            history.backoff = None;
         }
         history.last = Some(now);
         expire(&mut history.recent, policy.window, now);
@@ -117,8 +119,8 @@ impl RestartEscalation {
         if history.recent.len() <= policy.immediate as usize {
             return RestartDecision::Now;
         }
-        let delay = history.delay.map_or(policy.first_delay, |last| (last * 2).min(policy.max_delay));
-        history.delay = Some(delay);
+        let delay =
+            history.backoff.get_or_insert(Backoff::new(policy.first_delay, policy.max_delay)).next_delay();
         expire(&mut self.delayed, policy.escalation_window, now);
         self.delayed.push_back(now);
         if self.delayed.len() <= policy.delayed_before_all as usize {

@@ -3,4 +3,8 @@
 //!
 //! Write a new hook as a function in this module, not as a hidden method of a public type.
 
-pub use memberlist_protocol::internal::{SortedMap, SortedSet};
+pub use memberlist_protocol::internal::{
+    Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
+};
+
+pub use crate::runtime::clock::now;

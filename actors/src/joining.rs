@@ -17,13 +17,12 @@ use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::sync::reconnect::Seeds;
 use tokio::sync::{Notify, watch};
 
 use crate::node_context::NodeShared;
-use crate::supervisor::lock;
 
 use advertise::route::AutoAddress;
 use attempts::Attempts;

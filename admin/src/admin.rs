@@ -1,8 +1,9 @@
 //! The handle that an application uses to mount the admin routes.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, Stopped};
 use actix_web::body::BoxBody;
 use actix_web::dev::{HttpServiceFactory, ServiceRequest, ServiceResponse};
@@ -102,7 +103,7 @@ impl Admin {
     /// through a visitor's browser.
     #[must_use]
     pub fn with_host(self, name: &str) -> Self {
-        self.0.hosts.lock().unwrap_or_else(PoisonError::into_inner).push(name.to_owned());
+        lock(&self.0.hosts).push(name.to_owned());
         self
     }
 

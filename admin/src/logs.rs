@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use actix_memberlist::internal::lock;
 use tokio::sync::broadcast;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata, Subscriber};
@@ -67,10 +68,6 @@ impl fmt::Debug for Lines {
 pub(crate) struct LogLine {
     pub(crate) level: Level,
     pub(crate) text: Arc<str>,
-}
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the log filter for the level that a reader requested.

@@ -1,9 +1,10 @@
 //! The state shared by the admin routes of a node.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use actix_memberlist::Cluster;
+use actix_memberlist::internal::lock;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::doctor::onsets::Onsets;
@@ -36,17 +37,16 @@ impl AdminState {
     /// Returns whether the host name is known to belong to this node.
     pub(crate) fn is_own_host(&self, host: &str) -> bool {
         let is_host = |name: &str| name.eq_ignore_ascii_case(host);
-        is_host(self.node.view().local().name())
-            || self.hosts.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|name| is_host(name))
+        is_host(self.node.view().local().name()) || lock(&self.hosts).iter().any(|name| is_host(name))
     }
 
     /// Locks the record of when the node's problems began.
     pub(crate) fn onsets(&self) -> MutexGuard<'_, Onsets> {
-        self.onsets.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.onsets)
     }
 
     /// Locks the record of the node's recent problems.
     pub(crate) fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.recent)
     }
 }

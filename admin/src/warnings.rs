@@ -3,10 +3,11 @@
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use actix_memberlist::LogCause;
+use actix_memberlist::internal::lock;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
@@ -40,7 +41,7 @@ pub(crate) struct Warnings(Arc<Mutex<VecDeque<Warning>>>);
 impl Warnings {
     /// Returns the warnings that were logged after `start`, oldest first.
     pub(crate) fn after(&self, start: Option<Instant>) -> Vec<Warning> {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = lock(&self.0);
         kept.iter().filter(|warning| Some(warning.at) > start).cloned().collect()
     }
 }
@@ -51,7 +52,7 @@ impl<S: Subscriber> Layer<S> for Warnings {
         event.record(&mut fields);
         let text = truncated(fields.message + &fields.others);
         let warning = Warning { at: now(), cause: LogCause::of(event.metadata()), text, peers: fields.peers };
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.0);
         if kept.len() == MAX_WARNINGS {
             kept.pop_front();
         }

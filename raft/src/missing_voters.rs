@@ -3,8 +3,9 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, WeakCluster};
 
 /// The latest results of the voters in this process. Diagnostics read them from here, because the node does
@@ -12,7 +13,7 @@ use actix_memberlist::{Cluster, WeakCluster};
 static PUBLISHED: Mutex<Vec<(WeakCluster, Weak<MissingVoters>)>> = Mutex::new(Vec::new());
 
 fn published() -> MutexGuard<'static, Vec<(WeakCluster, Weak<MissingVoters>)>> {
-    let mut published = PUBLISHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut published = lock(&PUBLISHED);
     published.retain(|(_, missing)| missing.strong_count() > 0);
     published
 }

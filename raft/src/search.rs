@@ -1,10 +1,11 @@
 //! Leader discovery, shared by all calls through one handle.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use actix_memberlist::Peer;
+use actix_memberlist::internal::lock;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use memberlist_protocol::util::text;
@@ -75,7 +76,7 @@ impl Search {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     /// Returns the names of the possible voters.

@@ -3,9 +3,10 @@
 //! The types of a process never change, so each node instance is queried once and messages carry no schemas.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer};
 use bytes::Bytes;
 use memberlist_protocol::util::text;
@@ -86,7 +87,7 @@ impl TypeCheck {
     }
 
     fn voters(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
-        self.voters.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.voters)
     }
 }
 

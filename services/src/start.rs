@@ -1,7 +1,8 @@
 //! Starts the registry of a node, together with the state of all features.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
 use crate::keyed::Answers;
@@ -49,7 +50,7 @@ impl Services {
     /// Returns the registry of a node, starting it if necessary.
     fn of(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
         let weak = node.downgrade();
-        let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = lock(&RUNNING);
         running.retain(|(_, inner)| inner.strong_count() > 0);
         if let Some((_, inner)) = running.iter().find(|(node, _)| *node == weak)
             && let Some(inner) = inner.upgrade()

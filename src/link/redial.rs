@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt};
 
+use crate::internal::Backoff;
+
 /// Upper bound of the random reconnection delay after the first failure. The bound doubles with each further
 /// failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -16,10 +18,16 @@ const RESET_AFTER: Duration = Duration::from_secs(10);
 
 /// Exponential backoff with full jitter for reconnects. The jitter prevents senders that lost the same peer
 /// from all reconnecting at the same time.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct RedialBackoff {
-    failures: u32,
+    bound: Backoff,
     due: Option<Instant>,
+}
+
+impl Default for RedialBackoff {
+    fn default() -> Self {
+        Self { bound: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), due: None }
+    }
 }
 
 impl RedialBackoff {
@@ -32,18 +40,16 @@ impl RedialBackoff {
     /// is the time at which it was established. For a failed attempt, `up` is `None`.
     pub fn failed(&mut self, up: Option<Instant>, now: Instant, rng: &mut impl Rng) {
         if up.is_some_and(|up| now.saturating_duration_since(up) >= RESET_AFTER) {
-            self.failures = 0;
+            self.bound.reset();
         }
-        let bound = INITIAL_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
-        self.failures += 1;
-        self.due = Some(now + bound.mul_f64(rng.random::<f64>()));
+        self.due = Some(now + self.bound.next_delay().mul_f64(rng.random::<f64>()));
     }
 
     /// Resets the backoff and makes any pending reconnection attempt due immediately. Call this when the peer
     /// is known to be reachable again.
     #[doc(alias = "reset")]
     pub fn hurry(&mut self, now: Instant) {
-        self.failures = 0;
+        self.bound.reset();
         self.due = self.due.map(|due| due.min(now));
     }
 
@@ -60,13 +66,21 @@ mod tests {
 
     use super::*;
 
+    fn after(failures: u32) -> RedialBackoff {
+        let mut redial = RedialBackoff::default();
+        for _ in 0..failures {
+            redial.bound.next_delay();
+        }
+        redial
+    }
+
     #[test]
     fn backoff_doubles_to_the_maximum_and_resets_after_a_stable_connection() {
         let (mut rng, start) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
         let longest = |failures: u32, up: Option<Duration>, rng: &mut Xoshiro256PlusPlus| {
             let now = start + Duration::from_secs(100);
             let one = |_| {
-                let mut redial = RedialBackoff { failures, due: None };
+                let mut redial = after(failures);
                 redial.failed(up.map(|up| now - up), now, rng);
                 redial.due().unwrap() - now
             };
@@ -81,7 +95,7 @@ mod tests {
     #[test]
     fn peer_that_is_seen_again_is_dialled_at_once() {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
-        let mut redial = RedialBackoff { failures: 9, due: None };
+        let mut redial = after(9);
         redial.failed(None, now, &mut rng);
         redial.hurry(now);
         assert_eq!(redial.due(), Some(now));

@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
+use crate::internal::Backoff;
 
 old_names!(sync::anti_entropy);
 
@@ -18,13 +19,13 @@ pub struct AntiEntropyBackoff {
     /// Earliest time at which the next anti-entropy push/pull may start.
     next: Instant,
     /// Minimum delay between the next anti-entropy push/pull and the one after it.
-    wait: Duration,
+    wait: Backoff,
 }
 
 impl AntiEntropyBackoff {
     /// Creates a backoff that allows the first exchange immediately.
     pub fn new(config: &Config, now: Instant) -> Self {
-        Self { next: now, wait: shortest_pause(config) }
+        Self { next: now, wait: initial_backoff(config) }
     }
 
     /// Returns `true` if an anti-entropy push/pull may start now, and in that case advances the backoff.
@@ -35,17 +36,21 @@ impl AntiEntropyBackoff {
         if now < self.next {
             return false;
         }
-        self.next = now + self.wait;
-        self.wait = (2 * self.wait).min(config.push_pull_pace(members));
+        self.wait.set_max(config.push_pull_pace(members));
+        self.next = now + self.wait.next_delay();
         true
     }
 
     /// Resets the backoff. Call this when a push/pull has delivered missed updates, because another push/pull
     /// may deliver more.
     pub fn helped(&mut self, config: &Config, now: Instant) {
-        self.wait = shortest_pause(config);
-        self.next = self.next.min(now + self.wait);
+        self.wait = initial_backoff(config);
+        self.next = self.next.min(now + shortest_pause(config));
     }
+}
+
+fn initial_backoff(config: &Config) -> Backoff {
+    Backoff::new(shortest_pause(config), config.push_pull_interval)
 }
 
 /// Returns the minimum delay between two anti-entropy exchanges.

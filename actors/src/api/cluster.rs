@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use actix::{Addr, Message};
 use bytes::Bytes;
 use memberlist_protocol::detector::round_trip::ProbeStats;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::accusation::MemberAccusations;
 use memberlist_protocol::membership::{NodeId, View, canonical};
@@ -34,7 +35,6 @@ use crate::public_types::{
 use crate::runtime::refused_peers::RefusedPeer;
 use crate::security::Keyring;
 use crate::send_queues::datagrams::{Target, UntypedDatagram};
-use crate::supervisor::lock;
 use crate::user_messages::own_broadcasts::{Broadcast, Spread};
 
 /// A handle to a running node.

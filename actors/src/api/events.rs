@@ -2,6 +2,7 @@
 
 use actix::Recipient;
 use futures_core::Stream;
+use memberlist_protocol::internal::lock;
 
 use crate::actor_messages::ToDelegates;
 use crate::api::cluster::Cluster;
@@ -10,7 +11,6 @@ use crate::api::registration::Registration;
 use crate::api::subscription::Subscription;
 use crate::public_types::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Stopped};
 use crate::runtime::NewSubscription;
-use crate::supervisor::lock;
 
 impl Cluster {
     /// Subscribes an actor to membership events. This is the usual way to follow the membership from an

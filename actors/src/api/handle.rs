@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 
 use actix::{Addr, Recipient};
-use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
@@ -17,7 +17,6 @@ use crate::network::{Endpoint, Network};
 use crate::public_types::BeforeLeave;
 use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
-use crate::supervisor::lock;
 
 /// The state behind the application's `Cluster` handles. It wraps the running node's shared state, and adds
 /// the fields that only the handles use.

@@ -8,14 +8,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use memberlist_protocol::internal::sort_by_key;
+use memberlist_protocol::internal::{lock, sort_by_key};
 use memberlist_protocol::membership::{MemberState, Name, View};
 use memberlist_protocol::wire::state::Refusal;
 
 use crate::api::handle::HandleNode;
 use crate::public_types::{JoinError, JoinState};
 use crate::runtime::Subject;
-use crate::supervisor::lock;
 
 /// Maximum number of members that the metrics list per member state, such as dead or flapping. Beyond this
 /// limit, the remaining members are omitted. For dead members, the most recent deaths are listed.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use crate::public_types::readiness::ReadinessCheck;
-use crate::supervisor::lock;
+use memberlist_protocol::internal::lock;
 
 #[derive(Default)]
 pub(crate) struct ReadinessState {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist_protocol::detector::round_trip::ProbeStats;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::member::{MAX_META, check_addr};
 use memberlist_protocol::membership::{NodeId, Tags, canonical, check_name};
 use memberlist_protocol::wire::message::Ack;
@@ -26,7 +27,6 @@ use crate::public_types::{
     AskError, BeforeLeave, Cause, Condition, JoinError, Joined, NotSent, SendError, Stopped, UpdateError,
 };
 use crate::runtime::{InboxRefusal, Pump, Reply, after, now};
-use crate::supervisor::lock;
 
 /// The result of [`Cluster::leave`](crate::Cluster::leave) or of a graceful shutdown.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,13 +3,14 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use actix::dev::channel;
 use actix::dev::channel::AddressReceiver;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, Supervised, WeakAddr};
 use bytes::Bytes;
+use memberlist_protocol::internal::{ignore_poison, lock};
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::native;
 use serde::de::DeserializeOwned;
@@ -23,7 +24,7 @@ use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{Export, Merge, SendError, ShareError, SharedState, peer_message, readable};
 use crate::runtime::{LogLine, Restarts, log, thread};
-use crate::supervisor::{catch, lock};
+use crate::supervisor::catch;
 
 /// A custom CRDT (conflict-free replicated data type) that can be replicated with [`Shared`].
 ///
@@ -163,7 +164,7 @@ impl<T: SharedValue> Shared<T> {
     /// The closure runs under a read lock that blocks changes. It should be short, and must not read the same
     /// value again, which could deadlock.
     pub fn read<R>(&self, look: impl FnOnce(&T) -> R) -> R {
-        let value = self.0.value.read().unwrap_or_else(PoisonError::into_inner);
+        let value = ignore_poison(self.0.value.read());
         let _reading = Reading(READING.replace(self.address()));
         look(&value)
     }
@@ -189,7 +190,7 @@ impl<T: SharedValue> Shared<T> {
         if READING.get() == self.address() {
             return Err(ShareError::Reading);
         }
-        let node = self.0.node.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let node = ignore_poison(self.0.node.read()).clone();
         let Some((node, actor)) = node else {
             self.merge_in(change, usize::MAX);
             return Ok(());
@@ -236,14 +237,14 @@ impl<T: SharedValue> Shared<T> {
     }
 
     fn merge_in(&self, other: T, len: usize) {
-        let mut value = self.0.value.write().unwrap_or_else(PoisonError::into_inner);
+        let mut value = ignore_poison(self.0.value.write());
         value.merge(other);
         let mut size = lock(&self.0.size);
         *size = SizeEstimate { bytes: size.bytes.saturating_add(len), exact: false };
     }
 
     fn export(&self) -> Result<Bytes, SendError> {
-        let value = self.0.value.read().unwrap_or_else(PoisonError::into_inner);
+        let value = ignore_poison(self.0.value.read());
         let mut bytes = Vec::new();
         native::encode_payload(&*value, &mut bytes).map_err(SendError::Encode)?;
         *lock(&self.0.size) = SizeEstimate { bytes: bytes.len(), exact: true };
@@ -260,7 +261,7 @@ impl<T: SharedValue> Shared<T> {
         if len > max {
             return Err(ShareError::TooLarge { len, max });
         }
-        let mut place = self.0.node.write().unwrap_or_else(PoisonError::into_inner);
+        let mut place = ignore_poison(self.0.node.write());
         if place.as_ref().is_some_and(|(other, _)| !other.is_stopped()) {
             return Err(ShareError::Taken);
         }

@@ -12,6 +12,7 @@ use std::task::{Context as Task, Poll, ready};
 use actix::dev::channel::{AddressReceiver, channel};
 use actix::dev::{Envelope, EnvelopeProxy, MessageResponse, ToEnvelope};
 use actix::{Actor, ActorFuture, Addr, AsyncContext, Context, Handler, Message, Recipient};
+use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
 use tracing::Span;
 
@@ -19,7 +20,6 @@ use crate::api::channel::{CAPACITY, NoContext, poll_envelope};
 use crate::api::traced_response::instrument_response;
 use crate::handlers::Deadline;
 use crate::public_types::handler_span::HandlerSpan;
-use crate::supervisor::lock;
 
 /// The number of messages to handle before yielding to other tasks, as in actix's mailbox.
 const MAX_MESSAGES_PER_POLL: usize = 256;

@@ -10,6 +10,7 @@ use actix::Addr;
 use memberlist_protocol::detector::probe::Detector;
 use memberlist_protocol::gossip::relay::Relays;
 use memberlist_protocol::gossip::stream_fallback::StreamFallback;
+use memberlist_protocol::internal::lock;
 use tokio::sync::Semaphore;
 
 use crate::api::handle::HandleNode;
@@ -128,7 +129,7 @@ pub(super) fn start_actors(
     let state = Rc::default();
     let replicator =
         supervisor.supervise(REPLICATOR, 256, move || Replicator::new(n.clone(), Rc::clone(&state)));
-    *supervisor::lock(&handle.replicator) = Some(replicator);
+    *lock(&handle.replicator) = Some(replicator);
 
     let actor = supervisor.supervise(NODE, 256, move || Node { node: handle.clone() });
     (supervisor, actor)

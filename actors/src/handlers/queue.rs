@@ -11,13 +11,14 @@ use std::time::Instant;
 
 use actix::{Message, Recipient};
 use actix_rt::ArbiterHandle;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::thread;
 use crate::send_queues::answers::{Answer, IntoHandlerResult};
-use crate::supervisor::{catch, lock};
+use crate::supervisor::catch;
 
 /// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
 /// support flow control, its messages are rejected once the queue reaches this length.

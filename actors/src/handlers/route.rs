@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::ThreadId;
 
 use actix_rt::ArbiterHandle;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
@@ -25,7 +26,7 @@ use crate::runtime::logs::Subject;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::answers::{Answer, HandlerResult};
-use crate::supervisor::{catch, lock};
+use crate::supervisor::catch;
 
 /// The route to the handler for a message type.
 pub(crate) struct Route {

@@ -1,10 +1,10 @@
 //! The table of message handlers. The node's thread changes the table, and any thread that reads from a link
 //! delivers messages through it.
 
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::Waker;
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, ignore_poison};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
@@ -99,11 +99,11 @@ impl Routes {
 
 impl HandlerTable {
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Routes> {
-        self.routes.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.routes.read())
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Routes> {
-        self.routes.write().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.routes.write())
     }
 
     pub(super) fn excess(&self, core: &Core) -> Arc<ExcessBytes> {

@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use actix::dev::RecipientRequest;
 use actix::{Arbiter, MailboxError, Message, Recipient};
 use actix_rt::ArbiterHandle;
+use memberlist_protocol::internal::lock;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
@@ -78,7 +79,7 @@ struct Woken {
 
 impl Woken {
     fn task(&self) -> MutexGuard<'_, Option<Waker>> {
-        self.task.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.task)
     }
 
     fn add(&self, bits: u64) {
@@ -235,7 +236,7 @@ pub(super) struct WindowShared<T: Handled, C> {
 
 impl<T: Handled, C> WindowShared<T, C> {
     pub(super) fn lock(&self) -> MutexGuard<'_, Slots<T, C>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.slots)
     }
 
     /// Cancels expired requests and calls `late` for each. Returns the time of the next check.

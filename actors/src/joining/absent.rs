@@ -7,12 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use memberlist_protocol::internal::{SortedMap, SortedSet};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Member, MemberState, View};
 
 use crate::node_context::NodeShared;
 use crate::runtime::now;
-use crate::supervisor::lock;
 
 /// How long this node expects a member to rejoin after that member has left the cluster. Most members leave
 /// in order to restart, and five minutes is enough even for a host reboot.

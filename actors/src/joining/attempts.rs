@@ -3,13 +3,12 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::internal::{SortedMap, SortedSet};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Accusation, MemberState, View};
 
 use crate::joining::discover::pace::pause_alone;
 use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, now};
-use crate::supervisor::lock;
 
 /// How long a restarted node searches for its former peers before concluding that none of them is running.
 /// This period is longer than the maximum backoff between searches. Nodes that restart together therefore

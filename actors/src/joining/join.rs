@@ -3,11 +3,11 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use memberlist_protocol::config::address::DEFAULT_PORT;
-use memberlist_protocol::internal::{SortedSet, sort_by_key};
+use memberlist_protocol::internal::{SortedSet, ignore_poison, lock, sort_by_key};
 use memberlist_protocol::membership::{MemberState, NodeId, View, canonical};
 use memberlist_protocol::snapshot::Peer;
 use memberlist_protocol::sync::reconnect::SeedIdentity;
@@ -24,7 +24,6 @@ use crate::joining::seed::{Seed, names_no_port, parse};
 use crate::metrics::DropReason;
 use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
-use crate::supervisor::lock;
 
 /// Maximum number of seed addresses that one join operation dials concurrently.
 const MAX_CONCURRENT_ATTEMPTS: usize = 64;
@@ -73,7 +72,7 @@ impl Joining {
     }
 
     fn into_resolved(self) -> SortedSet<SocketAddr> {
-        self.resolved.into_inner().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.resolved.into_inner())
     }
 
     async fn seed(&self, seed: Seed) -> Result<Vec<NodeId>, JoinError> {
@@ -332,7 +331,7 @@ async fn any_reached(
         outcomes = join_all(attempts) => outcomes,
         () = async { one.notified().await; sleep(SLOW_ATTEMPT_THRESHOLD).await } => Vec::new(),
     };
-    let reached = reached.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let reached = ignore_poison(reached.into_inner());
     if !reached.is_empty() {
         return Ok(reached);
     }

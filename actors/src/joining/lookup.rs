@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::{Name, canonical};
 use memberlist_protocol::sync::reconnect::SeedIdentity;
 use rand::seq::IndexedRandom;
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::joining::JoiningNode;
 use crate::joining::seed::MAX_QUOTED_CHARS;
 use crate::public_types::JoinError;
-use crate::supervisor::{CatchPanic, lock};
+use crate::supervisor::CatchPanic;
 
 /// The fraction of `join_timeout` that name resolution may use. The lookup must time out before the whole
 /// join does, so that the error message can name the host that failed to resolve.

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::{Member, MemberState};
 use tokio::sync::oneshot;
 
 use crate::actor_messages::{PushPull, ToTransport};
 use crate::node_context::NodeShared;
 use crate::runtime::join_all;
-use crate::supervisor::lock;
 
 /// Maximum number of members that an on-demand push/pull tries before it gives up. This is also the maximum
 /// number of members to which a leaving node sends its state.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use memberlist_protocol::config::Config;
-use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::internal::{Backoff, SortedSet, lock};
 use memberlist_protocol::membership::table::Members;
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::snapshot::{LabelChange, Peer, Snapshot, SnapshotError};
@@ -25,7 +25,6 @@ use crate::metrics::up;
 use crate::node_context::NodeLocal;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, logs};
-use crate::supervisor::lock;
 
 /// How long a starting node waits for the rejoin file to be read. The node needs the file's contents before
 /// it sends its first message.
@@ -435,13 +434,13 @@ impl SnapshotWriter {
 async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
     let mut view = node.view.follow();
     let (interval, retention) = (node.config.rejoin_interval, node.config.dead_retention);
-    let mut pause = interval;
+    let mut backoff = Backoff::new(interval, MAX_BACKOFF.max(interval));
     loop {
         let now = view.see().clone();
         if snapshots.save(node, &now).await {
-            pause = interval;
+            backoff.reset();
             let outdated = async {
-                sleep(pause).await;
+                sleep(interval).await;
                 // Even without changes, the snapshot is refreshed at least once an hour.
                 let _ = timeout(Snapshot::refresh(retention), view.changed()).await;
             };
@@ -453,8 +452,7 @@ async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
                 () = outdated => {}
             }
         } else {
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_BACKOFF.max(interval));
+            sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -2,11 +2,11 @@
 //! names is tracked, because the names come from the network.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 
-use memberlist_protocol::internal::btree_map;
+use memberlist_protocol::internal::{btree_map, lock};
 use memberlist_protocol::membership::{Accusation, Evidence, Name};
 
 use super::{LabelledCounters, up};
@@ -41,7 +41,7 @@ impl Accusers {
     pub(crate) fn count(&self, why: &Accusation, own: bool, member: bool) {
         let by_kind = if own { &self.own } else { &self.heard };
         up(&by_kind[kind(why.evidence)]);
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.names);
         if let Some(n) = names.get_mut(&why.by) {
             *n += 1;
         } else if member && &*why.by != OTHER && names.len() < NAMES {
@@ -58,7 +58,7 @@ impl Accusers {
     }
 
     pub(super) fn names(&self) -> BTreeMap<Name, u64> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.names).clone()
     }
 
     pub(super) fn others(&self) -> u64 {

@@ -1,9 +1,9 @@
 //! Exports histograms to the `metrics` facade. The facade expects individual values, but a node keeps only
 //! bucket counts.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::Name;
 use metrics::{Label, gauge, histogram};
 
@@ -55,20 +55,20 @@ impl Reporter {
     /// exporter with an idle timeout then drops the gauges. Likewise, the gauge for a scheduled job's next
     /// run is set to NaN when the job has no further runs.
     pub fn record(&self, metrics: &Metrics) {
-        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = lock(&self.reported);
         metrics.record_in(&self.labels, |name, labels, now| {
             let histogram = histogram!(name, labels.clone());
             for (value, times) in reported.entry((name, labels)).or_default().new_values(now) {
                 histogram.record_many(value, times);
             }
         });
-        let mut open_maps = self.open_maps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open_maps = lock(&self.open_maps);
         let previous = std::mem::replace(&mut *open_maps, metrics.maps.keys().cloned().collect());
         for name in previous.iter().filter(|name| !metrics.maps.contains_key(*name)) {
             self.clear_gauges("memberlist_map_", name);
         }
         let pending = metrics.schedules.iter().filter(|(_, job)| job.next_occurrence.is_some());
-        let mut pending_jobs = self.pending_jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending_jobs = lock(&self.pending_jobs);
         let previous = std::mem::replace(&mut *pending_jobs, pending.map(|(name, _)| name.clone()).collect());
         for name in previous.iter().filter(|name| !pending_jobs.contains(name)) {
             self.clear_gauges("memberlist_schedule_next_occurrence_", name);

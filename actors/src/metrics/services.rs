@@ -1,10 +1,10 @@
 //! The metrics of keyed actors and jobs. The services crate writes them, and the node exports them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use memberlist_protocol::internal::{SortedMap, btree_map};
+use memberlist_protocol::internal::{SortedMap, btree_map, lock};
 use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
@@ -68,10 +68,6 @@ pub struct ScheduleMetrics {
     /// True while the job's replicated record has a timestamp that is more than an hour ahead of this node's
     /// clock.
     pub is_record_ahead: bool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug, Default)]

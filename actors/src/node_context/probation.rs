@@ -1,12 +1,12 @@
 //! Tracks whether peers have put this node on probation. A peer reports that with each ack, so the state ends
 //! when the reports stop.
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::message::Dead;
 
 use super::NodeShared;
 use crate::runtime::{LogLine, log, logs, now};
-use crate::supervisor::lock;
 
 /// Number of probe intervals for which a peer's report stays valid.
 const VALID_INTERVALS: u32 = 5;

@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::accusation::AccusationHistory;
 use memberlist_protocol::membership::{Evidence, Member, Name, NodeId};
 use memberlist_protocol::wire::shared_state;
@@ -100,7 +101,7 @@ impl NodeShared {
     pub(crate) async fn pass_injected_faults(&self, _: SocketAddr, _: SocketAddr) {}
 
     pub(crate) fn history(&self) -> MutexGuard<'_, AccusationHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.history)
     }
 
     /// Returns whether an operator has forced the named member to leave, and the member has not returned
@@ -112,7 +113,7 @@ impl NodeShared {
     }
 
     pub(crate) fn ping_payload(&self) -> MutexGuard<'_, Bytes> {
-        self.ping_payload.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ping_payload)
     }
 
     /// Queues a command in the inbox of the actor that handles it. If the inbox is full, the command is
@@ -182,7 +183,7 @@ impl NodeShared {
     /// cached, because it is needed for every broadcast.
     pub(crate) fn all_have_version_4(&self) -> bool {
         let view = self.view();
-        let mut cached = self.all_have_version_4.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.all_have_version_4);
         cached.take_if(|(rev, _)| *rev != view.rev());
         let has_it = |member: &Arc<Member>| self.config.wire.has_version_4(member.versions);
         cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1

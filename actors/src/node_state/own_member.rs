@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::accusation::AccusationOutcome;
 use memberlist_protocol::membership::member::MAX_META;
 use memberlist_protocol::membership::table::{Decision, ForceLeaveError};
@@ -14,7 +15,6 @@ use memberlist_protocol::membership::{Accusation, Evidence, MemberState, NodeId}
 use super::NodeState;
 use crate::actor_messages::{OwnUpdate, ToTransport};
 use crate::public_types::UpdateError;
-use crate::supervisor::lock;
 
 impl NodeState {
     /// Changes this node's own record.

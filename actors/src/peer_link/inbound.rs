@@ -2,12 +2,12 @@
 //! This state outlives connections.
 
 use std::cell::{Cell, RefCell};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::link::{
     Carrier, ConnectionId, Hello, InvalidAck, Lane, LinkReceiver, LinkSender, Received, ReceivedRange,
     StaleConnection,
@@ -30,7 +30,6 @@ use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::StreamError;
-use crate::supervisor::lock;
 
 /// Maximum number of peers for which inbound link state is kept. At the limit, the state of a peer that has
 /// no open connection is evicted.
@@ -226,7 +225,7 @@ impl AnswerBox {
     }
 
     fn lock(&self) -> MutexGuard<'_, AnswerQueue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Prepares the response queue for a new connection. `hello` is the peer's handshake message. It states

@@ -24,6 +24,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::thread::ThreadId;
 use std::time::Duration;
 
+use memberlist_protocol::internal::lock;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::LinkNode;
@@ -33,7 +34,7 @@ use crate::network::channel::Channel;
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, thread};
 use crate::streams::{FramedStream, StreamError};
-use crate::supervisor::{catch, lock};
+use crate::supervisor::catch;
 
 /// The interval at which the node checks that the borrowing thread still uses the connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);

@@ -15,7 +15,7 @@ use crate::send_queues::answers::Answer;
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::limits::{StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamError};
-use crate::supervisor::lock;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Hello, Lane, Limits, Received, Welcome};
 use memberlist_protocol::membership::{Member, MemberState};
 use memberlist_protocol::wire::link::{

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::wire::schema::compare::Mismatch;
 use memberlist_protocol::wire::schema::trace::Tracer;
 use memberlist_protocol::wire::schema::{Schema, Shape};
@@ -13,7 +14,7 @@ use memberlist_protocol::wire::tagged_kind;
 use serde::de::DeserializeOwned;
 
 use crate::public_types::peer_message::PeerMessage;
-use crate::supervisor::{catch, lock};
+use crate::supervisor::catch;
 
 /// A description (schema) of a message type: its name, its `KIND`, and the encoded fields of the message and
 /// its result.

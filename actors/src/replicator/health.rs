@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::{Name, NodeId};
 
 use super::holders::Holder;
@@ -10,7 +11,6 @@ use super::replication::Replication;
 use super::writes::Merged;
 use crate::metrics::DropReason;
 use crate::runtime::{LogLine, Subject, log, logs};
-use crate::supervisor::lock;
 
 /// How long a peer's copy of the map must differ from this node's copy before a warning is logged.
 const MAX_DIFFERENCE: Duration = Duration::from_secs(60);

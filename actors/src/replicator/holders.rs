@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::{NodeId, View, check_name};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
@@ -13,7 +13,6 @@ use super::job::{Job, Turn};
 use crate::node_context::NodeShared;
 use crate::public_types::MissingReason;
 use crate::runtime::now;
-use crate::supervisor::lock;
 
 /// Maximum number of peers to which a map's writes are sent directly. If more peers have the map open, writes
 /// are broadcast instead. With that many peers, a connection from every writing node to every replica would

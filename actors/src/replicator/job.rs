@@ -4,6 +4,7 @@ use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use crate::runtime::now;
+use memberlist_protocol::internal::Backoff;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -34,7 +35,7 @@ impl Turn {
 #[derive(Default)]
 pub(super) struct Job {
     attempt: Weak<()>,
-    backoff: Duration,
+    backoff: Option<Backoff>,
     not_before: Option<Instant>,
 }
 
@@ -52,8 +53,8 @@ impl Job {
         if self.is_running() || self.not_before.is_some_and(|time| !turn.has_reached(time)) {
             return None;
         }
-        self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, max_backoff);
-        self.not_before = Some(turn.now + self.backoff);
+        let backoff = self.backoff.get_or_insert(Backoff::new(MIN_BACKOFF, max_backoff));
+        self.not_before = Some(turn.now + backoff.next_delay());
         let attempt = Rc::new(());
         self.attempt = Rc::downgrade(&attempt);
         Some(Attempt(attempt))
@@ -61,6 +62,6 @@ impl Job {
 
     /// Resets the retry backoff, so that the operation can be retried immediately.
     pub(super) fn reset_backoff(&mut self) {
-        (self.backoff, self.not_before) = (Duration::ZERO, None);
+        (self.backoff, self.not_before) = (None, None);
     }
 }

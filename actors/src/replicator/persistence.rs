@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::sync::map_file::MapFile;
 use tokio::time::timeout;
 
@@ -14,7 +15,6 @@ use super::replication::Replication;
 use crate::public_types::ShareError;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, now};
-use crate::supervisor::lock;
 
 /// The timeout for the disk operations that run when a map is opened. It applies separately to reading the
 /// map's file and to the first save.

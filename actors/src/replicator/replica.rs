@@ -4,9 +4,10 @@
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
+use memberlist_protocol::internal::{ignore_poison, lock};
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 use memberlist_protocol::wire::schema::Schema;
@@ -22,7 +23,6 @@ use crate::network::Network;
 use crate::node_context::NodeShared;
 use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
 use crate::runtime::{Follower, Latest, LogLine, log};
-use crate::supervisor::lock;
 
 /// Maximum tolerated difference between two nodes' clocks, in microseconds. A timestamp further in the future
 /// indicates a wrong clock.
@@ -185,14 +185,14 @@ impl Replica {
 
     /// Returns the contents, which may include expired entries.
     pub(super) fn contents(&self) -> RwLockReadGuard<'_, Contents> {
-        self.contents.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.contents.read())
     }
 
     /// Removes expired writes and then calls `change` with the contents and the current time. If anything
     /// changed, notifies watchers and Replicator.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut Contents, u64) -> R) -> R {
         let now = self.now();
-        let mut contents = self.contents.write().unwrap_or_else(PoisonError::into_inner);
+        let mut contents = ignore_poison(self.contents.write());
         let (revision, visible_changes) = (contents.revision, contents.visible_changes);
         self.account(&mut contents, |contents| self.expire(contents, now));
         let result = change(&mut contents, now);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use memberlist_protocol::internal::{SortedMap, btree_map};
+use memberlist_protocol::internal::{SortedMap, btree_map, lock};
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::schema::Schema;
 use tokio::sync::oneshot;
@@ -19,7 +19,6 @@ use crate::network::Network;
 use crate::node_context::NodeShared;
 use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
 use crate::runtime::Reply;
-use crate::supervisor::lock;
 
 /// Maximum number of open maps, sets, cells and counters.
 const MAX_REPLICAS: usize = 256;

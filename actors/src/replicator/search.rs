@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use memberlist_protocol::internal::SortedSet;
+use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
@@ -23,7 +23,6 @@ use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{JoinState, ShareError, SyncState};
 use crate::runtime::{after, join_all, logs, now};
-use crate::supervisor::lock;
 use crate::user_messages::own_broadcasts::Broadcast;
 
 /// The maximum time to wait for entries from peers when a map is opened.

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 /// Returns the current time of tokio's clock, which a test may have paused.
-pub(crate) fn now() -> Instant {
+#[inline]
+pub fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 

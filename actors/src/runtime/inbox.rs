@@ -18,12 +18,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
+use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
 use crate::metrics::InboxMetrics;
 use crate::public_types::SendError;
-use crate::supervisor::lock;
 
 /// Maximum number of items that an actor handles before it yields to other actors.
 pub(crate) const BATCH: usize = 64;

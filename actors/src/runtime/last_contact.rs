@@ -8,9 +8,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::detector::contact::LastContact;
+use memberlist_protocol::internal::lock;
 
 use crate::runtime::clock::now;
-use crate::supervisor::lock;
 
 /// A function that reads the node's wall clock. The clock may jump forwards or backwards at any time.
 pub(crate) type TimeOfDay = Box<dyn Fn() -> SystemTime + Send + Sync>;

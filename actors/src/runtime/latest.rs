@@ -5,8 +5,9 @@
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 
+use memberlist_protocol::internal::ignore_poison;
 use tokio::sync::Notify;
 
 /// The error that a [`Follower`] returns after its [`Latest`] was dropped.
@@ -22,7 +23,7 @@ struct LatestState<T> {
 
 impl<T> LatestState<T> {
     fn borrow(&self) -> RwLockReadGuard<'_, T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.value.read())
     }
 }
 
@@ -49,7 +50,7 @@ impl<T> Latest<T> {
     }
 
     pub(crate) fn modify(&self, change: impl FnOnce(&mut T)) {
-        change(&mut self.0.value.write().unwrap_or_else(PoisonError::into_inner));
+        change(&mut *ignore_poison(self.0.value.write()));
         self.0.changes.fetch_add(1, Release);
         self.0.changed.notify_waiters();
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use memberlist_protocol::internal::{SortedMap, SortedSet};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::util::rate_limit::LogRateLimit;
 use memberlist_protocol::util::text::Shown;
@@ -32,7 +32,6 @@ use subjects::Subjects;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::runtime::clock::now;
 use crate::runtime::latest::Follower;
-use crate::supervisor::lock;
 
 /// The length of the log's rate-limit interval. For most log line categories, at most one line is written per
 /// interval.

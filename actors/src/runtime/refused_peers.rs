@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::internal::sort_by_key;
+use memberlist_protocol::internal::{lock, sort_by_key};
 use memberlist_protocol::util::text;
 
 use crate::runtime::{Subject, now};
-use crate::supervisor::lock;
 
 /// Maximum number of entries in the list of refused peers. When the list is full, the peer that was refused
 /// least often is evicted.

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::Name;
 
 use crate::runtime::now;
-use crate::supervisor::lock;
 
 /// How long a problem is reported after it last occurred.
 const RETENTION: Duration = Duration::from_secs(60);

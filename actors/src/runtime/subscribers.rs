@@ -4,10 +4,10 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
 use crate::public_types::Replay;
-use crate::supervisor::lock;
 
 /// What a subscriber queue does when it is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

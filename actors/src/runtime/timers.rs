@@ -6,12 +6,12 @@ use std::sync::Mutex;
 use std::thread::ThreadId;
 use std::{io, thread};
 
+use memberlist_protocol::internal::lock;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Timeout, timeout_at};
 
 use crate::runtime::tasks::SendTask;
-use crate::supervisor::lock;
 
 /// The timers that enforce timeouts for code that calls a node's API from any thread.
 pub(crate) struct Timers {

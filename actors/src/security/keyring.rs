@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use memberlist_protocol::config::ConfigError;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::keyring::{EncryptionMode, Key, KeyError, KeyId, Keys};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
@@ -18,7 +19,6 @@ use crate::runtime::now;
 use crate::runtime::user_thread::on_own_thread;
 use crate::security::revocation::{Connections, Revocation};
 use crate::security::rotations::ActiveRotations;
-use crate::supervisor::lock;
 
 mod file;
 

@@ -38,13 +38,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use memberlist_protocol::internal::lock;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
 use crate::runtime::logs::LogCause;
 use crate::security::lifetime::Lifetime;
-use crate::supervisor::lock;
 
 pub use tokio_rustls::rustls;
 

@@ -9,12 +9,12 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::Instant;
 
 use bytes::Bytes;
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::util::timer_queue::TimerQueue;
 use memberlist_protocol::wire::bundle::{Bundler, part_len};
@@ -233,7 +233,7 @@ impl UserDatagrams {
     }
 
     fn lock(&self) -> MutexGuard<'_, DatagramQueue> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 }
 

@@ -1,12 +1,13 @@
 //! Delivery reports, which tell the sender of a message, request or broadcast whether it arrived.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
 use memberlist_protocol::gossip::Ticket;
 use memberlist_protocol::gossip::queue::BroadcastOutcome;
+use memberlist_protocol::internal::{ignore_poison, lock};
 
 use crate::metrics::Counters;
 use crate::public_types::{AskError, Cause, NotSent};
@@ -156,7 +157,7 @@ impl BroadcastFanout {
     }
 
     fn report(&self, outcome: Result<(), NotSent>) {
-        let spread = self.spread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let spread = lock(&self.spread).take();
         if let Some(spread) = spread {
             let _ = spread.send(outcome);
         }
@@ -165,7 +166,7 @@ impl BroadcastFanout {
 
 impl Drop for BroadcastFanout {
     fn drop(&mut self) {
-        if let Some(highest) = *self.highest.get_mut().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(highest) = *ignore_poison(self.highest.get_mut()) {
             self.report(highest);
         }
     }
@@ -186,7 +187,7 @@ impl FanoutPart {
 impl Drop for FanoutPart {
     fn drop(&mut self) {
         let fanout = &self.fanout;
-        let mut highest = fanout.highest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut highest = lock(&fanout.highest);
         *highest = highest.filter(|highest| rank(*highest) >= rank(self.outcome)).or(Some(self.outcome));
     }
 }

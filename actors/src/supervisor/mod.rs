@@ -74,7 +74,7 @@ mod panic;
 mod shell;
 pub(crate) mod watchdog;
 
-pub(crate) use panic::{catch, lock};
+pub(crate) use panic::catch;
 
 use orders::{Order, OrderSender};
 use shell::{Report, Shell};

@@ -1,9 +1,11 @@
-//! Catches panics with their message and location, and locks mutexes regardless of poisoning.
+//! Catches panics with their message and location.
 
 use std::any::Any;
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Once;
+
+use memberlist_protocol::internal::panic_message;
 
 #[cfg(panic = "abort")]
 compile_error!("supervision requires unwinding: set panic = \"unwind\" in the Cargo profile");
@@ -34,24 +36,11 @@ pub(crate) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
 /// Formats the message and location of the last panic. This function is not generic, so it is compiled once
 /// instead of for every use of [`catch`].
 fn describe_panic(payload: Box<dyn Any + Send>) -> String {
-    let text = message(&*payload);
+    let text = panic_message(&*payload);
     // An application's panic payload may itself panic when dropped.
     let _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
     match LOCATION.try_with(|last| last.try_borrow_mut().ok().and_then(|mut last| last.take())) {
         Ok(Some(location)) => format!("{text} at {location}"),
         _ => text,
     }
-}
-
-/// Locks a mutex, ignoring poisoning because panics are caught.
-pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn message(payload: &(dyn Any + Send)) -> String {
-    /// Maximum length of a panic message in the log, in characters.
-    const MAX: usize = 500;
-    let text =
-        payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
-    text.unwrap_or("non-string panic payload").chars().take(MAX).collect()
 }

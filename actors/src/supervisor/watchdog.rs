@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::panic::{catch, lock};
+use super::panic::catch;
+use memberlist_protocol::internal::lock;
 
 type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 

@@ -20,7 +20,9 @@ pub(crate) use testing::Hooks;
 pub(crate) mod testing {
     use std::collections::BTreeMap;
     use std::fmt::Display;
-    use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+    use std::sync::{Arc, Mutex, MutexGuard};
+
+    use memberlist_protocol::internal::lock;
 
     use crate::test_hooks::trace::Trace;
 
@@ -97,7 +99,7 @@ pub(crate) mod testing {
         }
 
         fn lock(&self) -> MutexGuard<'_, StrikePlan> {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner)
+            lock(&self.0)
         }
 
         fn take(&self, pair: Pair) -> bool {

@@ -31,8 +31,10 @@ mod testing {
     use std::pin::Pin;
     use std::sync::atomic::AtomicBool;
     use std::sync::atomic::Ordering::Relaxed;
-    use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+    use std::sync::{Arc, Mutex, MutexGuard};
     use std::task::{Context, Poll, Waker};
+
+    use memberlist_protocol::internal::lock;
 
     thread_local! {
         /// The simulated process of the node that is being started on this thread.
@@ -87,7 +89,7 @@ mod testing {
         }
 
         fn woken(&self) -> MutexGuard<'_, Vec<Waker>> {
-            self.0.woken.lock().unwrap_or_else(PoisonError::into_inner)
+            lock(&self.0.woken)
         }
 
         /// Returns true if the simulated process is suspended. In that case, also stores the task's waker, so

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::fmt::{Display, Write};
 use std::hash::Hasher;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use memberlist_protocol::internal::lock;
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
@@ -50,7 +51,7 @@ impl Trace {
     }
 
     fn lock(&self) -> MutexGuard<'_, Record> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Adds a record to the trace. `kind` is the kind of event, `who` identifies what the event is about, and

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use memberlist_protocol::internal::Backoff;
 use tokio::time::Instant;
 
 /// The initial backoff delay after a socket error. The delay doubles after each further error, up to
@@ -11,11 +12,16 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The backoff for one operation, either reading datagrams or accepting streams.
-#[derive(Default)]
 pub(super) struct ErrorBackoff {
     /// The time at which the current backoff delay ends.
     pub(super) until: Option<Instant>,
-    last: Duration,
+    delays: Backoff,
+}
+
+impl Default for ErrorBackoff {
+    fn default() -> Self {
+        Self { until: None, delays: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF) }
+    }
 }
 
 impl ErrorBackoff {
@@ -25,8 +31,7 @@ impl ErrorBackoff {
 
     /// Starts a delay that is twice as long as the previous delay.
     pub(super) fn on_error(&mut self) {
-        self.last = (self.last * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
-        self.until = Some(Instant::now() + self.last);
+        self.until = Some(Instant::now() + self.delays.next_delay());
     }
 
     /// Clears an expired delay, but remembers its length so that the next delay is doubled.

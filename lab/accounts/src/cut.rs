@@ -5,9 +5,10 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network, SystemNetwork};
 use actix_memberlist_services::{Register, RegisterFailure};
 use serde::{Deserialize, Serialize};
@@ -37,7 +38,7 @@ impl Cut {
 /// Locks the current partition and the wakers of the tasks that it blocks.
 fn state() -> MutexGuard<'static, (Cut, Vec<Waker>)> {
     static STATE: Mutex<(Cut, Vec<Waker>)> = Mutex::new((Cut::NONE, Vec::new()));
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&STATE)
 }
 
 pub(crate) fn set(cut: Cut) {

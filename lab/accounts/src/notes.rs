@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist_services::Keyed;
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -86,7 +87,7 @@ impl Notes {
     }
 
     pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<i64, Noted>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -8,10 +8,11 @@ use std::collections::HashMap;
 use std::io::{self, BufRead, Write};
 use std::net::{self, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use actix_memberlist::internal::lock;
 use rusqlite::{Connection, OptionalExtension, params};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -161,8 +162,7 @@ fn answer(mut stream: &net::TcpStream, actor: i64, database: &Mutex<Connection>)
     for request in io::BufReader::new(stream).lines().map_while(Result::ok) {
         let Request { node, delay_ms, operation } = serde_json::from_str(&request)?;
         thread::sleep(Duration::from_millis(delay_ms));
-        let answer =
-            apply(&mut database.lock().unwrap_or_else(PoisonError::into_inner), node, actor, operation)?;
+        let answer = apply(&mut lock(database), node, actor, operation)?;
         if stream.write_all(&answer).is_err() {
             break;
         }

@@ -22,12 +22,13 @@ mod slow_members;
 mod standstill;
 mod table;
 
+use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::Config;
+use actix_memberlist::internal::{ignore_poison, lock};
 pub use broadcasts::{Arrivals, broadcast};
 pub use fleet::Fleet;
 pub use load::{Load, Rates};
@@ -128,7 +129,7 @@ impl Options {
                         let at = next.fetch_add(1, Relaxed);
                         let Some(this) = runs.get(at) else { return };
                         let one = run(*this);
-                        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+                        let mut seen = lock(&seen);
                         seen.0.push((at, one));
                         if seen.1.elapsed() > PROGRESS_INTERVAL && seen.0.len() < runs.len() {
                             seen.1 = Instant::now();
@@ -138,7 +139,7 @@ impl Options {
                 });
             }
         });
-        let (mut seen, _) = seen.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (mut seen, _) = ignore_poison(seen.into_inner());
         seen.sort_by_key(|(at, _)| *at);
         seen.into_iter().map(|(_, one)| one).collect()
     }

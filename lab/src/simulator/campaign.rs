@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use actix_memberlist::internal::{ignore_poison, lock};
 use actix_memberlist::testing::Pair;
 
 use super::{Broken, Fault, Plan, Report, Rule};
@@ -127,18 +128,18 @@ impl Campaign {
                 scope.spawn(|| {
                     loop {
                         let seed = next.fetch_add(1, Relaxed);
-                        let enough = all.lock().unwrap_or_else(PoisonError::into_inner).failed.len() >= most;
+                        let enough = lock(&all).failed.len() >= most;
                         if seed >= seeds.end || enough {
                             return;
                         }
                         let report = guarded(&run, &Plan::of(seed, nodes(seed)));
                         tell(seed, &report);
-                        all.lock().unwrap_or_else(PoisonError::into_inner).add(seed, report);
+                        lock(&all).add(seed, report);
                     }
                 });
             }
         });
-        let mut all = all.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut all = ignore_poison(all.into_inner());
         all.failed.sort_by_key(|(seed, _)| *seed);
         all.agreed.sort_unstable();
         all.kinds.sort_unstable();

@@ -14,6 +14,8 @@
 //! | `forged_packets.rs` | well-formed packets that no member sent |
 //! | `campaign.rs` | parallel runs and shrinking |
 
+use actix_memberlist::internal::panic_message;
+
 mod campaign;
 mod forged_packets;
 mod invariants;
@@ -36,9 +38,7 @@ pub fn hush() {
     ONCE.call_once(|| {
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            let text = info.payload().downcast_ref::<&str>().copied();
-            let text = text.or_else(|| info.payload().downcast_ref::<String>().map(String::as_str));
-            if !text.is_some_and(|why| why.starts_with("struck: ")) {
+            if !panic_message(info.payload()).starts_with("struck: ") {
                 print(info);
             }
         }));

@@ -1,9 +1,10 @@
 //! A voter's in-memory state machine. After a restart, the last snapshot is loaded and the log is replayed.
 
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::internal::lock;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -66,11 +67,11 @@ impl Machine {
     }
 
     fn snapshot(&self) -> std::sync::MutexGuard<'_, Option<Snapshot>> {
-        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.snapshot)
     }
 
     fn unsaved(&self) -> std::sync::MutexGuard<'_, Option<(Instant, String)>> {
-        self.unsaved.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unsaved)
     }
 
     /// Returns a description of the failure if the last snapshot attempt failed.

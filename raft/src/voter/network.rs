@@ -3,9 +3,10 @@
 
 use std::collections::VecDeque;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{AskError, Cause, NotSent, Peer, PeerMessage};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
@@ -159,7 +160,7 @@ struct InFlight(Arc<Mutex<VecDeque<Option<LogId>>>>);
 
 impl InFlight {
     fn requests(&self) -> MutexGuard<'_, VecDeque<Option<LogId>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Marks the oldest in-flight append request as answered. Returns `true` if that request and the next

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
+use actix_memberlist::internal::panic_message;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 
@@ -53,8 +54,9 @@ pub(super) async fn catch<T>(future: impl Future<Output = T>) -> Result<T, Strin
 /// The description is sent to other nodes, and a formatted panic message could contain application data. The
 /// message is therefore included only if it is a string literal.
 fn describe(panic: &(dyn Any + Send)) -> String {
-    match panic.downcast_ref::<&str>() {
-        Some(message) => format!("a task of the voter panicked: {message}"),
-        None => "a task of the voter panicked; the panic hook has printed the message".to_owned(),
+    if panic.is::<&str>() {
+        format!("a task of the voter panicked: {}", panic_message(panic))
+    } else {
+        "a task of the voter panicked; the panic hook has printed the message".to_owned()
     }
 }

@@ -2,10 +2,11 @@
 //! group's status.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use actix_memberlist::Peer;
+use actix_memberlist::internal::lock;
 use tokio::time::Instant;
 
 use crate::schemas::Part;
@@ -54,7 +55,7 @@ impl PeerTypes {
     }
 
     fn refusals(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = lock(&self.refusals);
         refusals.retain(|_, last| last.elapsed() < self.retention);
         refusals
     }

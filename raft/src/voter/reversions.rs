@@ -5,9 +5,10 @@
 //! see the follower's response, because openraft treats a log reversion as a broken invariant.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::types::{LogId, Membership, Vote};
+use actix_memberlist::internal::lock;
 
 /// The last entry that each follower has acknowledged to this voter, keyed by voter id.
 #[derive(Default)]
@@ -24,7 +25,7 @@ struct Follower {
 
 impl Reversions {
     fn followers(&self) -> MutexGuard<'_, BTreeMap<u64, Follower>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn update<T>(&self, id: u64, vote: Vote, update: impl FnOnce(&mut Follower) -> T) -> Option<T> {

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix_memberlist::ReadinessCheck;
+use actix_memberlist::internal::Backoff;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -88,7 +89,7 @@ async fn supervise(
     is_ready: &AtomicBool,
     end: impl Future<Output = ()>,
 ) {
-    let (mut end, mut pause) = (pin!(end), INITIAL_BACKOFF);
+    let (mut end, mut backoff) = (pin!(end), Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF));
     loop {
         let (since, id) = (Instant::now(), session.store.id);
         let failure = tokio::select! {
@@ -104,12 +105,13 @@ async fn supervise(
         session.close().await;
         let Some(mut why) = failure else { return };
         if since.elapsed() > MAX_BACKOFF {
-            pause = INITIAL_BACKOFF;
+            backoff.reset();
         }
         session = loop {
+            let pause = backoff.next_delay();
             tracing::error!(group = &*settings.group.name, why, again_in = ?pause, "the voter has failed");
             tokio::select! {
-                () = sleep(pause) => pause = MAX_BACKOFF.min(2 * pause),
+                () = sleep(pause) => {}
                 () = &mut end => return,
             }
             match panics::catch(Session::start(settings, owner)).await {

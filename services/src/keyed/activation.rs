@@ -5,7 +5,6 @@
 //! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
 //! in time is dropped.
 
-use std::any::Any;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -13,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::{self, lock, panic_error};
 use crossbeam_utils::atomic::AtomicCell;
 use futures_util::future::LocalBoxFuture;
 use tokio::task::unconstrained;
@@ -24,7 +24,7 @@ use super::key::{Key, StopReason, Term};
 use super::messages::HandedState;
 use super::permit::Permit;
 use super::slot::Loss;
-use super::{lock, turns};
+use super::turns;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -140,7 +140,7 @@ impl Activation {
             last_active: AtomicCell::new(clock::now()),
             unanswered_bytes: AtomicCell::new(0),
             latest_deadline: AtomicCell::new(None),
-            poll_began: AtomicCell::new(crate::registry::state::now()),
+            poll_began: AtomicCell::new(internal::now()),
             panic: Mutex::default(),
             lease_end: AtomicCell::new(None),
             late_polls: AtomicCell::new(0),
@@ -178,10 +178,7 @@ impl Activation {
     /// deadline.
     pub(super) fn limit_end(&self) {
         let limit = self.limits.stop_within.unwrap_or_else(|| {
-            let awaited = self
-                .latest_deadline
-                .load()
-                .map(|at| at.saturating_duration_since(crate::registry::state::now()));
+            let awaited = self.latest_deadline.load().map(|at| at.saturating_duration_since(internal::now()));
             awaited.unwrap_or_default().clamp(STOP_TIMEOUT, MAX_DRAIN_TIME)
         });
         let limit = self.permit.stop_deadline().into_iter().fold(clock::now() + limit, Instant::min);
@@ -277,7 +274,7 @@ impl Activation {
                 waker = cx.waker().clone();
                 lock(&self.waker).clone_from(&waker);
             }
-            let began = crate::registry::state::now();
+            let began = internal::now();
             let now = clock::from_monotonic(began);
             let next = match self.check(now) {
                 Ok(next) => next,
@@ -332,10 +329,5 @@ impl Activation {
 
 /// Calls application code and catches panics. If the code panics, returns the panic message as the error.
 pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(call)).map_err(panic_text)
-}
-
-pub(crate) fn panic_text(panic: Box<dyn Any + Send>) -> String {
-    let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    format!("panicked: {}", text.unwrap_or("no panic message"))
+    catch_unwind(AssertUnwindSafe(call)).map_err(panic_error)
 }

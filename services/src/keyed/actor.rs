@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use actix::dev::{ContextFut, MessageResponse};
 use actix::prelude::*;
+use actix_memberlist::internal::{lock, now};
 use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -25,6 +26,7 @@ use tokio::time::timeout_at;
 use tracing::Span;
 
 use super::activation::{Activation, catch};
+use super::clock;
 use super::envelope::Envelope;
 use super::key::{Key, StopReason, Term};
 use super::messages::{HandedState, Outcome, Refusal, encode};
@@ -32,8 +34,6 @@ use super::runner::NewBody;
 use super::slot::Loss;
 use super::state_types::StateTypes;
 use super::turns::TIME_SLICE;
-use super::{clock, lock};
-use crate::registry::state::now;
 
 /// The maximum number of requests that are passed to an actor before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;

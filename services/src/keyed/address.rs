@@ -1,10 +1,10 @@
 //! Handles for sending requests to keyed actors, and the routing of a request to its key's host.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use actix_memberlist::internal::SortedMap;
+use actix_memberlist::internal::{LogLimiter, lock};
 use actix_memberlist::{
     AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, ReadinessCheck, SendError, to_bytes,
 };
@@ -70,8 +70,8 @@ struct Route {
     /// stale.
     hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
     invalid_name: Option<&'static str>,
-    /// For each message `KIND`, the last time that a warning about a missing handler was logged.
-    warned: Mutex<SortedMap<&'static str, Instant>>,
+    /// Limits the warnings about a missing handler, for each message `KIND`.
+    warnings: LogLimiter,
 }
 
 impl fmt::Debug for Keyed {
@@ -110,7 +110,7 @@ impl Keyed {
                 invalid_name: check_name(&name).err(),
                 name,
                 hosts,
-                warned: Mutex::default(),
+                warnings: LogLimiter::new(1, Duration::from_secs(60)),
             }),
             host,
         }
@@ -234,7 +234,7 @@ impl From<Refusal> for Failed {
 
 impl Route {
     fn hosts(&self) -> MutexGuard<'_, (Rendezvous, watch::Receiver<()>)> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.hosts)
     }
 
     fn owner(&self, slot: Slot) -> Option<HostId> {
@@ -299,10 +299,7 @@ impl Route {
     /// minute per message `KIND`.
     fn no_handler(&self, kind: &'static str, host: &HostId) -> NotHandled {
         let error = NotHandled::NoHandler { kind, node: host.node() };
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned.get(kind).is_none_or(|last| last.elapsed() >= Duration::from_secs(60)) {
-            warned.insert(kind, Instant::now());
-            drop(warned);
+        if self.warnings.allow(kind, Instant::now().into_std()).is_some() {
             let node = self.inner.read().id.clone();
             tracing::warn!(node = node.name(), name = %self.name, %error, "request to a keyed actor was refused");
         }

@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, Once};
 use std::task::{Context, Poll, Waker};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, FromPeer};
 
-use super::lock;
 use super::messages::{Answer, Outcome};
 use crate::registry::extension::Extension;
 

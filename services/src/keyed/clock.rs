@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal;
+
 /// The maximum timeout. It is effectively infinite, but can be added to an `Instant` without overflow.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// Returns the current time, including time spent suspended. Compare the result only with other values from
 /// this clock.
 pub(super) fn now() -> Instant {
-    from_monotonic(crate::registry::state::now())
+    from_monotonic(internal::now())
 }
 
 /// Converts the current time of the monotonic clock to this clock, for callers that need both.
@@ -18,9 +20,9 @@ pub(super) fn from_monotonic(now: Instant) -> Instant {
 
 /// Returns whether a test has paused the clock of the current runtime, which tokio does not report.
 pub(super) fn is_paused() -> bool {
-    let before = crate::registry::state::now();
+    let before = internal::now();
     std::thread::sleep(Duration::from_micros(10));
-    crate::registry::state::now() == before
+    internal::now() == before
 }
 
 /// Returns how long the machine has been suspended since boot, which `Instant` excludes on Linux.

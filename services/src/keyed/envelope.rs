@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::lock;
 use bytes::Bytes;
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::Semaphore;
 use tracing::Span;
 
-use super::lock;
 use super::messages::{Outcome, Refusal};
 
 /// Returns the safety margin for a queued request. `left` is the time until the request's deadline.

@@ -55,9 +55,6 @@ mod stats;
 mod turns;
 mod workers;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-pub(crate) use self::activation::panic_text;
 pub use self::address::{Keyed, KeyedActor};
 pub(crate) use self::answers::Answers;
 pub use self::builder::KeyedBuilder;
@@ -68,8 +65,3 @@ pub(crate) use self::host::OnLeave;
 pub use self::key::{Key, MAX_KEY, StopReason, Term};
 pub(crate) use self::row::Numbering;
 pub use self::stats::KeyedStats;
-
-/// Locks a mutex, ignoring poisoning because panics are caught.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

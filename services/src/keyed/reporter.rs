@@ -3,11 +3,11 @@
 use std::fmt::Display;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::SortedMap;
+use actix_memberlist::internal::{LogLimiter, SortedMap, lock};
 use actix_memberlist::metrics::KeyedMetrics;
 
 use super::clock;
@@ -33,7 +33,7 @@ pub(super) struct Reporter {
     written_off: Arc<AtomicU64>,
     node: Box<str>,
     name: Box<str>,
-    warned: SortedMap<&'static str, Instant>,
+    warnings: LogLimiter,
     /// The lost actor states that have not been logged yet, grouped by reason. Each value holds the number of
     /// states and the details of the first loss.
     unlogged: SortedMap<Loss, (usize, String)>,
@@ -49,7 +49,7 @@ impl Reporter {
             node: node.view().local().name().into(),
             name: name.into(),
             written_off: Arc::default(),
-            warned: SortedMap::new(),
+            warnings: LogLimiter::new(1, WARNING_INTERVAL),
             unlogged: SortedMap::new(),
             next_loss_log: clock::now(),
         };
@@ -62,14 +62,12 @@ impl Reporter {
     }
 
     fn metrics(&self) -> MutexGuard<'_, KeyedMetrics> {
-        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.metrics)
     }
 
     /// Logs a warning, unless the same message was logged within the last minute.
     pub(super) fn warn(&mut self, message: &'static str, cause: &dyn Display) {
-        let now = clock::now();
-        if self.warned.get(message).is_none_or(|last| now >= *last + WARNING_INTERVAL) {
-            self.warned.insert(message, now);
+        if self.warnings.allow(message, clock::now()).is_some() {
             tracing::warn!(node = &*self.node, name = &*self.name, "{message}: {cause}");
         }
     }
@@ -94,7 +92,7 @@ impl Reporter {
         move || {
             let states = std::mem::take(&mut published.lock().states) as u64;
             written_off.store(states, Relaxed);
-            let mut metrics = metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut metrics = lock(&metrics);
             metrics.states = metrics.states.saturating_sub(states);
             *metrics.lost_states.entry(Loss::HostStopped.label()).or_default() += states;
             states

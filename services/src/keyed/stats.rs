@@ -1,6 +1,8 @@
 //! Statistics for one host of keyed actors.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use actix_memberlist::internal::lock;
 
 /// Statistics for the keyed actors of one name on this node. The values are at most 250 ms old.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +58,6 @@ pub(super) struct SharedStats(Arc<Mutex<KeyedStats>>);
 
 impl SharedStats {
     pub(super) fn lock(&self) -> MutexGuard<'_, KeyedStats> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use crate::registry::state::now;
+use actix_memberlist::internal::now;
 
 /// How long actors may block the thread before they must yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);

@@ -1,9 +1,10 @@
 //! An in-memory register.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::{Register, RegisterFailure};
+use actix_memberlist::internal::lock;
 
 /// The version number and value stored under a name.
 type Row = (u64, Vec<u8>);
@@ -14,7 +15,7 @@ pub struct MemoryRegister(Arc<Mutex<BTreeMap<String, Row>>>);
 
 impl Register for MemoryRegister {
     async fn read(&self, name: &str) -> Result<Row, RegisterFailure> {
-        let rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let rows = lock(&self.0);
         Ok(rows.get(name).cloned().unwrap_or_default())
     }
 
@@ -24,7 +25,7 @@ impl Register for MemoryRegister {
         number: u64,
         value: Vec<u8>,
     ) -> Result<bool, RegisterFailure> {
-        let mut rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = lock(&self.0);
         let row = rows.entry(name.to_owned()).or_default();
         let is_expected = row.0 == number;
         if is_expected {

@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::internal::now;
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
     AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, LinkEvent, MemberEvent, Merge, NodeId, NotSent,
@@ -22,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use super::entry::Ended;
 use super::inner::Inner;
 use super::replica::{Change, Event as Happened, NodeVersion, Registry, Update};
-use super::state::now;
 
 mod known;
 mod past_claims;

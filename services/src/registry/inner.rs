@@ -1,10 +1,10 @@
 //! The registry state that all handles share, and the side effects of changing it.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant, SystemTime};
 
-use actix_memberlist::internal::SortedMap;
+use actix_memberlist::internal::{SortedMap, ignore_poison, lock};
 use actix_memberlist::{Cluster, MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
@@ -61,7 +61,7 @@ impl Inner {
     /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND.
     pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), RegisterError> {
         let this = MessageType::of::<M>();
-        let mut types = self.types.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut types = lock(&self.types);
         let first = types.entry(M::KIND).or_insert_with(|| this.clone());
         if first.is_like(&this) {
             return Ok(());
@@ -70,11 +70,11 @@ impl Inner {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.state.read())
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.state.write())
     }
 
     /// Returns whether this node has contact with its peers and has caught up on any changes that it missed.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use actix_memberlist::internal::now;
 use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::claims::ClaimKey;
@@ -11,7 +12,7 @@ use super::entry::{Ended, Entry, MAX_NAME, Record, Role, check_name};
 use super::error::RegisterError;
 use super::inner::Inner;
 use super::replica::Change;
-use super::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeClaim, State, now};
+use super::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeClaim, State};
 
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
 /// [detached](Registration::detach).

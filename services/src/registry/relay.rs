@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context as Task, Poll, Waker};
 use std::time::Duration;
 
@@ -12,9 +12,8 @@ use actix::dev::channel::{AddressReceiver, channel};
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::fut::wrap_future;
 use actix::prelude::*;
-use actix_memberlist::internal::SortedMap;
+use actix_memberlist::internal::{LogLimiter, now};
 use actix_memberlist::{AskError, NodeId, PeerMessage, Stopped, TracedAddr, TracedMailbox};
-use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use super::error::NotFound;
@@ -39,7 +38,7 @@ where
         node: node.view().local().id.clone(),
         name: name.into(),
         kind: M::KIND,
-        last: Mutex::default(),
+        limiter: LogLimiter::new(1, LOG_INTERVAL),
     };
     let (addr, traced) = node.has_trace_hook().then(|| TracedAddr::with_mailbox(MAILBOX_CAPACITY)).unzip();
     let relay = Relay { services: services.clone(), within, losses: Arc::new(losses), traced };
@@ -166,19 +165,12 @@ struct Losses {
     node: NodeId,
     name: Box<str>,
     kind: &'static str,
-    /// For each failure category, the time of its last log line and the number of messages lost since then.
-    last: Mutex<SortedMap<&'static str, (Instant, u64)>>,
+    limiter: LogLimiter,
 }
 
 impl Losses {
     fn log(&self, how: &'static str, why: &dyn Display) {
-        let now = Instant::now();
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let left_out = match last.get_mut(how) {
-            Some((at, left_out)) if now - *at < LOG_INTERVAL => return *left_out += 1,
-            known => known.map_or(0, |(_, left_out)| *left_out),
-        };
-        last.insert(how, (now, 0));
+        let Some(left_out) = self.limiter.allow(how, now()) else { return };
         let (node, name, kind) = (self.node.name(), &self.name, self.kind);
         tracing::warn!(node, %name, kind, left_out, "message to a named `Recipient` {how}: {why}");
     }

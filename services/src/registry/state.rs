@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::now;
 use actix_memberlist::{Cluster, NodeId, Stopped, Subscription, View};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -83,11 +84,6 @@ impl Drop for LocalActor {
             on_end();
         }
     }
-}
-
-/// Returns the current time from tokio's clock, which tests can pause.
-pub(crate) fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
 }
 
 pub(crate) struct State {

@@ -1,9 +1,10 @@
 //! Watches, which send an actor a snapshot of the matching registrations and then every change.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix::Message;
+use actix_memberlist::internal::lock;
 use tokio::sync::Notify;
 
 use super::entry::{Ended, Entry, Pattern};
@@ -120,7 +121,7 @@ impl WatchQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 
     /// Adds an event. Returns false if the watch has ended.

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use actix_memberlist::internal::now;
 use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
 use super::builder::JobSettings;
@@ -12,7 +13,6 @@ use super::record::Record;
 use super::schedule::Schedule;
 use super::store::{Store, Version};
 use super::time::{Millis, millis};
-use crate::registry::state::now;
 use crate::singleton::job::RunCounter;
 
 /// The maximum time between two reads of the job's progress record. It is well below the default for

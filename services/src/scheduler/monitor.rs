@@ -1,9 +1,9 @@
 //! The metrics and log lines of a scheduled job.
 
-use std::cell::Cell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
+use actix_memberlist::internal::{LogLimiter, lock, now};
 use actix_memberlist::metrics::ScheduleMetrics;
 use actix_memberlist::{Cluster, LogCause, NodeId};
 
@@ -12,7 +12,6 @@ use super::plan::{Skip, SkipReason};
 use super::record::{Occurrence, Record};
 use super::schedule::Schedule;
 use super::time::{MINUTE, Millis, display, millis, system_time};
-use crate::registry::state::now;
 
 /// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
 /// bound. Twice the duration of the job's last successful run is added after the bounds are applied.
@@ -54,7 +53,7 @@ pub(super) struct Monitor {
     pub(super) name: Arc<str>,
     overdue_after: Option<Duration>,
     metrics: Arc<Mutex<ScheduleMetrics>>,
-    last_store_warning: Cell<Option<Instant>>,
+    warnings: LogLimiter,
 }
 
 impl Monitor {
@@ -64,7 +63,7 @@ impl Monitor {
             name: settings.name.clone(),
             overdue_after: settings.overdue_after,
             metrics: node.schedule_metrics(&settings.name),
-            last_store_warning: Cell::new(None),
+            warnings: LogLimiter::new(1, WARNING_INTERVAL),
         };
         // Prometheus only sees the increase of a counter that existed before.
         for failure in [Failure::Error, Failure::Panic, Failure::Lost] {
@@ -77,7 +76,7 @@ impl Monitor {
     }
 
     fn metrics(&self) -> MutexGuard<'_, ScheduleMetrics> {
-        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.metrics)
     }
 
     /// Updates the job's metric gauges from its progress record and its schedule.
@@ -135,8 +134,7 @@ impl Monitor {
     }
 
     pub(super) fn store_failed(&self, error: &str) {
-        if self.last_store_warning.get().is_none_or(|last| now() >= last + WARNING_INTERVAL) {
-            self.last_store_warning.set(Some(now()));
+        if self.warnings.allow("store", now()).is_some() {
             log!(self, warn, error, "cannot read or write the record of a scheduled job, so no run starts");
         }
     }

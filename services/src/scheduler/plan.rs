@@ -2,7 +2,10 @@
 
 use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::schedule::Schedule;
-use super::time::{MINUTE, Millis, SECOND};
+use super::time::{MINUTE, Millis, SECOND, millis};
+use std::time::Duration;
+
+use actix_memberlist::internal::Backoff;
 
 /// The longest delay that a handoff between replicas is assumed to cause. If a due occurrence is delayed for
 /// longer, the delay is treated as downtime, unless the job is running.
@@ -161,7 +164,8 @@ fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Ste
 /// Returns the delay before a failed run is retried. The first delay is at most a tenth of the schedule's
 /// period, so that even a frequent job is retried before its next occurrence.
 fn backoff(failures: u32, period: Millis) -> Millis {
-    FIRST_BACKOFF.min(period / 10).saturating_mul(2u64.saturating_pow(failures - 1)).min(MAX_BACKOFF)
+    let first = Duration::from_millis(FIRST_BACKOFF.min(period / 10));
+    millis(Backoff::new(first, Duration::from_millis(MAX_BACKOFF)).delay_after(failures - 1))
 }
 
 /// Decides whether to run or skip `next`, the oldest occurrence that is due.

@@ -7,6 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::{Backoff, now, panic_error};
 use actix_memberlist::{Cluster, Stopped};
 use futures_util::FutureExt;
 use tokio::sync::watch;
@@ -19,11 +20,8 @@ use super::monitor::log;
 use super::run::{Stop, StopSignal};
 use super::store::Store;
 use super::turn::{Turn, TurnEnd, Work, until};
-use crate::backoff::Backoff;
-use crate::keyed::panic_text;
 use crate::registry::error::RegisterError;
 use crate::registry::inner::Inner;
-use crate::registry::state::now;
 use crate::singleton::node_jobs::{Leave, NodeJobs};
 
 /// The maximum number of scheduled jobs per node. A node has 256 metric names and 256 shared maps, and each
@@ -159,9 +157,9 @@ impl Task {
                 Ok(Ok(()) | Err(Fault::NodeStopped)) => break,
                 _ if self.job.running_node().is_err() => break,
                 Ok(Err(Fault::Other(cause))) => cause,
-                Err(panic) => panic_text(panic),
+                Err(panic) => panic_error(panic),
             };
-            let delay = backoff.after_failure(now() - began);
+            let delay = backoff.restart_delay(now() - began);
             // The log subscriber may be what panics.
             let _ = std::panic::catch_unwind(AssertUnwindSafe(|| {
                 log!(
@@ -207,7 +205,7 @@ impl Task {
             drop(running);
             has_offered = end == TurnEnd::ClockDisagrees;
             if has_offered {
-                self.unless_unscheduled(sleep(offer_time.after_failure(now() - began))).await;
+                self.unless_unscheduled(sleep(offer_time.restart_delay(now() - began))).await;
             }
         }
         Ok(())

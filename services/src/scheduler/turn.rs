@@ -5,6 +5,7 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::Stopped;
+use actix_memberlist::internal::{Backoff, now};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
@@ -15,9 +16,7 @@ use super::record::{Record, RunOutcome};
 use super::run::{Run, Stop, StopSignal};
 use super::store::Version;
 use super::time::{Millis, display, millis, system_time};
-use crate::backoff::Backoff;
 use crate::keyed::Term;
-use crate::registry::state::now;
 
 /// How often the scheduler rereads the wall clock while it waits for an occurrence. Polling is needed because
 /// timers do not follow adjustments of the wall clock.
@@ -110,7 +109,7 @@ impl<'j> Turn<'j> {
                 return Ok(self.stop.borrow().is_none().then_some(loaded));
             }
             self.job.running_node()?;
-            sleep(backoff.after_failure(Duration::ZERO)).await;
+            sleep(backoff.next_delay()).await;
         }
         Ok(None)
     }
@@ -286,7 +285,7 @@ impl<'j> Turn<'j> {
                 Ok(is_saved) => return is_saved,
                 Err(error) => self.job.monitor.store_failed(&error),
             }
-            sleep(backoff.after_failure(Duration::ZERO)).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -1,9 +1,9 @@
 //! Waits until every reachable replica has received this replica's writes.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use actix_memberlist::internal::SortedSet;
+use actix_memberlist::internal::{SortedSet, lock};
 use actix_memberlist::{Cluster, FlushReport, MemberState, MissingReason, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -58,7 +58,7 @@ impl Confirmations {
     /// Returns the reachable replicas whose confirmation is still outstanding. Returns an error if a replica
     /// has rejected the write, because waiting longer would not help.
     fn awaited_replicas(&self, node: &Cluster, report: &FlushReport) -> Result<Vec<NodeId>, SessionError> {
-        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unresponsive = lock(&self.unresponsive);
         unresponsive.retain(|replica| report.missing.iter().any(|(missing, _)| missing == replica));
         let mut awaited = Vec::new();
         for (replica, reason) in report.missing.iter().filter(|(replica, _)| is_alive(node, replica)) {
@@ -77,7 +77,7 @@ impl Confirmations {
         for replica in &awaited {
             tracing::warn!(%replica, "a replica does not confirm sessions; it counts as unreachable until it does");
         }
-        self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner).extend(awaited);
+        lock(&self.unresponsive).extend(awaited);
         SessionError::Unconfirmed { replica: first, reason: MissingReason::Timeout }
     }
 }

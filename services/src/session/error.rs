@@ -1,10 +1,9 @@
 //! The error type of the session store.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use actix_memberlist::internal::{LogLimiter, now};
 use actix_memberlist::{MissingReason, NodeId, ShareError};
-use tokio::time::Instant;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -62,21 +61,20 @@ pub enum SessionError {
 actix_memberlist::debug_as_display!(SessionError);
 
 /// Logs failed calls to the session store, because the middleware reports them only as HTTP status 500.
-#[derive(Default)]
-pub(super) struct ErrorLog {
-    /// When a failure was last logged, and the number of failures since then.
-    state: Mutex<(Option<Instant>, u64)>,
+pub(super) struct ErrorLog(LogLimiter);
+
+impl Default for ErrorLog {
+    fn default() -> Self {
+        Self(LogLimiter::new(1, LOG_INTERVAL))
+    }
 }
 
 impl ErrorLog {
     /// Converts an error into the type that `SessionStore` methods return. Also logs the error, subject to a
     /// rate limit.
     pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
-        let (logged_at, failures) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        *failures += 1;
-        if logged_at.is_none_or(|time| time.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!(%error, failures = *failures, "a call to the session store has failed");
-            (*logged_at, *failures) = (Some(Instant::now()), 0);
+        if let Some(left_out) = self.0.allow("failure", now()) {
+            tracing::warn!(%error, failures = left_out + 1, "a call to the session store has failed");
         }
         error.into()
     }

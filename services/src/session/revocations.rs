@@ -1,8 +1,9 @@
 //! Records deleted sessions, and tells logouts apart from renewals.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use actix_memberlist::SharedSet;
+use actix_memberlist::internal::lock;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::task;
@@ -37,7 +38,7 @@ impl PendingDeletion {
     /// Records that the current task has deleted `session`. Called just before `delete` returns.
     pub(super) fn set(self: &Arc<Self>, session: SessionId) {
         self.finish_logout();
-        *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = Some((task::try_id(), session));
+        *lock(&self.slot) = Some((task::try_id(), session));
         let guard = LogoutGuard(self.clone());
         // The workers of actix-web are single-threaded, so this task runs only after the caller has yielded.
         if let Ok(runtime) = Handle::try_current() {
@@ -47,13 +48,13 @@ impl PendingDeletion {
 
     /// Returns the session that the current task is renewing, if any.
     pub(super) fn take_renewal(&self) -> Option<SessionId> {
-        let mut slot = self.slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = lock(&self.slot);
         slot.take_if(|(task, _)| *task == task::try_id()).map(|(_, session)| session)
     }
 
     /// Treats the pending deletion as a logout.
     pub(super) fn finish_logout(&self) {
-        let pending = self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let pending = lock(&self.slot).take();
         if let Some((_, session)) = pending
             && let Err(error) = self.revoked.insert(Revocation::Lineage(session.lineage_hash()))
         {

@@ -3,22 +3,20 @@
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use actix_memberlist::internal::{Backoff, lock, now, panic_error};
 use actix_memberlist::metrics::JobMetrics;
 use actix_memberlist::{Cluster, NodeId, Stopped};
 use futures_util::FutureExt;
 
 use super::node_jobs::NodeJobs;
-use crate::backoff::Backoff;
-use crate::keyed::panic_text;
 use crate::registry::entry::{Ended, check_name};
 use crate::registry::error::RegisterError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
-use crate::registry::state::now;
 use crate::services::Services;
 
 /// A placeholder message KIND for jobs. Every entry in the registry needs a KIND, but a job handles no messages.
@@ -156,7 +154,7 @@ impl JobRuns {
     pub(crate) async fn run<T>(&mut self, job: impl Future<Output = T>) -> Result<T, Duration> {
         let began = now();
         self.metrics.run(job).await.map_err(|error| {
-            let retry_in = self.backoff.after_failure(now() - began);
+            let retry_in = self.backoff.restart_delay(now() - began);
             tracing::error!(node = self.node.name(), name = &*self.name, error, ?retry_in, "job panicked");
             retry_in
         })
@@ -170,7 +168,7 @@ impl RunCounter {
     pub(crate) fn new(node: &Cluster, name: &str) -> Self {
         let metrics = node.job_metrics(name);
         for event in ["started", "finished", "interrupted", "panicked"] {
-            metrics.lock().unwrap_or_else(PoisonError::into_inner).events.entry(event).or_default();
+            lock(&metrics).events.entry(event).or_default();
         }
         Self(metrics)
     }
@@ -180,7 +178,7 @@ impl RunCounter {
         let mut run = CountedRun::start(&self.0);
         let outcome = AssertUnwindSafe(job).catch_unwind().await;
         run.end = if outcome.is_ok() { "finished" } else { "panicked" };
-        outcome.map_err(panic_text)
+        outcome.map_err(panic_error)
     }
 }
 
@@ -198,7 +196,7 @@ impl<'m> CountedRun<'m> {
     }
 
     fn count(&self, event: &'static str, running: i64) {
-        let mut metrics = self.metrics.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut metrics = lock(self.metrics);
         metrics.running = metrics.running.saturating_add_signed(running);
         *metrics.events.entry(event).or_default() += 1;
     }

@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::now;
 use actix_memberlist::{Cluster, JoinError, JoinState, Refusal};
-
-use crate::registry::state::now;
 
 /// How long a node waits for unreachable seeds before it claims a name anyway. The wait is limited because
 /// the first node of a cluster has no running seeds.

@@ -1,10 +1,10 @@
 //! Stops and pauses all jobs of one node.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::SortedSet;
+use actix_memberlist::internal::{SortedSet, lock, now};
 use actix_memberlist::{BeforeLeave, Cluster, NodeId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -13,7 +13,6 @@ use tokio::time::timeout_at;
 use super::join_gate::refusal;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
-use crate::registry::state::now;
 
 /// A graceful departure of this node from the cluster.
 #[derive(Clone)]
@@ -78,12 +77,12 @@ impl NodeJobs {
     }
 
     pub(crate) fn scheduled(&self) -> MutexGuard<'_, SortedSet<Arc<str>>> {
-        self.scheduled.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.scheduled)
     }
 
     /// Wakes a paused job at the next tick.
     pub(super) fn wake_later(&self, job: &Waker) {
-        let mut paused = self.paused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paused = lock(&self.paused);
         paused.retain(|waker| !waker.will_wake(job));
         paused.push(job.clone());
     }
@@ -92,7 +91,7 @@ impl NodeJobs {
 impl Extension for NodeJobs {
     fn on_tick(&self, node: &Cluster) {
         self.stop_if_refused(node);
-        let paused = std::mem::take(&mut *self.paused.lock().unwrap_or_else(PoisonError::into_inner));
+        let paused = std::mem::take(&mut *lock(&self.paused));
         paused.into_iter().for_each(Waker::wake);
     }
 

@@ -180,6 +180,8 @@ impl CatchUpTask {
 mod tests {
     use std::sync::mpsc;
 
+    use actix_memberlist::internal::LogLimiter;
+
     use super::super::recent::Recent;
     use super::*;
     use crate::registry::entry::{Entry, Record, Role};
@@ -193,7 +195,8 @@ mod tests {
                 let node = Cluster::builder("a").bind_addr("127.0.0.1:0").start().await.unwrap();
                 let key = ("prices".into(), "price/1");
                 let recent = Recent::new(Arc::default());
-                let publisher = Publisher::new::<OpenFor>(key, 1, recent, Vec::new(), Arc::default());
+                let warnings = Arc::new(LogLimiter::new(1, Duration::ZERO));
+                let publisher = Publisher::new::<OpenFor>(key, 1, recent, Vec::new(), warnings);
                 publisher.lock().number = 1;
                 let record =
                     Record { name: "prices".into(), kind: "price/1".into(), label: None, role: Role::Hub };

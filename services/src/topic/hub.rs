@@ -2,10 +2,11 @@
 //! message to all local subscribers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::{self, ThreadId};
 
 use actix::Recipient;
+use actix_memberlist::internal::lock;
 use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
 
 use super::TopicKey;
@@ -101,7 +102,7 @@ impl<M: Send + Sync + 'static> Subscribers<M> {
     }
 
     fn lock(&self) -> MutexGuard<'_, SubscriberList<M>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Removes a subscriber. Returns the subscriber, and whether the list is now empty.

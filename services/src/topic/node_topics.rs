@@ -3,8 +3,9 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, NodeId, Subscription, WeakCluster};
 
 use super::TopicKey;
@@ -27,11 +28,11 @@ impl NodeTopics {
     }
 
     pub(super) fn hubs(&self) -> MutexGuard<'_, Hubs> {
-        self.hubs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.hubs)
     }
 
     pub(super) fn publishers(&self) -> MutexGuard<'_, Publishers> {
-        self.publishers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.publishers)
     }
 }
 

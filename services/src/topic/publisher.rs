@@ -2,9 +2,9 @@
 //! subscribers.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use actix_memberlist::internal::{LogLimiter, lock};
 use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent, TraceContext};
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
@@ -38,9 +38,9 @@ pub(super) struct PublisherState {
     /// The nodes whose subscribers expect a different message KIND than this publisher sends. Each node is
     /// paired with the KIND that it expects.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
-    /// The time at which a KIND mismatch was last logged. All topics share this value for rate limiting. The
-    /// field becomes `None` once a mismatch has been logged for this topic, so that it is logged only once.
-    warned: Option<Arc<Mutex<Option<Instant>>>>,
+    /// Limits the warnings about a KIND mismatch across all topics. The field becomes `None` once a mismatch has
+    /// been logged for this topic, so that it is logged only once.
+    warnings: Option<Arc<LogLimiter>>,
     send: SendEncoded,
 }
 
@@ -157,14 +157,13 @@ impl PublisherState {
     /// Logs a warning that subscribers expect a different message KIND. The warning is logged only once per
     /// topic, and at most once per second across all topics.
     fn warn(&mut self, now: Instant) {
-        let (Some((node, theirs)), Some(warned)) = (self.other_kinds.first(), &self.warned) else { return };
-        let mut last = warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.is_some_and(|last| now.saturating_duration_since(last) < Duration::from_secs(1)) {
+        let (Some((node, theirs)), Some(warnings)) = (self.other_kinds.first(), &self.warnings) else {
+            return;
+        };
+        if warnings.allow("kind", now.into_std()).is_none() {
             return;
         }
-        *last = Some(now);
-        drop(last);
-        self.warned = None;
+        self.warnings = None;
         let ((topic, kind), nodes) = (&self.topic, self.other_kinds.len());
         tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers expect a different KIND and do not receive the published messages");
     }
@@ -212,7 +211,7 @@ impl Publisher {
         epoch: u64,
         recent: Recent,
         other_kinds: Vec<(NodeId, Arc<str>)>,
-        warned: Arc<Mutex<Option<Instant>>>,
+        warnings: Arc<LogLimiter>,
     ) -> Self {
         Self(Mutex::new(PublisherState {
             epoch,
@@ -224,13 +223,13 @@ impl Publisher {
             buffer: BytesMut::new(),
             topic,
             other_kinds,
-            warned: Some(warned),
+            warnings: Some(warnings),
             send: |peer, bytes| peer.send_encoded::<Publication<M>>(bytes),
         }))
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, PublisherState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Applies a registry event for a hub. `may_be_behind` indicates that messages may have been published since

@@ -1,9 +1,11 @@
 //! The local publishers, and an index of all nodes' hubs that shows where the subscribers are.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use actix_memberlist::internal::LogLimiter;
 use actix_memberlist::{Cluster, NodeId, PeerMessage};
 use tokio::time::Instant;
 
@@ -18,7 +20,6 @@ use crate::registry::replica::{Event, Registry};
 type EntryTopicKey = (Arc<str>, Arc<str>);
 
 /// The publishers of a node, by topic.
-#[derive(Default)]
 pub(super) struct Publishers {
     all: BTreeMap<TopicKey, Arc<Publisher>>,
     /// The number of publishers created so far on this node. Each new publisher uses the incremented count as
@@ -28,10 +29,23 @@ pub(super) struct Publishers {
     hubs: BTreeMap<EntryTopicKey, Vec<Arc<Entry>>>,
     /// The total size of the buffered messages, in bytes.
     kept: Arc<AtomicUsize>,
-    /// When a KIND mismatch was last logged.
-    warned: Arc<Mutex<Option<Instant>>>,
+    /// Limits the warnings about a KIND mismatch.
+    warnings: Arc<LogLimiter>,
     /// The publishers that need a call to `sync_hubs`, because a hub of their topic has opened or reappeared.
     pub(super) due: Vec<Arc<Publisher>>,
+}
+
+impl Default for Publishers {
+    fn default() -> Self {
+        Self {
+            all: BTreeMap::new(),
+            epoch: 0,
+            hubs: BTreeMap::new(),
+            kept: Arc::default(),
+            warnings: Arc::new(LogLimiter::new(1, Duration::from_secs(1))),
+            due: Vec::new(),
+        }
+    }
 }
 
 impl Publishers {
@@ -43,7 +57,7 @@ impl Publishers {
         self.epoch += 1;
         let (recent, other_kinds) = (Recent::new(self.kept.clone()), self.other_kinds(&key));
         let publisher =
-            Publisher::new::<M>(key.clone(), self.epoch, recent, other_kinds, self.warned.clone());
+            Publisher::new::<M>(key.clone(), self.epoch, recent, other_kinds, self.warnings.clone());
         let publisher = Arc::new(publisher);
         let hubs = self.hubs.get(&(key.0.clone(), key.1.into()));
         hubs.into_iter().flatten().for_each(|hub| {

@@ -4,11 +4,12 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, ThreadId};
 
 use actix::{Message, Recipient};
 use actix_memberlist::NodeId;
+use actix_memberlist::internal::lock;
 
 /// The maximum number of pending messages per subscriber. A message is pending from the time it enters the
 /// subscriber's mailbox until the subscriber drops it. Further messages are discarded and reported as missed.
@@ -98,7 +99,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
     /// Sends a message to the subscriber, after reporting any missed messages.
     pub(crate) fn deliver(&self, from: &NodeId, missed: u64, msg: Option<&Arc<M>>, is_kept: bool) {
         let inbox = &self.0;
-        let order = inbox.order.lock().unwrap_or_else(PoisonError::into_inner);
+        let order = lock(&inbox.order);
         inbox.missed.fetch_add(missed, SeqCst);
         if inbox.waiting.load(SeqCst) >= MAX_PENDING {
             inbox.missed.fetch_add(u64::from(msg.is_some()), SeqCst);

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use actix_memberlist::internal::lock;
 use futures_util::{StreamExt, stream};
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::SRV;
@@ -113,10 +114,6 @@ impl Drop for DnsServer {
             let _ = thread.join();
         }
     }
-}
-
-fn lock(zone: &Mutex<Zone>) -> MutexGuard<'_, Zone> {
-    zone.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn serve_udp(udp: &UdpSocket, zone: &Mutex<Zone>) {

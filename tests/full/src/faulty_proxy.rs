@@ -12,10 +12,11 @@
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use actix_memberlist::internal::lock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -109,7 +110,7 @@ impl Proxy {
 
     /// Sets the address to which a node's traffic is forwarded.
     pub fn lead(&self, node: usize, to: SocketAddr) {
-        self.0.nodes.lock().unwrap_or_else(PoisonError::into_inner)[node] = Some(to);
+        lock(&self.0.nodes)[node] = Some(to);
     }
 
     /// Changes the conditions.
@@ -170,7 +171,7 @@ impl Door {
 
 impl Shared {
     fn node(&self, node: usize) -> Option<SocketAddr> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)[node]
+        lock(&self.nodes)[node]
     }
 
     /// Forwards datagrams to one node.

@@ -4,10 +4,11 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::ignore_poison;
 use actix_memberlist_services::KubernetesRegister;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -70,14 +71,14 @@ pub struct Namespace<Guard = RwLockReadGuard<'static, ()>> {
 
 impl Namespace {
     pub fn new(name: &'static str) -> Self {
-        Self::create(name, SERVER.read().unwrap_or_else(PoisonError::into_inner))
+        Self::create(name, ignore_poison(SERVER.read()))
     }
 }
 
 impl Namespace<RwLockWriteGuard<'static, ()>> {
     /// Creates a namespace, and keeps all other tests off the server.
     pub fn exclusive(name: &'static str) -> Self {
-        Self::create(name, SERVER.write().unwrap_or_else(PoisonError::into_inner))
+        Self::create(name, ignore_poison(SERVER.write()))
     }
 
     /// Kills the API server, and waits until `tests/kubernetes` has started it again.

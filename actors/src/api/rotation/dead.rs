@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use memberlist_protocol::internal::{SortedMap, SortedSet, btree_map, sort_by_key};
+use memberlist_protocol::internal::{SortedMap, SortedSet, btree_map, lock, sort_by_key};
 use memberlist_protocol::membership::{Member, MemberState, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -17,7 +17,6 @@ use crate::joining::absent;
 use crate::node_context::NodeShared;
 use crate::runtime::logs;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
-use crate::supervisor::lock;
 
 /// Maximum number of peers to query for their lists of dead members. The oldest peers are chosen, because
 /// they have seen the most deaths.

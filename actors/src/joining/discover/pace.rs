@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use memberlist_protocol::internal::Backoff;
 use memberlist_protocol::membership::View;
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -55,13 +56,13 @@ fn cap_to_interval(pause: Duration, interval: Duration) -> Duration {
 
 pub(crate) struct SearchPace {
     interval: Duration,
-    alone: Duration,
+    alone: Backoff,
     rng: Xoshiro256PlusPlus,
 }
 
 impl SearchPace {
     pub(crate) fn new(interval: Duration, rng: Xoshiro256PlusPlus) -> Self {
-        Self { interval, alone: INITIAL_BACKOFF, rng }
+        Self { interval, alone: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), rng }
     }
 
     /// Returns the delay before the next search for seeds, or `None` if no search should be scheduled.
@@ -72,13 +73,12 @@ impl SearchPace {
             Progress::Left => return None,
             Progress::Joined if self.interval.is_zero() => return None,
             Progress::Joined => {
-                self.alone = INITIAL_BACKOFF;
+                self.alone.reset();
                 self.interval
             }
             Progress::Alone | Progress::Refused => {
-                let pause = self.alone.min(longest);
-                self.alone = (pause * 2).min(longest);
-                pause
+                self.alone.set_max(longest);
+                self.alone.next_delay()
             }
         };
         Some(pause.mul_f64(self.rng.random_range(1.0 - JITTER..1.0 + JITTER)))

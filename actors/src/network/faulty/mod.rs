@@ -24,10 +24,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::SystemTime;
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::canonical;
 use tokio::time::{Sleep, sleep_until};
 
@@ -135,7 +136,7 @@ impl FaultyEndpoint {
                     self.shared.with(|state| state.stats.overflowed += 1);
                 }
             }
-            let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut timer = lock(&self.timer);
             *timer = next.map(|due| Box::pin(sleep_until(due)));
             // A timer wakes the task only if it was polled before it expired.
             if timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_pending()) {

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::{NodeId, canonical};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -92,7 +92,7 @@ pub(super) struct Wakers {
 
 impl Wakers {
     pub(super) fn wait(&self, direction: Direction, cx: &Context<'_>) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         match &mut waiting[direction as usize] {
             Some(known) => known.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
@@ -101,14 +101,14 @@ impl Wakers {
 
     /// Wakes the task that is waiting for I/O in the direction opposite to `than`.
     pub(super) fn wake_other(&self, than: Direction) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         let woken = waiting[1 - than as usize].take();
         drop(waiting);
         woken.into_iter().for_each(Waker::wake);
     }
 
     pub(super) fn wake(&self) {
-        let woken = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
+        let woken = std::mem::take(&mut *lock(&self.waiting));
         woken.into_iter().flatten().for_each(Waker::wake);
     }
 }
@@ -174,7 +174,7 @@ impl FaultTable {
     }
 
     pub(super) fn with<R>(&self, act: impl FnOnce(&mut FaultState) -> R) -> R {
-        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.state))
     }
 
     /// Returns a random delay for one stream chunk.

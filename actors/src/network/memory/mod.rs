@@ -10,17 +10,16 @@
 
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::network::{Binding, Connection, Dialing, Endpoint, Network, copy};
-use crate::supervisor::lock;
 use crate::test_hooks::trace::Trace;
 
 mod middleboxes;
@@ -367,7 +366,7 @@ impl MemoryNetwork {
     /// completes dials. Both of these actions may call back into the network, so they must not run under the
     /// lock.
     fn with<R>(&self, act: impl FnOnce(&mut MemoryState) -> R) -> R {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0.state);
         let result = act(&mut state);
         let (woken, answers) = (std::mem::take(&mut state.woken), std::mem::take(&mut state.answers));
         let earlier = std::mem::take(&mut state.earlier);

@@ -16,6 +16,7 @@ use std::io;
 use std::time::Duration;
 
 use super::state::{Delivery, MemoryState, Pair};
+use memberlist_protocol::internal::Backoff;
 
 /// The payload of a TCP segment over Ethernet, in bytes.
 const SEGMENT: usize = 1448;
@@ -71,7 +72,7 @@ struct Flight {
 }
 
 fn timeout(first: Duration, tries: u32) -> Duration {
-    first.saturating_mul(1 << tries.min(16)).min(MAX_RTO)
+    Backoff::new(first, MAX_RTO).delay_after(tries)
 }
 
 impl MemoryState {

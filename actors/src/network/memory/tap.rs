@@ -1,10 +1,10 @@
 //! Captures the traffic of an in-memory network, so that a test can replay it.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 
 /// Maximum number of bytes that a tap stores. Further traffic is only counted.
 const MAX_CAPTURED_BYTES: usize = 256 << 20;
@@ -54,7 +54,7 @@ impl TappedStream {
 
 impl Tap {
     fn lock(&self) -> MutexGuard<'_, Recording> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns the captured datagrams, in the order in which they were sent.

@@ -5,11 +5,12 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::Mutex;
 #[cfg(target_os = "linux")]
 use std::sync::MutexGuard;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
+use memberlist_protocol::internal::lock;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -78,7 +79,7 @@ impl Datagrams {
 
     #[cfg(target_os = "linux")]
     fn received(&self) -> MutexGuard<'_, Received> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.received)
     }
 
     /// Sends the consecutive datagrams in a buffer with one system call. Falls back to individual sends if
@@ -100,7 +101,7 @@ impl Datagrams {
     }
 
     pub(super) fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut writable = self.writable.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writable = lock(&self.writable);
         if let Some(socket) = writable.unregistered.take() {
             writable.watched = watch(socket, Interest::WRITABLE).ok();
         }

@@ -4,9 +4,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use memberlist_protocol::internal::lock;
 use tokio::time::{Instant, sleep};
-
-use crate::supervisor::lock;
 
 /// Initial time of a store's clock, in seconds since the Unix epoch.
 const INITIAL_TIME: u64 = 1_700_000_000;

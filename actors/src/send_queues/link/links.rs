@@ -1,10 +1,10 @@
 //! The registry of a node's links, with one link for each peer that the node sends messages to.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{SortedMap, lock};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::membership::table::Change;
 
@@ -161,7 +161,7 @@ impl Links {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.all)
     }
 }
 

@@ -2,13 +2,13 @@
 //! queue outlives connections.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use actix_rt::Arbiter;
 use memberlist_protocol::config::Config;
-use memberlist_protocol::internal::{SortedMap, SortedSet};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::link::{
     Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender, SendBufferFull,
 };
@@ -158,7 +158,7 @@ impl Link {
     }
 
     fn lock(&self) -> MutexGuard<'_, LinkState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Queues a message for the peer. If that fails, for example because the queue is full, returns the error

@@ -10,7 +10,7 @@ use std::any::TypeId;
 use std::cell::{Cell, RefCell};
 use std::sync::{Arc, Mutex};
 
-use memberlist_protocol::internal::{SortedMap, SortedSet};
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
@@ -24,7 +24,6 @@ use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
-use crate::supervisor::lock;
 
 /// Maximum number of schemas that may be sent on one connection. A message type is counted once for each
 /// handler that it is sent to. `MAX_BYTES` separately limits the total size of the distinct schemas. Once

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 
 use crate::network::memory::MemoryNetwork;
 use crate::network::{Binding, Network};
-use crate::supervisor::lock;
 use crate::{DEFAULT_PORT, Resolver, Resolving};
+use memberlist_protocol::internal::lock;
 
 /// The host name that every test node uses as its seed. Only the simulated [`Dns`] can resolve it.
 pub(super) const SERVICE_NAME: &str = "replicas.test";

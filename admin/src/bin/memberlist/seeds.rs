@@ -1,9 +1,10 @@
 //! The seeds of a running agent. Reloading the settings replaces them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix_memberlist::Seed;
 use actix_memberlist::discover::{Discover, Seeds};
+use actix_memberlist::internal::lock;
 
 /// The seeds in the settings, as of the last reload.
 #[derive(Clone, Debug, Default)]
@@ -15,7 +16,7 @@ impl CurrentSeeds {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<Seed>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, FileStore, Store};
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,7 @@ impl SharedTags {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, PersistedTags> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Saves the node's current tags, unless the file already has them.

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use actix_memberlist::Subscription;
+use actix_memberlist::internal::lock;
 use tokio::time::sleep;
 
 use crate::keyed::hosts::{Hosting, Hosts};
@@ -48,7 +49,7 @@ impl Presence {
     /// Locks the host's registry entries and handlers. The guard contains `None` after `revoke` has been
     /// called.
     pub(super) fn entries(&self) -> MutexGuard<'_, Option<Entries>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.entries)
     }
 
     pub(super) fn heartbeat(&self) {

@@ -5,13 +5,13 @@ use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::internal::panic_error;
 use actix_memberlist::{Cluster, JoinError, MemberState, View};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::timeout;
 
 use super::{Host, Source};
-use crate::keyed::activation::panic_text;
 use crate::keyed::clock;
 use crate::keyed::hosts::Hosting;
 use crate::keyed::key::Term;
@@ -218,7 +218,7 @@ impl Host {
         let answered = async move {
             let _in_flight = in_flight;
             match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
-                Ok(answered) => answered.unwrap_or_else(|panic| Err(panic_text(panic))),
+                Ok(answered) => answered.unwrap_or_else(|panic| Err(panic_error(panic))),
                 Err(_) => Err(format!("the register has not answered within {limit:?}")),
             }
         };

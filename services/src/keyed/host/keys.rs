@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::internal::{self, lock};
 use crossbeam_utils::atomic::AtomicCell;
 
 use super::{Host, Source};
@@ -17,7 +18,7 @@ use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
 use crate::keyed::runner::{EndReport, LocalTask};
 use crate::keyed::slot::{Loss, Phase, SlotAction};
-use crate::keyed::{clock, lock, turns};
+use crate::keyed::{clock, turns};
 
 /// The maximum number of keys with an actor or queued requests on one host.
 const MAX_KEYS: usize = 1_000_000;
@@ -162,7 +163,7 @@ impl Host {
         if entry.activation.is_none() {
             self.start_if_wanted(slot, &key, ctx);
         }
-        let left = expires.saturating_duration_since(crate::registry::state::now());
+        let left = expires.saturating_duration_since(internal::now());
         if is_new {
             self.keys.backlog.push((slot, key));
         }
@@ -281,7 +282,7 @@ impl Host {
         if self.keys.sweep_at.take_if(|at| *at <= now).is_none() {
             return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at, ctx));
         }
-        let (time, may_begin) = (crate::registry::state::now(), self.permit.may_begin());
+        let (time, may_begin) = (internal::now(), self.permit.may_begin());
         let mut next: Option<Instant> = None;
         for (slot, key) in std::mem::take(&mut self.keys.backlog) {
             let Some(entry) = self.keys.get(slot, &key).filter(|entry| entry.is_in_backlog) else { continue };

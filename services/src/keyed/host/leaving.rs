@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::BeforeLeave;
+use actix_memberlist::internal;
 use tokio::sync::oneshot;
 
 use super::{Host, Source};
@@ -238,11 +239,7 @@ impl Handler<BeforeLeave> for Host {
 
     fn handle(&mut self, leave: BeforeLeave, ctx: &mut Context<Self>) -> Self::Result {
         let (done, is_done) = oneshot::channel();
-        self.leave(
-            Some(leave.deadline.saturating_duration_since(crate::registry::state::now())),
-            Some(done),
-            ctx,
-        );
+        self.leave(Some(leave.deadline.saturating_duration_since(internal::now())), Some(done), ctx);
         Box::pin(async { _ = is_done.await })
     }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
+use actix_memberlist::internal::now;
 use actix_memberlist::{
     Cluster, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
 };
@@ -22,7 +23,6 @@ use crate::keyed::runner::Runner;
 use crate::keyed::slot::Phase;
 use crate::registry::error::RegisterError;
 use crate::registry::inner::Inner;
-use crate::registry::state::now;
 
 /// The maximum number of requests for which the host delays its response until the actor's result is ready.
 /// For any further request, the host responds immediately and sends the result later as a separate message.

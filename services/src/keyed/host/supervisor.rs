@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use actix::Context;
 use actix_memberlist::Stopped;
+use actix_memberlist::internal::{Backoff, now};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Host, HostSettings, TICK_INTERVAL};
-use crate::backoff::Backoff;
 use crate::keyed::activation::catch;
 use crate::keyed::actor::Running;
 use crate::keyed::hosts::Hosting;
@@ -23,7 +23,6 @@ use crate::keyed::reporter::Reporter;
 use crate::keyed::stats::{KeyedStats, SharedStats};
 use crate::registry::error::RegisterError;
 use crate::registry::inner::Inner;
-use crate::registry::state::now;
 
 /// The initial and maximum backoff before a failed host is restarted.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
@@ -103,7 +102,7 @@ async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
             Err(RegisterError::Stopped(_)) => return,
             Err(error) => error.to_string(),
         };
-        let delay = backoff.after_failure(now() - began);
+        let delay = backoff.restart_delay(now() - began);
         // The log subscriber may be what panics.
         let _ = catch(|| {
             let (node, name) = (setup.inner.read().id.clone(), &*setup.settings.name);

@@ -10,8 +10,9 @@
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use actix_memberlist::internal::lock;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 
@@ -38,7 +39,7 @@ impl Reads {
         name: &str,
         start: impl FnOnce(Box<OnProgress>) -> Read + Send + 'static,
     ) -> Shared<Read> {
-        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.0);
         names.retain(|_, newest| newest.turn.strong_count() > 0);
         let newest = names.get(name);
         let joinable = newest.filter(|newest| newest.is_joinable.load(SeqCst));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::prelude::*;
+use actix_memberlist::internal::Backoff;
 use actix_memberlist::{AskError, Cause, Cluster, FromPeer, NodeId, NotSent, Peer, PeerMessage, Stopped};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -101,7 +102,7 @@ impl Inner {
     /// Ensures that a peer has applied this node's registry changes up to version `number`. Returns `false`
     /// if the peer does not confirm this before `until`.
     async fn is_known_by(&self, peer: &Peer, number: u64, until: Instant) -> bool {
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         while peer.member().is_some() {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -120,8 +121,7 @@ impl Inner {
                     tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer")
                 }
             }
-            sleep(backoff.min(until.saturating_duration_since(Instant::now()))).await;
-            backoff = MAX_BACKOFF.min(2 * backoff);
+            sleep(backoff.next_delay().min(until.saturating_duration_since(Instant::now()))).await;
         }
         true
     }

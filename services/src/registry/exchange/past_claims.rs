@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::internal::now;
 use actix_memberlist::{NodeId, PeerMessage};
 use serde::{Deserialize, Serialize};
 
 use super::{Exchange, REQUEST_TIMEOUT};
 use crate::registry::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
-use crate::registry::state::now;
 
 /// The approximate maximum size of the claims in one response, in bytes.
 const MAX_PAGE_BYTES: usize = 32 << 10;

@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::future::pending;
 use std::time::Duration;
 
+use actix_memberlist::internal::now;
 use actix_memberlist::{
     Cluster, Json, MapOptions, MemberState, SendError, ShareError, SharedMap, WeakCluster,
 };
@@ -15,7 +16,6 @@ use tokio::time::sleep;
 
 use super::PREFIX;
 use crate::registry::inner::Inner;
-use crate::registry::state::now;
 use crate::scheduler::record::Record;
 
 /// How long to wait for a write of the job's record to be flushed. A flush replicates the write to the other

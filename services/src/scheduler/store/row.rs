@@ -3,11 +3,12 @@
 
 use std::panic::AssertUnwindSafe;
 
+use actix_memberlist::internal::panic_error;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
 use super::{PREFIX, Version};
-use crate::keyed::{Numbering, panic_text};
+use crate::keyed::Numbering;
 use crate::lease_store::RegisterFailure;
 use crate::scheduler::record::Record;
 
@@ -43,7 +44,7 @@ impl RowStore {
         let limit = self.numbering.lease;
         match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(result)) => result.map_err(|error| error.to_string()),
-            Ok(Err(panic)) => Err(panic_text(panic)),
+            Ok(Err(panic)) => Err(panic_error(panic)),
             Err(_) => Err(format!("the register has not answered within {limit:?}")),
         }
     }

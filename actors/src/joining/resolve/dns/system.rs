@@ -9,8 +9,7 @@ use hickory_resolver::Hosts;
 use hickory_resolver::config::{ResolveHosts, ResolverConfig, ResolverOpts};
 use hickory_resolver::proto::rr::Name;
 use hickory_resolver::system_conf::read_system_conf;
-
-use crate::supervisor::lock;
+use memberlist_protocol::internal::lock;
 
 /// The timeout after which a DNS query is retried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
