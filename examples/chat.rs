@@ -16,7 +16,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, FromPeer, MemberEvent, MemberState, PeerMessage, Replay, Sent, Spread};
+use actix_memberlist::{
+    BroadcastSent, Cluster, FromPeer, MemberEvent, MemberState, PeerMessage, Replay, Sent,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -149,7 +151,7 @@ async fn chat(options: Options) -> Result<(), Error> {
     Ok(())
 }
 
-fn say(node: &Cluster, text: String) -> Option<Spread> {
+fn say(node: &Cluster, text: String) -> Option<BroadcastSent> {
     let said = node.broadcast(&Say { text });
     said.inspect_err(|error| println!("* not sent: {error}")).ok()
 }

@@ -26,7 +26,7 @@ use std::time::Duration;
 use actix::clock::sleep;
 use actix::prelude::*;
 use actix_memberlist::{Cluster, MemberState, NodeId};
-use actix_memberlist_services::{RegisterError, ServiceEvent, Services};
+use actix_memberlist_services::{ServiceEvent, Services, ServicesError};
 use lexopt::prelude::*;
 
 use common::options::Options;
@@ -110,7 +110,7 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
     let leading = async {
         match services.while_claimed(LEADER, job).await {
             // The node has stopped, so the other branch of the `select!` is about to finish.
-            Err(RegisterError::Stopped(_)) => std::future::pending().await,
+            Err(ServicesError::Stopped(_)) => std::future::pending().await,
             ended => ended,
         }
     };

@@ -47,6 +47,7 @@ macro_rules! old_names {
     (membership::admission) => { hidden!(
         Admission as Knock, AdmissionControl as Gate, PendingNewcomer as Waiting
     ); };
+    (membership::member) => { hidden!(crate::membership::tags::Sparse as Rare); };
     (membership::table) => { hidden!(ForceLeaveError as NotForced, UpdateDropReason as Ignored); };
     (membership::view) => { hidden!(crate::membership::MemberMap as Roster); };
     (restart) => { hidden!(

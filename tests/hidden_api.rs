@@ -12,8 +12,8 @@ use std::{fmt, io};
 
 use actix::{Actor, Addr, Context, Handler, Message, MessageResult, Recipient};
 use actix_memberlist::{
-    AskError, Broadcast, Cluster, ClusterBuilder, Export, FromPeer, JoinError, Joined, Merge, Node, NodeId,
-    Peer, PeerMessage, Request, SendError, Sender, Sent, SetMeta, SetPingPayload, SharedState, Spread,
+    AskError, Broadcast, BroadcastSent, Cluster, ClusterBuilder, Export, FromPeer, JoinError, Joined, Merge,
+    Node, NodeId, Peer, PeerMessage, Request, SendError, Sender, Sent, SetMeta, SetPingPayload, SharedState,
     Stopped, Subscription, UpdateError, Upload, UserBytes,
 };
 use bytes::Bytes;
@@ -75,7 +75,7 @@ fn cluster_methods(node: &Cluster) {
     let _: fn(&Cluster) -> bool = Cluster::is_oldest;
     let _: fn(&Cluster, Bytes) -> Result<(), UpdateError> = Cluster::set_ping_payload;
     let _: fn(&Cluster, SocketAddr, Bytes) -> Result<(), SendError> = Cluster::send_to_address;
-    let _: fn(&Cluster, Broadcast) -> Result<Spread, SendError> = Cluster::broadcast_bytes;
+    let _: fn(&Cluster, Broadcast) -> Result<BroadcastSent, SendError> = Cluster::broadcast_bytes;
     let _: Result<(), Stopped> = node.spawn(async {});
     returns::<Result<(), UpdateError>>(node.set_meta(Bytes::new()));
     returns::<Result<Joined, JoinError>>(node.join_seeds(["10.0.0.1"]));

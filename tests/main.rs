@@ -18,6 +18,7 @@ mod membership;
 mod messages;
 mod networks;
 mod observability;
+mod old_names;
 #[cfg(feature = "full")]
 mod overload;
 #[cfg(feature = "full")]

@@ -1,10 +1,12 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
+//! [`Cluster::builder`]: Cluster::builder
+//! [`Cluster`]: Cluster
 #![doc = include_str!("../README.md")]
 //!
 //! # API overview
 //!
-//! An application starts a node from any async runtime, and uses it through a [`Cluster`] handle. The tables
-//! list the usual call first. Items marked † are in the `actix-memberlist-services` crate.
+//! A node starts from any async runtime. The tables list the usual call first, and the [`prelude`] imports the
+//! usual items. Items marked † are in the `actix-memberlist-services` crate.
 //!
 //! ## Lifecycle and membership
 //!
@@ -22,29 +24,44 @@
 //! | task | usual way | when you need more |
 //! |---|---|---|
 //! | define a message | [`PeerMessage`](trait@PeerMessage) | [`Json`] for types that change between releases; [`MessageType`] to test compatibility |
-//! | receive messages | [`Cluster::serve`]; [`Cluster::serve_requests`] for the sender and deadline | [`Cluster::serve_upload`] for streams; `Services::register`† for named actors |
+//! | receive messages | [`Cluster::serve`]; [`Cluster::serve_requests`] for the sender and deadline | [`Cluster::serve_upload`] for streams; [`Services::register`]† for named actors |
 //! | handle messages without an actor | [`handler_fn`] | [`concurrent_handler_fn`], [`channel()`] |
 //! | send to one member | [`Peer::ask`], [`Peer::send`] | [`Peer::cast`] for datagrams; [`Peer::upload`] for streams |
-//! | send to all members | `Topic::publish`†; [`Cluster::ask_all`] for queries | [`Cluster::broadcast`] for best-effort notifications; [`Cluster::send_all`] to select the receivers |
+//! | send to all members | [`Topic::publish`]†; [`Cluster::ask_all`] for queries | [`Cluster::broadcast`] for best-effort notifications; [`Cluster::send_all`] to select the receivers |
 //! | share state | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`] | [`Shared`] for a custom CRDT |
 //! | publish facts about a node | [`ClusterBuilder::tag`] | [`Cluster::set_tags`] to change tags at runtime |
-//! | run work on one node | scheduled jobs†, `Services::while_claimed`†; `numbered`† for fencing | `Services::claim`†, `stand_by`† |
+//! | run work on one node | [`Services::schedule`]†, [`Services::while_claimed`]† | [`Services::fenced`]† for fencing; [`Services::claim`]† for an actor |
 //!
 //! ## Operations and testing
 //!
 //! | task | usual way | when you need more |
 //! |---|---|---|
-//! | encrypt traffic | [`ClusterBuilder::key`] | [`Keyring::rotate_cluster`]; [`Cluster::seal_cluster`] to encrypt a running cluster; `ClusterBuilder::tls` (`tls` feature) |
+//! | encrypt traffic | [`ClusterBuilder::key`] | [`Keyring::rotate_cluster`]; [`Cluster::seal_cluster`] to encrypt a running cluster; [`ClusterBuilder::tls`] (`tls` feature) |
 //! | control who joins | [`ClusterBuilder::label`] to keep clusters apart | [`ClusterBuilder::admit`]; [`Cluster::relabel_cluster`]; [`Cluster::force_leave`] for a dead member |
 //! | survive a restart | [`ClusterBuilder::rejoin_file`], [`ClusterBuilder::keyring_file`] | a custom [`store`] |
 //! | monitor | [`Cluster::metrics`], [`metrics`] | [`Cluster::health`] |
 //! | diagnose the network | [`Cluster::ping`], [`Cluster::probe_stats`] | [`Cluster::subscribe_links`], [`Cluster::subscribe_pings`] |
 //! | trace across nodes | [`ClusterBuilder::trace_hook`] | [`TracedAddr`] for actors |
-//! | test deploys and faults | `testing::TestCluster` (`testing` feature) | a custom [`network`] |
+//! | test deploys and faults | [`testing::TestCluster`] (`testing` feature) | a custom [`network`] |
 //! | supervise your own actors | [`supervisor`] | |
 //!
 //! Counterparts of HashiCorp memberlist's untyped API, such as raw byte messages and node metadata, are
 //! supported but hidden from this reference. See `docs/from-memberlist.md` in the repository.
+//!
+//! [`Services::register`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.register
+//! [`Services::schedule`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.schedule
+//! [`Services::while_claimed`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.while_claimed
+//! [`Services::fenced`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.fenced
+//! [`Services::claim`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.claim
+//! [`Topic::publish`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Topic.html#method.publish
+#![cfg_attr(
+    not(feature = "testing"),
+    doc = "[`testing::TestCluster`]: https://docs.rs/actix-memberlist/latest/actix_memberlist/testing/struct.TestCluster.html"
+)]
+#![cfg_attr(
+    not(feature = "tls"),
+    doc = "[`ClusterBuilder::tls`]: https://docs.rs/actix-memberlist/latest/actix_memberlist/struct.ClusterBuilder.html#method.tls"
+)]
 //!
 //! # How a node works
 //!
@@ -82,6 +99,7 @@ pub mod network;
 mod node_context;
 mod node_state;
 mod peer_link;
+pub mod prelude;
 mod public_types;
 mod replicator;
 mod runtime;
@@ -141,7 +159,7 @@ pub use self::security::keyring::Keyring;
 pub use self::send_queues::link::LinkStatus;
 #[doc(hidden)]
 pub use self::user_messages::own_broadcasts::Broadcast;
-pub use self::user_messages::own_broadcasts::Spread;
+pub use self::user_messages::own_broadcasts::BroadcastSent;
 pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::assembly::environment::EnvError;
@@ -181,7 +199,7 @@ pub use memberlist_protocol::debug_as_display;
 pub use memberlist_protocol::detector::round_trip::ProbeStats;
 pub use memberlist_protocol::keyring::{EncryptionMode, Key, KeyError, KeyId};
 pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations};
-pub use memberlist_protocol::membership::member::Rare;
+pub use memberlist_protocol::membership::member::Sparse;
 pub use memberlist_protocol::membership::{
     Accusation, Evidence, Member, MemberState, Name, NodeId, VersionRange, Versions, View,
 };

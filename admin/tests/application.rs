@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_admin::{Access, Admin};
-use actix_memberlist_raft::RaftRegister;
+use actix_memberlist_raft::RaftLeaseStore;
 use actix_web::{App, HttpServer};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::http::{Response, try_http};
@@ -69,13 +69,13 @@ fn raft_shows_the_voters_and_replaces_one() {
         for name in ["old", "new"] {
             let node = Cluster::builder(name).bind_addr("127.0.0.1:0").start().await.unwrap();
             node.join(&[&inside.view().local().addr.to_string()]).await.unwrap();
-            let voter = RaftRegister::new(&node, ["old"]).voter(dir.join(name)).start().await.unwrap();
+            let voter = RaftLeaseStore::new(&node, ["old"]).voter(dir.join(name)).start().await.unwrap();
             kept.push((node, voter));
         }
         for node in kept.iter().map(|(node, _)| node).chain([inside]) {
             assert_eq!(node.ready(actix_memberlist::Until::Members(3), WAIT_LIMIT).await, Ok(true));
         }
-        RaftRegister::new(inside, ["old"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
+        RaftLeaseStore::new(inside, ["old"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
         kept
     });
     let ask = |line: &str| command(addr, TOKEN, &line.split(' ').collect::<Vec<_>>());
@@ -116,10 +116,10 @@ fn doctor_names_the_command_that_adds_a_missing_voter_until_it_has_run() {
     let dir = directory.path().to_owned();
     let addr = serve_beside(async move |inside| {
         let start = async |node, voters: &[&str], file| {
-            RaftRegister::new(node, voters.iter().copied()).voter(dir.join(file)).start().await.unwrap()
+            RaftLeaseStore::new(node, voters.iter().copied()).voter(dir.join(file)).start().await.unwrap()
         };
         let alone = start(inside, &["inside"], "inside").await;
-        RaftRegister::new(inside, ["inside"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
+        RaftLeaseStore::new(inside, ["inside"]).read(&String::new(), WAIT_LIMIT).await.unwrap();
         alone.stop().await;
         let new = Cluster::builder("new").bind_addr("127.0.0.1:0").start().await.unwrap();
         new.join(&[&inside.view().local().addr.to_string()]).await.unwrap();

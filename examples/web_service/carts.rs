@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message, MessageResult};
-use actix_memberlist::{Cluster, Json, PeerMessage};
-use actix_memberlist_services::{Keyed, RegisterError, Services};
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
 use actix_web::error::ErrorPayloadTooLarge;
 use actix_web::web::{self, Data, Path};
 use actix_web::{Result, get, post};
@@ -64,7 +64,7 @@ impl Handler<ListItems> for Cart {
 pub(crate) struct Carts(Keyed);
 
 impl Carts {
-    pub(crate) fn start(node: &Cluster, services: &Services) -> Result<Self, RegisterError> {
+    pub(crate) fn start(node: &Cluster, services: &Services) -> Result<Self, ServicesError> {
         let carts = services
             .keyed("cart", async |_user| Ok(Cart::default()))
             .handles::<AddItem>()

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, MapOptions, SharedMap};
+use actix_memberlist::prelude::*;
 use actix_web::error::{ErrorInternalServerError, ErrorServiceUnavailable};
 use actix_web::web::{Data, Path};
 use actix_web::{HttpResponse, Result, get, put};

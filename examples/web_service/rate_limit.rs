@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use actix::{Actor, Context, Handler, Message};
-use actix_memberlist::{Cluster, Json, PeerMessage};
-use actix_memberlist_services::{Keyed, RegisterError, Services};
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
 use actix_web::web::{Data, Path};
 use actix_web::{HttpResponse, Result, get};
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ pub(crate) struct RateLimit {
 }
 
 impl RateLimit {
-    pub(crate) fn start(node: &Cluster, services: &Services) -> Result<Self, RegisterError> {
+    pub(crate) fn start(node: &Cluster, services: &Services) -> Result<Self, ServicesError> {
         let windows = services
             .keyed("rate-limit", async |_user| Ok(Window::default()))
             .handles::<CountRequest>()

@@ -33,7 +33,7 @@ impl Shop {
         let (sessions, flags) =
             tokio::try_join!(sessions::open(node), Flags::open(node, settings.data_dir.as_deref()))?;
         let services = Services::start(node).await?;
-        job::schedule(&services, settings.job_period, settings.job_work)?;
+        job::schedule(&services, settings.job_period, settings.job_work).await?;
         Ok(Self {
             sessions,
             flags: Data::new(flags),

@@ -55,7 +55,7 @@ impl Group {
         let answers = peers.map(|peer| async move {
             match peer.ask(&Inquiry, within).await {
                 Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => None,
-                answer => Some((peer.id().name().to_owned(), answer.map_err(why_no_state))),
+                answer => Some((peer.name().to_owned(), answer.map_err(why_no_state))),
             }
         });
         join_all(answers).await.into_iter().flatten().collect()

@@ -8,11 +8,11 @@
 mod encoding;
 mod error;
 mod group;
+#[cfg(feature = "register")]
+mod lease_store;
 mod messages;
 mod missing_voters;
 mod raft;
-#[cfg(feature = "register")]
-mod register;
 mod schemas;
 mod search;
 mod state_machine;
@@ -23,11 +23,16 @@ mod voter;
 mod voters;
 
 pub use self::error::RaftError;
+#[cfg(feature = "register")]
+pub use self::lease_store::{RaftLeaseStore, RowChange, Rows};
 #[doc(hidden)]
 pub use self::missing_voters::MissingVoters;
 pub use self::raft::{MAX_COMMAND, Raft};
+// The name from earlier releases. On a re-export, `#[deprecated]` causes no warning for users.
 #[cfg(feature = "register")]
-pub use self::register::{RaftRegister, RowChange, Rows};
+#[doc(hidden)]
+#[deprecated]
+pub use self::lease_store::RaftLeaseStore as RaftRegister;
 pub use self::state_machine::StateMachine;
 pub use self::status::{Log, Role, Status, VoterStatus};
 #[cfg(feature = "testing")]
@@ -37,7 +42,7 @@ pub use self::voter::testing;
 pub use self::voter::{Voter, VoterBuilder, VoterError};
 pub use self::voters::Voters;
 
-/// The name of the Raft group that replicates the register, which is the compare-and-swap store used for
+/// The name of the Raft group that replicates the lease store, which is the compare-and-swap store used for
 /// fenced placement.
 pub const REGISTER: &str = "register";
 

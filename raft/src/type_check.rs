@@ -57,7 +57,7 @@ impl TypeCheck {
         parts: &[Part],
         within: Duration,
     ) -> Result<(), TypeError> {
-        let entry = self.entry(peer.id().name());
+        let entry = self.entry(peer.name());
         let check = async {
             let mut known = entry.lock().await;
             let covers = |known: &Compatible| parts.iter().all(|part| known.parts.contains(part));
@@ -78,7 +78,7 @@ impl TypeCheck {
     /// Discards the cached type check for a voter that may have stopped. The voter could be restarted with
     /// different types while its node keeps running.
     pub(crate) fn forget(&self, peer: &Peer) {
-        self.voters().remove(peer.id().name());
+        self.voters().remove(peer.name());
     }
 
     fn entry(&self, name: &str) -> Entry {
@@ -92,7 +92,7 @@ impl TypeCheck {
 }
 
 fn incompatible(peer: &Peer, part: Part, difference: &str) -> TypeError {
-    let voter = text::name(peer.id().name());
+    let voter = text::name(peer.name());
     TypeError::Incompatible(format!(
         "the {part} type of voter {voter} is incompatible with this node's: {difference} (written there, read here); \
          use the same type on both nodes"

@@ -158,7 +158,7 @@ impl Voters {
                 Ok(leader) => leader.map_err(RaftError::Refused)?,
                 Err(_) => return Err(RaftError::Unavailable(self.search.why_no_leader())),
             };
-            let of_leader = |why| format!("the leader {}: {why}", leader.peer.id().name());
+            let of_leader = |why| format!("the leader {}: {why}", leader.peer.name());
             let why = match self.attempt(&leader, call, types, until).await {
                 Ok(result) => return Ok(result),
                 Err(AttemptError::Refused(why)) => return Err(RaftError::Refused(why)),

@@ -1,28 +1,54 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
+//! [`Services::start`]: Services::start
 #![doc = include_str!("../README.md")]
+//!
+//! # Tasks
+//!
+//! | task | usual way | when you need more |
+//! |---|---|---|
+//! | notify all nodes (pub/sub) | [`Services::topic`], then [`Topic::subscribe`] and [`Topic::publish`] | [`Topic::keep_last`] to replay recent messages |
+//! | list who is online (presence) | [`Topic::subscribe_as`] and [`Topic::presence`] | [`Services::watch`] to follow changes |
+//! | run one actor per key | [`Services::keyed`], then [`Keyed::at`] | [`KeyedBuilder::hand_over`] to keep state in a deploy; [`Services::keyed_on_threads`]; [`Services::keys`] on nodes that only send requests |
+//! | run a cron or interval job on one node | [`Services::schedule`] with a [`Schedule`] | [`ScheduleBuilder::progress_file`] to survive a full shutdown |
+//! | run a background loop on one node (leader election) | [`Services::while_claimed`] | [`Services::claim`] and [`Services::stand_by`] for an actor; [`Services::by_majority`] |
+//! | prevent two owners in a partition (fencing) | [`Services::fenced`] with a [`LeaseStore`], then [`Fenced::keyed`], [`Fenced::schedule`] or [`Fenced::while_claimed`] | [`FencingToken`] for your storage |
+//! | call an actor by name | [`Services::register`], then [`Services::find`] | [`Services::find_by`], [`Services::all`]; [`Services::recipient`] for an actix `Recipient` |
+//! | follow registered actors | [`Services::watch`] | [`Service::ended`], [`Registration::known`] |
+#![cfg_attr(
+    feature = "session",
+    doc = "| keep logins across replicas | [`session::ClusterSessionStore`] | [`session::SessionOptions`] |"
+)]
+//!
+//! The [`prelude`] imports the usual items.
 
+// The API reference lists the methods of `Services` in the order of these modules, so `start` comes first.
+mod start;
+
+mod compat;
 mod keyed;
 mod lease_store;
+pub mod prelude;
 mod registry;
 mod scheduler;
 mod services;
 #[cfg(feature = "session")]
 pub mod session;
 mod singleton;
-mod start;
 mod topic;
 
+#[doc(hidden)]
+pub use self::compat::*;
 pub use self::keyed::{
-    Key, Keyed, KeyedActor, KeyedBuilder, KeyedError, KeyedStats, MAX_KEY, NotHandled, Numbered, StopReason,
-    Term,
+    ActorKey, Fenced, FencingToken, Keyed, KeyedActor, KeyedBuilder, KeyedError, KeyedStats, MAX_KEY,
+    NotHandled, StopReason,
 };
 #[cfg(feature = "kubernetes")]
-pub use self::lease_store::KubernetesRegister;
+pub use self::lease_store::KubernetesLeaseStore;
 #[cfg(feature = "postgres")]
-pub use self::lease_store::PostgresRegister;
-pub use self::lease_store::{MemoryRegister, Register, RegisterFailure};
+pub use self::lease_store::PostgresLeaseStore;
+pub use self::lease_store::{LeaseStore, LeaseStoreError, MemoryLeaseStore};
 pub use self::registry::entry::{Ended, Entry, MAX_NAME};
-pub use self::registry::error::{NotFound, RegisterError};
+pub use self::registry::error::{NotFound, ServicesError};
 pub use self::registry::exchange::NotKnown;
 pub use self::registry::registration::Registration;
 pub use self::registry::service::{Choice, Service};

@@ -8,7 +8,7 @@ use actix::Recipient;
 use actix_memberlist::{Cluster, PeerMessage, Stopped};
 
 use crate::registry::entry::{Entry, Pattern, Record, Role};
-use crate::registry::error::{NotFound, RegisterError};
+use crate::registry::error::{NotFound, ServicesError};
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::relay;
@@ -16,20 +16,12 @@ use crate::registry::service::{Choice, Service};
 use crate::registry::state::{IsConnected, ServeClaim};
 use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
 
-/// A handle to the cluster-wide registry of named actors. Clones refer to the same registry.
+/// The entry point to topics, keyed actors, scheduled jobs, singletons and the registry of named actors. Create it
+/// with [`start`](Self::start). The [crate's task table](crate#tasks) names the method for each task.
 ///
-/// Every node has a copy of all entries, so lookups are local. Start the registry on each node that registers
-/// or finds actors. A node has a single registry, even if you call [`start`](Self::start) several times. The
-/// registry stops with the node, and does not keep the node running.
-///
-/// | task | method |
-/// |---|---|
-/// | register and find actors by name | [`register`](Self::register), [`find`](Self::find) |
-/// | notify all nodes | [`topic`](Self::topic), then [`Topic::publish`](crate::Topic::publish) |
-/// | run periodic work on one node | [`schedule`](Self::schedule) |
-/// | run continuous work on one node | [`while_claimed`](Self::while_claimed) |
-/// | run one actor per key | [`keyed`](Self::keyed) |
-/// | add fencing to jobs and keyed actors | [`numbered`](Self::numbered) |
+/// Every node has a copy of all registry entries, so lookups are local. A node has a single registry, even if
+/// you call `start` several times, and clones refer to the same registry. The registry stops with the node, and
+/// does not keep the node running.
 #[derive(Clone)]
 pub struct Services {
     pub(crate) inner: Arc<Inner>,
@@ -49,7 +41,7 @@ impl Services {
     /// Several actors may share a name, on one node or on many.
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] in these cases:
+    /// Returns a [`ServicesError`] in these cases:
     ///
     /// - The name is invalid.
     /// - The registry is full.
@@ -59,7 +51,7 @@ impl Services {
         &self,
         name: &str,
         to: impl Into<Recipient<M>>,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let (is_connected, serve) = handler(&self.inner, name, to.into())?;
         let record = Record { name: name.into(), kind: M::KIND.into(), label: None, role: Role::Actor };
         Registration::enter(&self.inner, record, is_connected, None, |node, number| serve(node, number))
@@ -134,8 +126,8 @@ impl Services {
     /// A pattern is either an exact name or a prefix followed by `*`, such as `"desk/*"`.
     ///
     /// # Errors
-    /// Returns [`RegisterError::Text`] if the pattern is invalid.
-    pub fn list(&self, pattern: &str) -> Result<Vec<Arc<Entry>>, RegisterError> {
+    /// Returns [`ServicesError::Text`] if the pattern is invalid.
+    pub fn list(&self, pattern: &str) -> Result<Vec<Arc<Entry>>, ServicesError> {
         let pattern = read_pattern(pattern)?;
         Ok(self.inner.read().matching(&pattern))
     }
@@ -146,18 +138,18 @@ impl Services {
     /// A pattern is either an exact name or a prefix followed by `*`, such as `"desk/*"`.
     ///
     /// # Errors
-    /// - [`RegisterError::Text`] if the pattern is invalid.
-    /// - [`RegisterError::ActorStopped`] if the watcher has stopped.
-    /// - [`RegisterError::Stopped`] if the node has stopped.
+    /// - [`ServicesError::Text`] if the pattern is invalid.
+    /// - [`ServicesError::ActorStopped`] if the watcher has stopped.
+    /// - [`ServicesError::Stopped`] if the node has stopped.
     pub fn watch(
         &self,
         pattern: &str,
         to: impl Into<Recipient<ServiceEvent>>,
-    ) -> Result<Watch, RegisterError> {
+    ) -> Result<Watch, ServicesError> {
         let to = to.into();
         let pattern = read_pattern(pattern)?;
         if !to.connected() {
-            return Err(RegisterError::ActorStopped);
+            return Err(ServicesError::ActorStopped);
         }
         let (watch, queue) = self.inner.write().watchers.add(pattern.clone());
         let node = self.inner.node.upgrade().ok_or(Stopped)?;
@@ -199,13 +191,13 @@ pub(crate) fn handler<M: PeerMessage>(
     inner: &Inner,
     name: &str,
     to: Recipient<M>,
-) -> Result<(Arc<IsConnected>, Arc<ServeClaim>), RegisterError> {
+) -> Result<(Arc<IsConnected>, Arc<ServeClaim>), ServicesError> {
     inner.check_type::<M>()?;
     let (name, actor): (Arc<str>, _) = (name.into(), to.clone());
     let serve = move |node: &Cluster, number| node.serve_named(number, name.clone(), to.clone()).map(Some);
     Ok((Arc::new(move || actor.connected()), Arc::new(serve)))
 }
 
-fn read_pattern(text: &str) -> Result<Pattern, RegisterError> {
-    Pattern::read(text).map_err(|why| RegisterError::text(text, why))
+fn read_pattern(text: &str) -> Result<Pattern, ServicesError> {
+    Pattern::read(text).map_err(|why| ServicesError::text(text, why))
 }

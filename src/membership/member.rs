@@ -13,9 +13,11 @@ use crate::membership::tags::START;
 
 #[doc(no_inline)]
 pub use crate::membership::{
-    tags::{MAX_META, PackedTags, Rare, Tags, meta_len},
+    tags::{MAX_META, PackedTags, Sparse, Tags, meta_len},
     versions::{VersionRange, Versions},
 };
+
+old_names!(membership::member);
 
 /// Maximum length of a node name, in bytes.
 pub const MAX_NAME: usize = 255;
@@ -164,9 +166,9 @@ pub struct Member {
     /// suspicion. An update with a higher incarnation overrides an update with a lower incarnation.
     pub incarnation: u32,
     /// The member's key-value tags.
-    pub tags: Rare<Tags>,
+    pub tags: Sparse<Tags>,
     /// The member's opaque metadata. Metadata and tags together are limited to [`MAX_META`] bytes.
-    pub meta: Rare<Bytes>,
+    pub meta: Sparse<Bytes>,
     /// The protocol versions that the member supports.
     pub versions: Versions,
     /// The time at which the local node last saw the member's state change.
@@ -186,8 +188,8 @@ impl Member {
             addr,
             state: MemberState::Alive,
             incarnation,
-            tags: Rare::default(),
-            meta: Rare::default(),
+            tags: Sparse::default(),
+            meta: Sparse::default(),
             versions: Versions::CURRENT,
             since: now,
             in_sixteen: false,
@@ -382,7 +384,7 @@ mod tests {
         assert!(member.started().is_some());
         member.meta = Bytes::from(vec![0; MAX_META - START + 1]).into();
         assert_eq!((member.started(), PackedTags::of(&member).start()), (None, 0));
-        member.meta = Rare::default();
+        member.meta = Sparse::default();
         member.tags = Tags::from([(String::new(), "mine".into())]).into();
         assert_eq!(PackedTags::of(&member), PackedTags::pack(&member.tags));
     }

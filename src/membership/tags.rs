@@ -15,32 +15,32 @@ pub type Tags = BTreeMap<String, String>;
 
 /// A compact wrapper for a value that is usually empty.
 ///
-/// An empty value occupies only 8 bytes and does not allocate. `Rare<Tags>` and `Rare<Bytes>` dereference to
-/// the wrapped type.
+/// An empty value occupies only 8 bytes and does not allocate. `Sparse<Tags>` and `Sparse<Bytes>` dereference
+/// to the wrapped type.
 ///
 /// ```
-/// use memberlist_protocol::membership::member::{Rare, Tags};
+/// use memberlist_protocol::membership::member::{Sparse, Tags};
 ///
-/// let tags = Rare::from(Tags::from([("role".into(), "cache".into())]));
+/// let tags = Sparse::from(Tags::from([("role".into(), "cache".into())]));
 /// assert_eq!(tags.get("role").map(String::as_str), Some("cache"));
-/// assert!(Rare::<Tags>::default().is_empty());
+/// assert!(Sparse::<Tags>::default().is_empty());
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Rare<T>(Option<Arc<T>>);
+pub struct Sparse<T>(Option<Arc<T>>);
 
-impl<T> Default for Rare<T> {
+impl<T> Default for Sparse<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T: Default + PartialEq> From<T> for Rare<T> {
+impl<T: Default + PartialEq> From<T> for Sparse<T> {
     fn from(value: T) -> Self {
         Self((value != T::default()).then(|| Arc::new(value)))
     }
 }
 
-impl Deref for Rare<Tags> {
+impl Deref for Sparse<Tags> {
     type Target = Tags;
 
     fn deref(&self) -> &Tags {
@@ -49,7 +49,7 @@ impl Deref for Rare<Tags> {
     }
 }
 
-impl Deref for Rare<Bytes> {
+impl Deref for Sparse<Bytes> {
     type Target = Bytes;
 
     fn deref(&self) -> &Bytes {
@@ -58,13 +58,13 @@ impl Deref for Rare<Bytes> {
     }
 }
 
-impl PartialEq<Tags> for Rare<Tags> {
+impl PartialEq<Tags> for Sparse<Tags> {
     fn eq(&self, other: &Tags) -> bool {
         **self == *other
     }
 }
 
-impl<T: ?Sized> PartialEq<T> for Rare<Bytes>
+impl<T: ?Sized> PartialEq<T> for Sparse<Bytes>
 where
     Bytes: PartialEq<T>,
 {
@@ -73,7 +73,7 @@ where
     }
 }
 
-impl<T> fmt::Debug for Rare<T>
+impl<T> fmt::Debug for Sparse<T>
 where
     Self: Deref<Target: fmt::Debug>,
 {
@@ -99,7 +99,7 @@ pub(crate) const START: usize = 15;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PackedTags {
     start: u32,
-    tags: Rare<Bytes>,
+    tags: Sparse<Bytes>,
 }
 
 impl PackedTags {
@@ -197,9 +197,9 @@ mod tests {
 
     #[test]
     fn rare_value_reads_as_the_value_or_its_default() {
-        let (none, some) = (Rare::from(Bytes::new()), Rare::from(Bytes::from_static(b"meta")));
+        let (none, some) = (Sparse::from(Bytes::new()), Sparse::from(Bytes::from_static(b"meta")));
         assert_eq!((none.len(), &some[..], some == "meta"), (0, &b"meta"[..], true));
-        assert_eq!(none, Rare::default(), "an empty value equals the default");
+        assert_eq!(none, Sparse::default(), "an empty value equals the default");
         assert_eq!(format!("{none:?} {some:?}"), "b\"\" b\"meta\"");
     }
 

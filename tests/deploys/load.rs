@@ -3,7 +3,7 @@
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{AskError, Cluster, cluster_test};
 use actix_memberlist_services::{
-    Keyed, KeyedError, MemoryRegister, NotHandled, Register, RegisterFailure, Services,
+    Keyed, KeyedError, LeaseStore, LeaseStoreError, MemoryLeaseStore, NotHandled, Services,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use super::shop::{Release, Shop};
 use super::worker::{Task, Worker, app, ask_all, both_modes, keeping_counts, losses, with_log};
 
-/// A register whose calls need several event loop iterations, like those of a database client.
-struct RemoteRegister(MemoryRegister);
+/// A lease store whose calls need several event loop iterations, like those of a database client.
+struct RemoteLeaseStore(MemoryLeaseStore);
 
 async fn round_trips() {
     for _ in 0..10 {
@@ -22,8 +22,8 @@ async fn round_trips() {
     }
 }
 
-impl Register for RemoteRegister {
-    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+impl LeaseStore for RemoteLeaseStore {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
         round_trips().await;
         self.0.read(name).await
     }
@@ -33,7 +33,7 @@ impl Register for RemoteRegister {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         round_trips().await;
         self.0.compare_and_swap(name, number, value).await
     }
@@ -42,9 +42,9 @@ impl Register for RemoteRegister {
 #[cluster_test]
 async fn blocking_handlers_do_not_cost_the_lease(cluster: TestCluster) {
     let app = async |node: Cluster| {
-        let numbered =
-            Services::start(&node).await.unwrap().numbered(RemoteRegister(MemoryRegister::default()));
-        keeping_counts(numbered.keyed("worker", async |_, _| Ok(Worker::default())).handles::<Task>())
+        let fenced =
+            Services::start(&node).await.unwrap().fenced(RemoteLeaseStore(MemoryLeaseStore::default()));
+        keeping_counts(fenced.keyed("worker", async |_, _| Ok(Worker::default())).handles::<Task>())
             .start()
             .unwrap()
     };
@@ -59,9 +59,9 @@ async fn blocking_handlers_do_not_cost_the_lease(cluster: TestCluster) {
 }
 
 #[test]
-fn lease_that_is_lost_by_a_pause_is_not_blamed_on_the_register() {
+fn lease_that_is_lost_by_a_pause_is_not_blamed_on_the_lease_store() {
     with_log(async |cluster, log| {
-        cluster.start(1, app(&Some(MemoryRegister::default()))).await;
+        cluster.start(1, app(&Some(MemoryLeaseStore::default()))).await;
         ask_all(&cluster.app(0), 10, &Task::Count).await;
         cluster.pause(0, secs(20)).await;
         sleep(secs(2)).await;
@@ -72,9 +72,9 @@ fn lease_that_is_lost_by_a_pause_is_not_blamed_on_the_register() {
 
 #[test]
 fn keys_of_a_hung_thread_move_and_its_old_states_never_return() {
-    for (register, failover) in both_modes().into_iter().zip([secs(40), secs(10)]) {
+    for (lease_store, failover) in both_modes().into_iter().zip([secs(40), secs(10)]) {
         with_log(async |cluster, log| {
-            cluster.start(2, app(&register)).await;
+            cluster.start(2, app(&lease_store)).await;
             sleep(secs(3)).await;
             let (hung, healthy) = (cluster.app::<Keyed>(0), cluster.app::<Keyed>(1));
             ask_all(&healthy, 50, &Task::Count).await;
@@ -150,9 +150,9 @@ async fn actor_is_dropped_and_counted_when_its_response_future_panics(cluster: T
 
 #[test]
 fn host_is_restarted_after_each_panic() {
-    for register in both_modes() {
+    for lease_store in both_modes() {
         with_log(async |cluster, log| {
-            cluster.start(1, app(&register)).await;
+            cluster.start(1, app(&lease_store)).await;
             let workers = cluster.app::<Keyed>(0);
             for restarts in 1..=2 {
                 assert_eq!(ask_all(&workers, 10, &Task::Count).await, vec![Ok(1); 10]);

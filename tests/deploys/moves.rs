@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use actix_memberlist::testing::{Deploy, StartupFault, TestCluster};
 use actix_memberlist::{Cluster, cluster_test};
-use actix_memberlist_services::{Keyed, MemoryRegister, Services};
+use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
 use futures_util::future::join_all;
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
@@ -17,15 +17,15 @@ use super::worker::{Task, Worker, app, ask_all, both_modes, keeping_counts, loss
 fn quick_rollouts_and_failed_first_dials_keep_all_states() {
     let dial = Some(StartupFault::Dial);
     for (replicas, startup_fault, delay) in [(1, None, 0), (3, None, 50), (2, dial, 0), (2, dial, 3000)] {
-        for register in both_modes() {
+        for lease_store in both_modes() {
             TestCluster::run(1, async |cluster| {
-                cluster.start(replicas, app(&register)).await;
+                cluster.start(replicas, app(&lease_store)).await;
                 sleep(secs(3)).await;
                 ask_all(&cluster.app(0), 50, &Task::Count).await;
                 let mut deploy = Deploy::default();
                 (deploy.startup_fault, deploy.ready_delay, deploy.grace_period) =
                     (startup_fault, ms(delay), secs(5));
-                cluster.deploy(&deploy, app(&register)).await;
+                cluster.deploy(&deploy, app(&lease_store)).await;
                 assert_eq!(ask_all(&cluster.app(0), 50, &Task::Count).await, vec![Ok(2); 50], "{deploy:?}");
             });
         }
@@ -67,14 +67,14 @@ fn slow_actors_lose_at_most_their_own_states_in_a_leave() {
 #[test]
 fn last_replica_waits_for_a_successor_and_reports_its_states_if_none_comes() {
     for has_successor in [true, false] {
-        for register in both_modes() {
+        for lease_store in both_modes() {
             with_log(async |cluster, log| {
-                cluster.start(1, app(&register)).await;
+                cluster.start(1, app(&lease_store)).await;
                 ask_all(&cluster.app(0), 20, &Task::Count).await;
                 let (node, begin) = (cluster.node(0), Instant::now());
                 let successor = async {
                     sleep(secs(8)).await;
-                    cluster.start(has_successor.into(), app(&register)).await;
+                    cluster.start(has_successor.into(), app(&lease_store)).await;
                 };
                 let (report, ()) = tokio::join!(cluster.terminate(0, secs(20)), successor);
                 assert!(report.announced && begin.elapsed() < secs(20));
@@ -154,14 +154,14 @@ async fn resumed_starts_are_paced_and_retried_and_need_no_handoff(cluster: TestC
 
 #[test]
 fn hosts_that_cannot_reach_each_other_are_both_named() {
-    for register in both_modes() {
+    for lease_store in both_modes() {
         with_log(async |cluster, log| {
             cluster.start(3, async |_| ()).await;
             sleep(secs(3)).await;
             cluster.partition(&[0], &[2]);
             let mut hosts = Vec::new();
             for number in 0..3 {
-                hosts.push(app(&register)(cluster.node(number)).await);
+                hosts.push(app(&lease_store)(cluster.node(number)).await);
                 sleep(secs(10)).await;
                 join_all((0..50).map(|key| hosts[0].at(&key.to_string()).ask(&Task::Count, secs(1)))).await;
             }
@@ -171,7 +171,7 @@ fn hosts_that_cannot_reach_each_other_are_both_named() {
                 line.contains("replica-1") && line.contains("replica-3")
             };
             // Fenced slots open when the lease expires, and their states are lost.
-            let words = if register.is_some() {
+            let words = if lease_store.is_some() {
                 "states of keyed actors were lost"
             } else {
                 "waiting for their previous host"
@@ -194,10 +194,13 @@ async fn idle_actors_keep_their_states_while_their_slot_drains_for_a_long_time(c
 
 #[cluster_test]
 async fn old_host_that_stops_hosting_keeps_its_states_for_a_late_successor(cluster: TestCluster) {
-    let register = Some(MemoryRegister::default());
+    let lease_store = Some(MemoryLeaseStore::default());
     cluster.start(2, async |_| ()).await;
     let host = async |number| {
-        keeping_counts(workers(&cluster.node(number), register.clone()).await).idle(secs(10)).start().unwrap()
+        keeping_counts(workers(&cluster.node(number), lease_store.clone()).await)
+            .idle(secs(10))
+            .start()
+            .unwrap()
     };
     let old = host(0).await;
     sleep(secs(20)).await;

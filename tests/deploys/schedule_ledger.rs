@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
 use actix_memberlist::{Cluster, LeaveReport, NodeId};
-use actix_memberlist_services::{MemoryRegister, Run, Schedule, Services, Term};
+use actix_memberlist_services::{FencingToken, MemoryLeaseStore, Run, Schedule, Services};
 use memberlist_tests::campaign::{Story, spawn};
 use memberlist_tests::run_ledger::{Ending, RunLedger, RunRecord, unix_seconds};
 use memberlist_tests::{ms, secs};
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 const NAME: &str = "invoices";
 
-/// The shared map that holds the record of a job without a register.
+/// The shared map that holds the record of a job without a lease store.
 const RECORD: &str = "schedule/invoices";
 
 const NO_SUCCESSOR: &str = "no successor";
@@ -28,7 +28,7 @@ const RECORDING_TIME: Duration = ms(50);
 /// The settings of the scheduled job, drawn from a seed.
 #[derive(Debug)]
 pub struct Plan {
-    has_register: bool,
+    has_lease_store: bool,
     /// The period, in seconds.
     period: u64,
     /// The duration of a run. It is at most half the period, so that a successor can catch up.
@@ -43,7 +43,7 @@ impl Plan {
     fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
         let period = *[1, 1, 2, 4, 8].choose(rng).unwrap();
         Self {
-            has_register: rng.random(),
+            has_lease_store: rng.random(),
             period,
             duration: ms(*[0, 200, 500, 500].choose(rng).unwrap() * period),
             obeys_stop: rng.random_ratio(1, 4),
@@ -58,7 +58,8 @@ impl Plan {
         if deploy.order != DeployOrder::StartFirst && deploy.batch_size >= replicas {
             Some(NO_SUCCESSOR)
         } else {
-            (!self.has_register && self.scheduling_delay > time).then_some("the successor schedules too late")
+            (!self.has_lease_store && self.scheduling_delay > time)
+                .then_some("the successor schedules too late")
         }
     }
 }
@@ -67,7 +68,7 @@ impl Plan {
 pub struct ScheduleLedger {
     pub plan: Plan,
     cluster: TestCluster,
-    register: MemoryRegister,
+    lease_store: MemoryLeaseStore,
     runs: RunLedger,
     scheduling_delay: Cell<Duration>,
     /// The start of the deploy. The schedule exists by then, so all later occurrences are due.
@@ -92,7 +93,7 @@ impl ScheduleLedger {
         Rc::new(Self {
             plan: Plan::draw(&mut rng),
             cluster: cluster.clone(),
-            register: MemoryRegister::default(),
+            lease_store: MemoryLeaseStore::default(),
             runs: RunLedger::default(),
             scheduling_delay: Cell::default(),
             deploy_start: Cell::new(cluster.now()),
@@ -114,25 +115,25 @@ impl ScheduleLedger {
             let services = Services::start(&node).await.unwrap();
             let (this, delay) = (this.clone(), this.scheduling_delay.get());
             if delay.is_zero() {
-                this.schedule(&services, node);
+                this.schedule(&services, node).await;
             } else {
                 spawn(async move {
                     sleep(delay).await;
-                    this.schedule(&services, node);
+                    this.schedule(&services, node).await;
                 });
             }
             result
         }
     }
 
-    fn schedule(self: Rc<Self>, services: &Services, node: Cluster) {
+    async fn schedule(self: Rc<Self>, services: &Services, node: Cluster) {
         self.last_scheduled.set(self.cluster.now());
         let schedule = Schedule::every(secs(self.plan.period));
-        let job = if self.plan.has_register {
-            let builder = services.numbered(self.register.clone()).schedule(NAME, schedule);
-            builder.run(async move |run, term| self.work(&node, run, Some(term)).await)
+        let job = if self.plan.has_lease_store {
+            let builder = services.fenced(self.lease_store.clone()).schedule(NAME, schedule);
+            builder.start(async move |run, token| self.work(&node, run, Some(token)).await).await
         } else {
-            services.schedule(NAME, schedule).run(async move |run| self.work(&node, run, None).await)
+            services.schedule(NAME, schedule).start(async move |run| self.work(&node, run, None).await).await
         };
         // The replica may have left during the scheduling delay.
         if let Ok(job) = job {
@@ -140,8 +141,8 @@ impl ScheduleLedger {
         }
     }
 
-    async fn work(&self, node: &Cluster, run: Run, term: Option<Term>) -> Result<(), &'static str> {
-        let active = self.runs.start(node, run.scheduled_for(), term.map(u64::from));
+    async fn work(&self, node: &Cluster, run: Run, token: Option<FencingToken>) -> Result<(), &'static str> {
+        let active = self.runs.start(node, run.scheduled_for(), token.map(u64::from));
         self.story.tell(|| format!("{:?}, attempt {}", self.runs.active().unwrap(), run.attempt()));
         tokio::select! {
             biased;
@@ -165,7 +166,7 @@ impl ScheduleLedger {
 
     /// Compares the runs with the schedule, the counters and the leave reports, well after the deploy.
     pub fn audit(&self, reports: &[LeaveReport]) -> Outcome {
-        self.runs.assert_never_early_and_terms_increase();
+        self.runs.assert_never_early_and_tokens_increase();
         let (overlaps, mut repeats) = (self.runs.overlaps(), self.runs.repeats());
         assert!(overlaps.is_empty(), "scheduled runs overlap: {overlaps:#?}");
         repeats.retain(|(first, _)| !self.ended_just_before_crash(first));
@@ -175,14 +176,14 @@ impl ScheduleLedger {
         assert!(missed.is_empty() || excuse.is_some(), "a planned deploy skipped {missed:?}");
         let skipped = self.counted_skips();
         if reports.iter().any(|report| report.lost_maps.iter().any(|name| name == RECORD)) {
-            assert!(excuse.is_some() && !self.plan.has_register, "a leave reports the record as lost");
+            assert!(excuse.is_some() && !self.plan.has_lease_store, "a leave reports the record as lost");
             // The successor treats the schedule as new, so only the report accounts for the gap.
             assert!(skipped <= missed.len() as u64, "{skipped} skips were counted, for {missed:?}");
             let end_of_gap = unix_seconds(self.last_scheduled.get());
             assert!(missed.iter().all(|time| *time <= end_of_gap), "missed after {end_of_gap}: {missed:?}");
         } else {
             assert!(
-                self.plan.has_register || excuse != Some(NO_SUCCESSOR),
+                self.plan.has_lease_store || excuse != Some(NO_SUCCESSOR),
                 "no leave reports the lost record"
             );
             assert_eq!(skipped, missed.len() as u64, "the skip counters differ from the ledger: {missed:?}");

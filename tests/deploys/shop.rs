@@ -8,7 +8,9 @@ use std::time::{Duration, SystemTime};
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{AskError, Cause, Cluster, Json, NotSent, PeerMessage, SendError};
-use actix_memberlist_services::{Key, Keyed, KeyedBuilder, KeyedError, MemoryRegister, NotHandled, Services};
+use actix_memberlist_services::{
+    ActorKey, Keyed, KeyedBuilder, KeyedError, MemoryLeaseStore, NotHandled, Services,
+};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
@@ -84,8 +86,8 @@ pub enum Release {
 /// The settings that all replicas of a run share, and their ledger.
 #[derive(Default)]
 pub struct Shop {
-    /// The register for fenced placement, or `None` for best-effort placement.
-    pub register: Option<MemoryRegister>,
+    /// The lease store for fenced placement, or `None` for best-effort placement.
+    pub lease_store: Option<MemoryLeaseStore>,
     /// The time between a replica's readiness and the start of its hosting.
     pub hosting_delay: Cell<Duration>,
     /// The number of upcoming job runs that will panic.
@@ -96,7 +98,7 @@ pub struct Shop {
 
 impl Shop {
     pub fn new(is_fenced: bool) -> Rc<Self> {
-        Rc::new(Self { register: is_fenced.then(MemoryRegister::default), ..Self::default() })
+        Rc::new(Self { lease_store: is_fenced.then(MemoryLeaseStore::default), ..Self::default() })
     }
 
     /// Returns the application of a release. Its result is the handle of the carts.
@@ -118,10 +120,10 @@ impl Shop {
     fn carts(self: &Rc<Self>, services: &Services, node: &Cluster, release: Release) -> KeyedBuilder<Cart> {
         let (shop, node) = (self.clone(), node.clone());
         let new_cart = move |key| Ok(Cart { key, node: node.clone(), shop: shop.clone(), saved: None });
-        let carts = match &self.register {
+        let carts = match &self.lease_store {
             None => services.keyed("cart", async move |key| new_cart(key)),
-            Some(register) => {
-                services.numbered(register.clone()).keyed("cart", async move |key, _| new_cart(key))
+            Some(lease_store) => {
+                services.fenced(lease_store.clone()).keyed("cart", async move |key, _| new_cart(key))
             }
         };
         let carts = carts.handles::<Add>().handles::<Look>().idle(secs(86_400)).resume_after_move();
@@ -159,10 +161,10 @@ impl Shop {
             }
             std::future::pending::<()>().await;
         };
-        let _stopped = match &self.register {
+        let _stopped = match &self.lease_store {
             None => services.while_claimed("sweep", job).await,
-            Some(register) => {
-                services.numbered(register.clone()).while_claimed("sweep", async |_| job().await).await
+            Some(lease_store) => {
+                services.fenced(lease_store.clone()).while_claimed("sweep", async |_| job().await).await
             }
         };
     }
@@ -239,7 +241,7 @@ impl Drop for JobRun<'_> {
 }
 
 struct Cart {
-    key: Key,
+    key: ActorKey,
     node: Cluster,
     shop: Rc<Shop>,
     /// `None` until the cart is restored or started.

@@ -87,11 +87,14 @@ async fn running_job_finishes_and_keyed_actors_are_handed_over(cluster: TestClus
     let (shop, runs) = (Shop::new(false), Rc::new(Cell::new((0, 0))));
     cluster.start(1, shop.app(Release::Plain)).await;
     let (services, counted) = (Services::start(&cluster.node(0)).await.unwrap(), runs.clone());
-    let job = services.schedule("report", Schedule::every(secs(60))).run(async move |_| {
-        counted.update(|(started, finished)| (started + 1, finished));
-        sleep(secs(10)).await;
-        counted.update(|(started, finished)| (started, finished + 1));
-    });
+    let job = services
+        .schedule("report", Schedule::every(secs(60)))
+        .start(async move |_| {
+            counted.update(|(started, finished)| (started + 1, finished));
+            sleep(secs(10)).await;
+            counted.update(|(started, finished)| (started, finished + 1));
+        })
+        .await;
     job.unwrap().detach();
     cluster.start(1, shop.app(Release::Plain)).await;
     shop.fill(&cluster, 50).await;

@@ -3,7 +3,7 @@
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{AskError, Cause, Cluster, NotSent, PeerMessage, cluster_test};
-use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, NotHandled, RegisterError, Services};
+use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, NotHandled, Services, ServicesError};
 use memberlist_tests::secs;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -115,7 +115,7 @@ async fn migration_that_does_not_reach_the_state_type_is_refused_at_the_start(cl
     ];
     for describe in broken {
         let error = describe(workers(&cluster.node(0), None).await).start().unwrap_err();
-        assert!(matches!(error, RegisterError::Migration { from } if from.ends_with("::Old")), "{error}");
+        assert!(matches!(error, ServicesError::Migration { from } if from.ends_with("::Old")), "{error}");
     }
 }
 

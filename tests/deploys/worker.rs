@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, PeerMessage};
-use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, MemoryRegister, Services};
+use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, MemoryLeaseStore, Services};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
@@ -65,17 +65,17 @@ impl Handler<Task> for Worker {
     }
 }
 
-/// Returns the registers for both placement modes: `None` for best-effort, and a register for fenced.
-pub fn both_modes() -> [Option<MemoryRegister>; 2] {
-    [None, Some(MemoryRegister::default())]
+/// Returns the registers for both placement modes: `None` for best-effort, and a lease store for fenced.
+pub fn both_modes() -> [Option<MemoryLeaseStore>; 2] {
+    [None, Some(MemoryLeaseStore::default())]
 }
 
 /// Returns a builder for workers without state handoff.
-pub async fn workers(node: &Cluster, register: Option<MemoryRegister>) -> KeyedBuilder<Worker> {
+pub async fn workers(node: &Cluster, lease_store: Option<MemoryLeaseStore>) -> KeyedBuilder<Worker> {
     let services = Services::start(node).await.unwrap();
-    let builder = match register {
+    let builder = match lease_store {
         None => services.keyed("worker", async |_| Ok(Worker::default())),
-        Some(register) => services.numbered(register).keyed("worker", async |_, _| Ok(Worker::default())),
+        Some(lease_store) => services.fenced(lease_store).keyed("worker", async |_, _| Ok(Worker::default())),
     };
     builder.handles::<Task>()
 }
@@ -85,9 +85,9 @@ pub fn keeping_counts(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
 }
 
 /// Returns an application whose workers hand off their counts.
-pub fn app(register: &Option<MemoryRegister>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
-    let register = register.clone();
-    async move |node| keeping_counts(workers(&node, register.clone()).await).start().unwrap()
+pub fn app(lease_store: &Option<MemoryLeaseStore>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
+    let lease_store = lease_store.clone();
+    async move |node| keeping_counts(workers(&node, lease_store.clone()).await).start().unwrap()
 }
 
 /// Sends the same task to the keys 0 to `keys - 1`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::PeerMessage;
-use actix_memberlist_services::{Key, KeyedBuilder};
+use actix_memberlist_services::{ActorKey, KeyedBuilder};
 use memberlist_tests::ms;
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +55,7 @@ impl Branch {
 }
 
 pub struct Account {
-    key: Key,
+    key: ActorKey,
     /// The actor's index among the actors of its key.
     place: usize,
     branch: Branch,
@@ -64,11 +64,11 @@ pub struct Account {
 }
 
 impl Account {
-    pub async fn load(branch: Branch, key: Key, term: Option<u64>) -> Result<Self, Box<dyn Error>> {
-        let place = branch.ledger.borrow_mut().start(&key, branch.node, term);
+    pub async fn load(branch: Branch, key: ActorKey, token: Option<u64>) -> Result<Self, Box<dyn Error>> {
+        let place = branch.ledger.borrow_mut().start(&key, branch.node, token);
         let mut account = Self { key, place, branch, fence: 0, balance: 0 };
         let Self { key, branch, .. } = &account;
-        let loaded = branch.storage.load(key, term, branch.delay()).await;
+        let loaded = branch.storage.load(key, token, branch.delay()).await;
         branch.ledger.borrow_mut().work(key, place);
         if branch.faults.panics_for.get().is_some_and(|end| key.ends_with(end)) {
             // Unlike `panic!`, this does not print each panic.

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use actix_memberlist::testing::TaskSet;
 use actix_memberlist::{Cluster, Config};
-use actix_memberlist_services::{Keyed, KeyedError, MemoryRegister, Services};
+use actix_memberlist_services::{Keyed, KeyedError, MemoryLeaseStore, Services};
 use memberlist_tests::campaign::put;
 use memberlist_tests::{World, addr, secs, seed};
 use tokio::time::{Instant, sleep};
 
 use super::account::{Account, Branch, Deposit};
+use super::lease_store::FaultyLeaseStore;
 use super::ledger::Ledger;
-use super::register::FaultyRegister;
 use super::storage::{FencingBug, Storage};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -31,7 +31,7 @@ pub struct Process {
     pub program: TaskSet,
     pub accounts: Keyed,
     pub branch: Branch,
-    pub register: FaultyRegister,
+    pub lease_store: FaultyLeaseStore,
 }
 
 pub struct Bank {
@@ -41,7 +41,7 @@ pub struct Bank {
     pub processes: Vec<Rc<Process>>,
     pub storage: Storage,
     pub ledger: Rc<RefCell<Ledger>>,
-    pub register: MemoryRegister,
+    pub lease_store: MemoryLeaseStore,
 }
 
 impl Bank {
@@ -58,7 +58,7 @@ impl Bank {
             processes: Vec::new(),
             storage: Storage::start(bug),
             ledger: Rc::new(RefCell::new(Ledger { is_exclusive: true, ..Ledger::default() })),
-            register: MemoryRegister::default(),
+            lease_store: MemoryLeaseStore::default(),
         };
         bank.start(0..n).await;
         sleep(secs(5)).await;
@@ -83,15 +83,15 @@ impl Bank {
         let services = Services::start(&node).await.expect("the registry failed to start");
         let (storage, ledger) = (self.storage.clone(), self.ledger.clone());
         let branch = Branch { node: i, storage, ledger, faults: Rc::default() };
-        let (program, register) = (TaskSet::start(), FaultyRegister::new(&self.register));
+        let (program, lease_store) = (TaskSet::start(), FaultyLeaseStore::new(&self.lease_store));
         let own = branch.clone();
         let builder = match self.mode {
             PlacementMode::BestEffort => {
                 services.keyed("account", async move |key| Account::load(own.clone(), key, None).await)
             }
             PlacementMode::Fenced => {
-                services.numbered(register.clone()).keyed("account", async move |key, term| {
-                    Account::load(own.clone(), key, Some(term.into())).await
+                services.fenced(lease_store.clone()).keyed("account", async move |key, token| {
+                    Account::load(own.clone(), key, Some(token.into())).await
                 })
             }
         };
@@ -99,7 +99,7 @@ impl Bank {
             .run(async { Account::describe(builder).start().expect("failed to host the accounts") })
             .await
             .unwrap();
-        Process { node, services, program, accounts, branch, register }
+        Process { node, services, program, accounts, branch, lease_store }
     }
 
     /// Returns the indices of the running nodes.
@@ -126,7 +126,7 @@ impl Bank {
     pub async fn kill(&self, i: usize) {
         let process = &self.processes[i];
         process.program.set_paused(true);
-        self.world.network.go_on(addr(i));
+        self.world.network.continue_process(addr(i));
         process.node.shutdown().await;
         process.program.kill();
         self.ledger.borrow_mut().process_ended(i);
@@ -140,7 +140,11 @@ impl Bank {
     /// Pauses a process, like SIGSTOP, or resumes it.
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
         self.processes[i].program.set_paused(is_stopped);
-        if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
+        if is_stopped {
+            self.world.network.stop(addr(i))
+        } else {
+            self.world.network.continue_process(addr(i))
+        }
     }
 
     /// Panics if the ledger has recorded a violation.

@@ -19,7 +19,7 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::account::Balance;
 use super::bank::{BOTH_MODES, Bank, PlacementMode, keys};
-use super::register::Condition;
+use super::lease_store::Condition;
 use super::storage::FencingBug;
 
 /// The number of seeds if `KEYED_SEEDS` is not set.
@@ -134,8 +134,8 @@ impl Run {
     }
 
     fn set_condition(&mut self, nodes: &[usize], condition: Condition) {
-        self.story.tell(|| format!("the register is {condition:?} for {nodes:?}"));
-        nodes.iter().for_each(|i| self.bank.processes[*i].register.condition.set(condition));
+        self.story.tell(|| format!("the lease store is {condition:?} for {nodes:?}"));
+        nodes.iter().for_each(|i| self.bank.processes[*i].lease_store.condition.set(condition));
     }
 
     /// Causes a planned move by adding or replacing a node.
@@ -228,7 +228,7 @@ impl Run {
                 let condition = *conditions.choose(&mut self.rng).unwrap();
                 let nodes = if self.rng.random() { side } else { &running };
                 self.set_condition(nodes, condition);
-                // Keys move away and back while some nodes cannot read the register.
+                // Keys move away and back while some nodes cannot read the lease store.
                 for _ in 0..self.rng.random_range(0..3) {
                     self.move_keys(nodes).await;
                     self.pass(0..3000).await;
@@ -253,7 +253,7 @@ impl Run {
         self.story.tell(|| "the fault ends".into());
         network.heal();
         for process in &self.bank.processes {
-            process.register.condition.set(Condition::Good);
+            process.lease_store.condition.set(Condition::Good);
             process.branch.faults.never_stops.set(false);
             process.branch.faults.panics_for.set(None);
         }

@@ -3,26 +3,26 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use actix_memberlist_services::Term;
+use actix_memberlist_services::FencingToken;
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::sleep;
 
 use super::bank::{Bank, PlacementMode};
-use super::register::Condition;
+use super::lease_store::Condition;
 
 /// The node and fencing token of each step of the job, without consecutive duplicates.
-type Steps = Rc<RefCell<Vec<(usize, Term)>>>;
+type Steps = Rc<RefCell<Vec<(usize, FencingToken)>>>;
 
 fn stand_by(bank: &Bank, i: usize, steps: &Steps) {
     let (process, steps) = (&bank.processes[i], steps.clone());
-    let numbered = process.services.numbered(process.register.clone());
+    let fenced = process.services.fenced(process.lease_store.clone());
     process.program.spawn(async move {
-        let job = async |term| loop {
-            steps.borrow_mut().push((i, term));
+        let job = async |token| loop {
+            steps.borrow_mut().push((i, token));
             steps.borrow_mut().dedup();
             sleep(ms(10)).await;
         };
-        let _: Result<(), _> = numbered.while_claimed("cron", job).await;
+        let _: Result<(), _> = fenced.while_claimed("cron", job).await;
     });
 }
 
@@ -50,7 +50,7 @@ fn job_moves_only_when_its_node_leaves_dies_pauses_or_is_partitioned() {
         let cut_off = holder(4);
         bank.world.network.unplug(addr(cut_off));
         sleep(secs(60)).await;
-        bank.processes[holder(5)].register.condition.set(Condition::Silent);
+        bank.processes[holder(5)].lease_store.condition.set(Condition::Silent);
         sleep(secs(15)).await;
         holder(6);
         // If an old run took a step after its successor had started, its lower token would appear again.
@@ -62,16 +62,16 @@ fn job_moves_only_when_its_node_leaves_dies_pauses_or_is_partitioned() {
 fn job_returns_its_result_and_releases_the_name_immediately() {
     paused(async {
         let (bank, steps) = (Bank::open(2, PlacementMode::Fenced, 2).await, Steps::default());
-        let numbered = bank.processes[0].services.numbered(bank.register.clone());
-        let job = async |term| {
+        let fenced = bank.processes[0].services.fenced(bank.lease_store.clone());
+        let job = async |token| {
             stand_by(&bank, 1, &steps);
             sleep(secs(20)).await;
-            term
+            token
         };
-        let first = numbered.while_claimed("cron", job).await.unwrap();
+        let first = fenced.while_claimed("cron", job).await.unwrap();
         assert_eq!(*steps.borrow(), []);
         sleep(ms(100)).await;
-        assert!(matches!(steps.borrow()[..], [(1, term)] if term > first), "{steps:?}");
+        assert!(matches!(steps.borrow()[..], [(1, token)] if token > first), "{steps:?}");
     });
 }
 
@@ -79,8 +79,8 @@ fn job_returns_its_result_and_releases_the_name_immediately() {
 fn job_ends_with_an_error_when_its_node_stops() {
     paused(async {
         let bank = Bank::open(3, PlacementMode::Fenced, 1).await;
-        let numbered = bank.processes[0].services.numbered(bank.register.clone());
-        let job = numbered.while_claimed("cron", async |_| std::future::pending::<()>().await);
+        let fenced = bank.processes[0].services.fenced(bank.lease_store.clone());
+        let job = fenced.while_claimed("cron", async |_| std::future::pending::<()>().await);
         let stop = async {
             sleep(secs(5)).await;
             bank.processes[0].node.shutdown().await;

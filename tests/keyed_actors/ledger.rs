@@ -13,7 +13,7 @@ use super::storage::Tables;
 #[derive(Clone, Debug)]
 pub struct Start {
     pub node: usize,
-    pub term: Option<u64>,
+    pub token: Option<u64>,
     pub has_state: bool,
     pub has_worked: bool,
     /// Whether the actor's process has terminated.
@@ -42,15 +42,15 @@ pub struct Ledger {
 
 impl Ledger {
     /// Records the start of an actor. Returns its index among the actors of its key.
-    pub fn start(&mut self, key: &str, node: usize, term: Option<u64>) -> usize {
+    pub fn start(&mut self, key: &str, node: usize, token: Option<u64>) -> usize {
         let starts = self.starts.entry(key.into()).or_default();
-        if let Some(last) = starts.last().filter(|last| term.is_some() && last.term >= term) {
-            self.broken.push(format!("{key} starts on {node} with the term {term:?}, after {last:?}"));
+        if let Some(last) = starts.last().filter(|last| token.is_some() && last.token >= token) {
+            self.broken.push(format!("{key} starts on {node} with the term {token:?}, after {last:?}"));
         }
         if let Some(here) = starts.iter().find(|start| start.node == node && start.end.is_none()) {
             self.broken.push(format!("{key} started while {here:?} was still running"));
         }
-        starts.push(Start { node, term, has_state: false, has_worked: false, is_orphan: false, end: None });
+        starts.push(Start { node, token, has_state: false, has_worked: false, is_orphan: false, end: None });
         starts.len() - 1
     }
 

@@ -10,8 +10,8 @@ use actix::prelude::*;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::{AskError, Cause, Config, NotSent, PeerMessage};
 use actix_memberlist_services::{
-    Key, Keyed, KeyedBuilder, KeyedError, MAX_KEY, MemoryRegister, NotHandled, Register, RegisterError,
-    RegisterFailure, Services, StopReason,
+    ActorKey, Keyed, KeyedBuilder, KeyedError, LeaseStore, LeaseStoreError, MAX_KEY, MemoryLeaseStore,
+    NotHandled, Services, ServicesError, StopReason,
 };
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
@@ -35,7 +35,7 @@ enum Order {
 type Stopped = Rc<RefCell<Vec<(String, Option<StopReason>)>>>;
 
 struct Counter {
-    key: Key,
+    key: ActorKey,
     count: u32,
     is_started: bool,
     stopped: Stopped,
@@ -97,7 +97,7 @@ impl Handler<Toil> for Counter {
 #[rtype(result = "()")]
 struct Saved(u32, bytes::Bytes);
 
-async fn start(key: Key, stopped: Stopped) -> Result<Counter, Box<dyn Error>> {
+async fn start(key: ActorKey, stopped: Stopped) -> Result<Counter, Box<dyn Error>> {
     match &*key {
         "fails" => return Err("no such row".into()),
         "panics" => resume_unwind(Box::new("a broken row")),
@@ -334,21 +334,21 @@ fn api_misuse_returns_errors_that_name_the_cause() {
         assert_eq!(misspelt, never(NotHandled::NoHost));
 
         let again = pair.services[0].keyed("counter", async |key| start(key, Stopped::default()).await);
-        assert!(matches!(again.start(), Err(RegisterError::Taken(_))));
-        let numbered = pair.services[1].numbered(MemoryRegister::default());
-        let host = |name| numbered.keyed(name, async |key, _| start(key, Stopped::default()).await).start();
-        assert!(matches!(host("counter"), Err(RegisterError::OtherPromise { .. })));
-        assert!(matches!(host("counter/*"), Err(RegisterError::Text { .. })));
+        assert!(matches!(again.start(), Err(ServicesError::Taken(_))));
+        let fenced = pair.services[1].fenced(MemoryLeaseStore::default());
+        let host = |name| fenced.keyed(name, async |key, _| start(key, Stopped::default()).await).start();
+        assert!(matches!(host("counter"), Err(ServicesError::OtherPromise { .. })));
+        assert!(matches!(host("counter/*"), Err(ServicesError::Text { .. })));
     });
 }
 
 #[test]
-fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
+fn lease_store_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
     #[derive(Clone, Default)]
     struct Row(Rc<RefCell<(u64, Vec<u8>)>>);
 
-    impl Register for Row {
-        async fn read(&self, _: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+    impl LeaseStore for Row {
+        async fn read(&self, _: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
             Ok(self.0.borrow().clone())
         }
 
@@ -357,7 +357,7 @@ fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
             _: &str,
             number: u64,
             value: Vec<u8>,
-        ) -> Result<bool, RegisterFailure> {
+        ) -> Result<bool, LeaseStoreError> {
             let is_expected = self.0.borrow().0 == number;
             Ok(is_expected && self.0.replace((number + 1, value)).0 == number)
         }
@@ -365,15 +365,15 @@ fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
 
     paused(async {
         let (pair, row) = (pair(|builder| builder).await, Row::default());
-        let numbered = pair.services[0].numbered(row.clone());
-        let pages = numbered.keyed("page", async |key, _| start(key, Stopped::default()).await);
+        let fenced = pair.services[0].fenced(row.clone());
+        let pages = fenced.keyed("page", async |key, _| start(key, Stopped::default()).await);
         let page = pages.handles::<Order>().start().unwrap().at("a");
         assert_eq!(page.ask(&Order::Count, secs(5)).await, Ok(1));
         row.0.take();
         sleep(secs(2)).await;
         let error = page.ask(&Order::Count, secs(30)).await.unwrap_err();
         let text = error.to_string();
-        assert!(text.contains("the register has lost writes: its number went back from "), "{text}");
+        assert!(text.contains("the lease store has lost writes: its number went back from "), "{text}");
         assert!(text.contains(" to 0"), "{text}");
         row.0.replace((1_000_000_000, Vec::new()));
         assert_eq!(page.ask(&Order::Count, secs(5)).await, Ok(1));
@@ -381,18 +381,18 @@ fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
 }
 
 #[test]
-fn foreign_value_in_the_register_is_reported_and_left_unchanged() {
+fn foreign_value_in_the_lease_store_is_reported_and_left_unchanged() {
     paused(async {
-        let (pair, register) = (pair(|builder| builder).await, MemoryRegister::default());
-        register.compare_and_swap("keyed/page", 0, b"{}".to_vec()).await.unwrap();
-        let numbered = pair.services[0].numbered(register.clone());
+        let (pair, lease_store) = (pair(|builder| builder).await, MemoryLeaseStore::default());
+        lease_store.compare_and_swap("keyed/page", 0, b"{}".to_vec()).await.unwrap();
+        let fenced = pair.services[0].fenced(lease_store.clone());
         let pages =
-            numbered.keyed("page", async |key, _| start(key, Stopped::default()).await).handles::<Order>();
+            fenced.keyed("page", async |key, _| start(key, Stopped::default()).await).handles::<Order>();
         let error = pages.start().unwrap().at("a").ask(&Order::Count, secs(30)).await.unwrap_err();
         assert!(
             error.to_string().contains(r#""keyed/page" cannot be used: unsupported format 123"#),
             "{error}"
         );
-        assert_eq!(register.read("keyed/page").await.unwrap(), (1, b"{}".to_vec()));
+        assert_eq!(lease_store.read("keyed/page").await.unwrap(), (1, b"{}".to_vec()));
     });
 }

@@ -13,7 +13,7 @@ use memberlist_tests::{addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
 use super::bank::{BOTH_MODES, Bank, PlacementMode, keys};
-use super::register::Condition;
+use super::lease_store::Condition;
 
 /// Starts the actors of the first `n` keys.
 async fn touch(bank: &Bank, n: usize) {
@@ -222,11 +222,12 @@ fn both_best_effort_actors_are_replaced_when_a_partition_heals() {
 }
 
 #[test]
-fn fenced_actors_survive_a_short_register_outage_and_stop_in_a_long_outage() {
+fn fenced_actors_survive_a_short_lease_store_outage_and_stop_in_a_long_outage() {
     paused(async {
         let bank = Bank::open(9, PlacementMode::Fenced, 3).await;
-        let set =
-            |condition| bank.processes.iter().for_each(|process| process.register.condition.set(condition));
+        let set = |condition| {
+            bank.processes.iter().for_each(|process| process.lease_store.condition.set(condition))
+        };
         let ends = || bank.ledger.borrow().starts["user-0"].iter().map(|start| start.end).collect::<Vec<_>>();
         touch(&bank, 1).await;
         for (condition, pause) in
@@ -256,7 +257,7 @@ fn fenced_actors_survive_a_short_register_outage_and_stop_in_a_long_outage() {
 }
 
 #[test]
-fn sides_of_a_partition_that_both_reach_the_register_do_not_take_keys_from_each_other() {
+fn sides_of_a_partition_that_both_reach_the_lease_store_do_not_take_keys_from_each_other() {
     for small in [1, 2] {
         paused(async {
             let bank = Bank::open(10, PlacementMode::Fenced, 4).await;

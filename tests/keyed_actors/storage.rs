@@ -71,31 +71,37 @@ impl Storage {
 
     /// Raises the fence to `term`, or by one if `term` is `None`, and reads the row. Returns the fence and
     /// the balance, or `None` if a newer actor owns the key.
-    pub async fn load(&self, key: &str, term: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
+    pub async fn load(&self, key: &str, token: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
         let (key, bug) = (key.to_owned(), self.bug);
         let load = move |tables: &mut Tables| {
             let row = tables.rows.entry(key).or_default();
-            let term = term.unwrap_or(row.seen + 1);
-            row.seen = row.seen.max(term);
+            let token = token.unwrap_or(row.seen + 1);
+            row.seen = row.seen.max(token);
             if bug != Some(FencingBug::FenceRaisedAtFirstWrite) {
-                row.fence = row.fence.max(term);
+                row.fence = row.fence.max(token);
             }
-            (row.fence <= term).then_some((term, row.balance))
+            (row.fence <= token).then_some((token, row.balance))
         };
         self.execute(delay, load).await
     }
 
     /// Writes a balance and the deposit that produced it. Returns whether the fence accepted the write.
-    pub async fn write(&self, key: &str, term: u64, (deposit, balance): (u64, u64), delay: Duration) -> bool {
+    pub async fn write(
+        &self,
+        key: &str,
+        token: u64,
+        (deposit, balance): (u64, u64),
+        delay: Duration,
+    ) -> bool {
         let (key, bug) = (key.to_owned(), self.bug);
         let write = move |tables: &mut Tables| {
             let row = tables.rows.entry(key).or_default();
-            if term < row.fence && bug != Some(FencingBug::FenceNotCompared) {
+            if token < row.fence && bug != Some(FencingBug::FenceNotCompared) {
                 tables.stale_writes_refused += 1;
                 return false;
             }
-            tables.stale_writes_accepted += u64::from(term < row.seen);
-            (row.fence, row.balance) = (row.fence.max(term), balance);
+            tables.stale_writes_accepted += u64::from(token < row.seen);
+            (row.fence, row.balance) = (row.fence.max(token), balance);
             row.deposits.push(deposit);
             true
         };

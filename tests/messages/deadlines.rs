@@ -180,7 +180,7 @@ async fn inject_fault(world: &World, rng: &mut Xoshiro256PlusPlus) {
         _ => both.iter().for_each(|(from, to)| world.network.cut(*from, *to)),
     }
     sleep(span).await;
-    both.iter().for_each(|(from, to)| world.network.mend(*from, *to));
+    both.iter().for_each(|(from, to)| world.network.heal_link(*from, *to));
     (0..2).for_each(|i| world.network.resume(addr(i)));
 }
 

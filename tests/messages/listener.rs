@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::{Broadcast, Cluster, Spread, UserBytes};
+use actix_memberlist::{Broadcast, BroadcastSent, Cluster, UserBytes};
 use bytes::Bytes;
 use memberlist_tests::recorder::{Records, record_slowly};
 use memberlist_tests::{ms, secs};
@@ -26,7 +26,7 @@ pub(super) fn listen_slowly(node: &Cluster, pause: Duration) -> Records<UserByte
 }
 
 /// Broadcasts bytes. Panics if the node rejects the broadcast.
-pub(super) fn broadcast(node: &Cluster, bytes: impl Into<Bytes>) -> Spread {
+pub(super) fn broadcast(node: &Cluster, bytes: impl Into<Bytes>) -> BroadcastSent {
     node.broadcast_bytes(Broadcast::new(bytes)).expect("the queue has capacity")
 }
 

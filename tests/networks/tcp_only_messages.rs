@@ -69,7 +69,7 @@ fn flood_to_a_stalled_peer_is_bounded_and_delays_no_other_peer() {
             let dropped = world.nodes[0].metrics().dropped.get("packet_stream_full").copied();
             assert!(refused > 0 || dropped > Some(0), "seed {seed}: 10 MB were queued for a stalled peer");
 
-            world.network.go_on(addr(1));
+            world.network.continue_process(addr(1));
             sleep(secs(10)).await;
             assert_eq!(events.false_death(&[]), None, "seed {seed}");
             assert!(world.nodes[0].ping("n001", addr(1)).await.is_ok(), "seed {seed}");

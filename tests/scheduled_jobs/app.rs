@@ -10,13 +10,13 @@ use actix_memberlist::Cluster;
 use actix_memberlist::metrics::ScheduleMetrics;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist_services::{
-    MemoryRegister, Run, Schedule, ScheduleBuilder, ScheduledJob, Services, Term,
+    FencingToken, MemoryLeaseStore, Run, Schedule, ScheduleBuilder, ScheduledJob, Services,
 };
 use memberlist_tests::log::Log;
 use memberlist_tests::secs;
 use tokio::time::sleep;
 
-use crate::keyed_actors::register::FaultyRegister;
+use crate::keyed_actors::lease_store::FaultyLeaseStore;
 
 pub const JOB: &str = "billing";
 pub const MINUTE: Duration = Duration::from_secs(60);
@@ -32,14 +32,14 @@ pub struct Attempt {
     pub previous_success: Option<SystemTime>,
     /// The start on the replica's clock.
     pub started: SystemTime,
-    pub term: Option<Term>,
+    pub token: Option<FencingToken>,
     pub is_complete: bool,
 }
 
 /// The state outside the replicas.
 pub struct App {
-    /// The register, if any. All replicas share its injected faults.
-    pub register: Option<FaultyRegister>,
+    /// The lease store, if any. All replicas share its injected faults.
+    pub lease_store: Option<FaultyLeaseStore>,
     pub schedule: RefCell<Schedule>,
     pub retries: Cell<Option<u32>>,
     pub catch_up: Cell<Option<u32>>,
@@ -51,17 +51,17 @@ pub struct App {
     pub attempts: RefCell<Vec<Attempt>>,
 }
 
-/// Runs a test without a register, and then with one.
+/// Runs a test without a lease store, and then with one.
 pub fn in_both_modes(schedule: Schedule, test: impl AsyncFn(TestCluster, Rc<App>, Log)) {
-    for has_register in [false, true] {
-        println!("with a register: {has_register}");
-        in_mode(has_register, schedule.clone(), &test);
+    for has_lease_store in [false, true] {
+        println!("with a lease store: {has_lease_store}");
+        in_mode(has_lease_store, schedule.clone(), &test);
     }
 }
 
-pub fn in_mode(has_register: bool, schedule: Schedule, test: impl AsyncFnOnce(TestCluster, Rc<App>, Log)) {
+pub fn in_mode(has_lease_store: bool, schedule: Schedule, test: impl AsyncFnOnce(TestCluster, Rc<App>, Log)) {
     let app = Rc::new(App {
-        register: has_register.then(|| FaultyRegister::new(&MemoryRegister::default())),
+        lease_store: has_lease_store.then(|| FaultyLeaseStore::new(&MemoryLeaseStore::default())),
         schedule: RefCell::new(schedule),
         retries: Cell::default(),
         catch_up: Cell::default(),
@@ -96,13 +96,17 @@ impl App {
     pub async fn schedule_on(self: &Rc<Self>, node: Cluster) -> ScheduledJob {
         let (services, schedule) = (Services::start(&node).await.unwrap(), self.schedule.borrow().clone());
         let app = self.clone();
-        match self.register.clone() {
-            None => self
-                .configure(services.schedule(JOB, schedule))
-                .run(async move |run| app.run(&node, run, None).await),
-            Some(register) => self
-                .configure(services.numbered(register).schedule(JOB, schedule))
-                .run(async move |run, term| app.run(&node, run, Some(term)).await),
+        match self.lease_store.clone() {
+            None => {
+                self.configure(services.schedule(JOB, schedule))
+                    .start(async move |run| app.run(&node, run, None).await)
+                    .await
+            }
+            Some(lease_store) => {
+                self.configure(services.fenced(lease_store).schedule(JOB, schedule))
+                    .start(async move |run, token| app.run(&node, run, Some(token)).await)
+                    .await
+            }
         }
         .unwrap()
     }
@@ -117,7 +121,12 @@ impl App {
         }
     }
 
-    pub async fn run(&self, node: &Cluster, run: Run, term: Option<Term>) -> Result<(), &'static str> {
+    pub async fn run(
+        &self,
+        node: &Cluster,
+        run: Run,
+        token: Option<FencingToken>,
+    ) -> Result<(), &'static str> {
         let index = self.attempts.borrow().len();
         self.attempts.borrow_mut().push(Attempt {
             node: node.view().local().name().to_owned(),
@@ -125,7 +134,7 @@ impl App {
             number: run.attempt(),
             previous_success: run.previous_success(),
             started: node.now(),
-            term,
+            token,
             is_complete: false,
         });
         tokio::select! {

@@ -1,4 +1,4 @@
-//! Scheduled jobs, with and without a register.
+//! Scheduled jobs, with and without a lease store.
 
 mod app;
 mod clocks;

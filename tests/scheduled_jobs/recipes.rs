@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use actix_memberlist::Cluster;
 use actix_memberlist::testing::{Deploy, TestCluster};
-use actix_memberlist_services::{MemoryRegister, Run, Schedule, Services, Term};
+use actix_memberlist_services::{FencingToken, MemoryLeaseStore, Run, Schedule, Services};
 use memberlist_tests::run_ledger::{Ending, RunLedger, unix_seconds};
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
@@ -19,14 +19,14 @@ const DAY: u64 = 24 * HOUR;
 struct Job {
     cron: &'static str,
     duration: Duration,
-    register: Option<MemoryRegister>,
+    lease_store: Option<MemoryLeaseStore>,
     ledger: RunLedger,
 }
 
 impl Job {
-    fn new(cron: &'static str, duration: Duration, has_register: bool) -> Rc<Self> {
-        let register = has_register.then(MemoryRegister::default);
-        Rc::new(Self { cron, duration, register, ledger: RunLedger::default() })
+    fn new(cron: &'static str, duration: Duration, has_lease_store: bool) -> Rc<Self> {
+        let lease_store = has_lease_store.then(MemoryLeaseStore::default);
+        Rc::new(Self { cron, duration, lease_store, ledger: RunLedger::default() })
     }
 
     fn app(self: &Rc<Self>) -> impl AsyncFn(Cluster) + use<> {
@@ -34,21 +34,27 @@ impl Job {
         async move |node| {
             let (services, job) = (Services::start(&node).await.unwrap(), job.clone());
             let schedule = Schedule::cron(job.cron).unwrap();
-            let scheduled = match job.register.clone() {
+            let scheduled = match job.lease_store.clone() {
                 None => {
-                    services.schedule("job", schedule).run(async move |run| job.work(&node, run, None).await)
+                    services
+                        .schedule("job", schedule)
+                        .start(async move |run| job.work(&node, run, None).await)
+                        .await
                 }
-                Some(register) => services
-                    .numbered(register)
-                    .schedule("job", schedule)
-                    .run(async move |run, term| job.work(&node, run, Some(term)).await),
+                Some(lease_store) => {
+                    services
+                        .fenced(lease_store)
+                        .schedule("job", schedule)
+                        .start(async move |run, token| job.work(&node, run, Some(token)).await)
+                        .await
+                }
             };
             scheduled.unwrap().detach();
         }
     }
 
-    async fn work(&self, node: &Cluster, run: Run, term: Option<Term>) {
-        let active = self.ledger.start(node, run.scheduled_for(), term.map(u64::from));
+    async fn work(&self, node: &Cluster, run: Run, token: Option<FencingToken>) {
+        let active = self.ledger.start(node, run.scheduled_for(), token.map(u64::from));
         sleep(self.duration).await;
         active.end(Ending::Completed);
     }
@@ -64,7 +70,7 @@ impl Job {
 
     /// Returns the occurrence of each complete run.
     fn completions(&self) -> Vec<SystemTime> {
-        self.ledger.assert_never_early_and_terms_increase();
+        self.ledger.assert_never_early_and_tokens_increase();
         self.ledger.runs().iter().filter(|run| run.is_complete()).map(|run| run.occurrence).collect()
     }
 }
@@ -82,13 +88,14 @@ fn rollout(ready_delay: Duration) -> Deploy {
     deploy
 }
 
-/// Runs twelve nights for each cluster size without a register, and every third of them with a register.
+/// Runs twelve nights for each cluster size without a lease store, and every third of them with a lease
+/// store.
 fn for_each_night(test: impl AsyncFn(TestCluster, usize, bool)) {
-    for has_register in [false, true] {
+    for has_lease_store in [false, true] {
         for replicas in 1..=3 {
-            for seed in (1..=12).step_by(if has_register { 3 } else { 1 }) {
-                println!("register: {has_register}, replicas: {replicas}, seed: {seed}");
-                TestCluster::run(seed, async |cluster| test(cluster, replicas, has_register).await);
+            for seed in (1..=12).step_by(if has_lease_store { 3 } else { 1 }) {
+                println!("lease store: {has_lease_store}, replicas: {replicas}, seed: {seed}");
+                TestCluster::run(seed, async |cluster| test(cluster, replicas, has_lease_store).await);
             }
         }
     }
@@ -107,8 +114,8 @@ async fn deploy_around_midnight(cluster: &TestCluster, replicas: usize, job: &Rc
 
 #[test]
 fn short_nightly_job_starts_once_during_a_deploy() {
-    for_each_night(async |cluster, replicas, has_register| {
-        let job = Job::new("0 0 * * *", Duration::ZERO, has_register);
+    for_each_night(async |cluster, replicas, has_lease_store| {
+        let job = Job::new("0 0 * * *", Duration::ZERO, has_lease_store);
         deploy_around_midnight(&cluster, replicas, &job).await;
         assert_eq!(job.ledger.runs().len(), 1, "{:#?}", job.ledger.runs());
     });
@@ -117,8 +124,8 @@ fn short_nightly_job_starts_once_during_a_deploy() {
 #[test]
 fn nightly_job_that_outlasts_the_grace_period_is_completed_by_a_successor() {
     let interrupted_nights = Cell::new(0);
-    for_each_night(async |cluster, replicas, has_register| {
-        let job = Job::new("0 0 * * *", secs(60), has_register);
+    for_each_night(async |cluster, replicas, has_lease_store| {
+        let job = Job::new("0 0 * * *", secs(60), has_lease_store);
         deploy_around_midnight(&cluster, replicas, &job).await;
         interrupted_nights.update(|nights| nights + job.ledger.count(Ending::Interrupted).min(1));
     });
@@ -127,8 +134,8 @@ fn nightly_job_that_outlasts_the_grace_period_is_completed_by_a_successor() {
 
 #[test]
 fn nightly_job_starts_once_after_a_replica_was_cut_off_before_midnight() {
-    for_each_night(async |cluster, replicas, has_register| {
-        let job = Job::new("0 0 * * *", Duration::ZERO, has_register);
+    for_each_night(async |cluster, replicas, has_lease_store| {
+        let job = Job::new("0 0 * * *", Duration::ZERO, has_lease_store);
         let midnight = advance_to_before(&cluster, DAY, secs(90));
         cluster.start(replicas, job.app()).await;
         sleep(secs(30)).await;
@@ -143,9 +150,9 @@ fn nightly_job_starts_once_after_a_replica_was_cut_off_before_midnight() {
 
 #[test]
 fn three_replicas_make_one_run_per_occurrence() {
-    for has_register in [false, true] {
+    for has_lease_store in [false, true] {
         TestCluster::run(1, async |cluster| {
-            let job = Job::new("0 0 * * *", secs(30), has_register);
+            let job = Job::new("0 0 * * *", secs(30), has_lease_store);
             let midnight = advance_to_before(&cluster, DAY, secs(10));
             cluster.start(3, job.app()).await;
             // There is time for each replica to run the job in turn.
@@ -157,9 +164,9 @@ fn three_replicas_make_one_run_per_occurrence() {
 
 #[test]
 fn hourly_job_is_not_repeated_by_three_deploys_within_the_hour() {
-    for has_register in [false, true] {
+    for has_lease_store in [false, true] {
         TestCluster::run(1, async |cluster| {
-            let job = Job::new("0 * * * *", Duration::ZERO, has_register);
+            let job = Job::new("0 * * * *", Duration::ZERO, has_lease_store);
             let first = advance_to_before(&cluster, HOUR, secs(30));
             cluster.start(3, job.app()).await;
             sleep(secs(60)).await;

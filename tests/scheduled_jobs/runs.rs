@@ -7,6 +7,7 @@ use std::time::Duration;
 use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist_services::{JobError, Schedule, Services};
+use futures_util::FutureExt;
 use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 
@@ -183,7 +184,8 @@ fn name_can_be_scheduled_again_immediately_after_a_drop() {
 async fn error_inside_a_nested_result_is_a_failure(cluster: TestCluster) {
     cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
     let builder = cluster.app::<Services>(0).schedule(JOB, Schedule::every(MINUTE)).retries(0);
-    let _job = builder.run(async |_| timeout(secs(1), async { Err::<(), _>("failed") }).await).unwrap();
+    let _job =
+        builder.start(async |_| timeout(secs(1), async { Err::<(), _>("failed") }).await).await.unwrap();
     sleep(MINUTE + secs(5)).await;
     assert!(metrics(&cluster, 0).last_success.is_none() && metrics(&cluster, 0).failures["error"] > 0);
 }
@@ -195,13 +197,15 @@ async fn maximum_number_of_jobs_survives_a_deploy(cluster: TestCluster) {
         let runs = runs.clone();
         async move |node| {
             let services = Services::start(&node).await.unwrap();
-            let schedule = |job: usize| {
+            let schedule = async |job: usize| {
                 let (builder, runs) =
                     (services.schedule(&job.to_string(), Schedule::every(secs(5))), runs.clone());
-                builder.run(async move |run| runs.borrow_mut().push((run.scheduled_for(), job)))
+                builder.start(async move |run| runs.borrow_mut().push((run.scheduled_for(), job))).await
             };
-            (0..200).for_each(|job| schedule(job).unwrap().detach());
-            assert!(matches!(schedule(200), Err(JobError::TooMany)));
+            for job in 0..200 {
+                schedule(job).await.unwrap().detach();
+            }
+            assert!(matches!(schedule(200).await, Err(JobError::TooMany)));
         }
     };
     let first = Schedule::every(secs(5)).next_after(cluster.now() + secs(5)).unwrap();
@@ -221,21 +225,24 @@ async fn maximum_number_of_jobs_survives_a_deploy(cluster: TestCluster) {
 async fn wrong_settings_are_errors_at_startup(cluster: TestCluster) {
     cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
     let services = cluster.app::<Services>(0);
-    let run = |name: &str, interval| services.schedule(name, Schedule::every(interval)).run(async |_| ());
+    let run = async |name: &str, interval| {
+        services.schedule(name, Schedule::every(interval)).start(async |_| ()).await
+    };
 
     for name in ["", "a*", "a\n", &"x".repeat(56)] {
-        assert!(matches!(run(name, MINUTE), Err(JobError::Name(_))), "{name:?}");
+        assert!(matches!(run(name, MINUTE).await, Err(JobError::Name(_))), "{name:?}");
     }
-    assert!(run(JOB, Duration::ZERO).unwrap_err().to_string().contains("100 ms"));
+    assert!(run(JOB, Duration::ZERO).await.unwrap_err().to_string().contains("100 ms"));
     let longest = "x".repeat(55);
-    run(&longest, secs(1)).unwrap().detach();
-    assert!(matches!(run(&longest, MINUTE), Err(JobError::AlreadyScheduled(_))));
+    run(&longest, secs(1)).await.unwrap().detach();
+    assert!(matches!(run(&longest, MINUTE).await, Err(JobError::AlreadyScheduled(_))));
     sleep(secs(10)).await;
     assert!(cluster.node(0).metrics().schedules[&*longest].last_success.is_some());
 
     let builder = services.schedule(JOB, Schedule::every(MINUTE));
-    let on_plain_thread = std::thread::spawn(move || builder.run(async |_| ()).map(drop)).join().unwrap();
-    assert!(matches!(on_plain_thread, Err(JobError::NoActixSystem)));
+    let on_plain_thread =
+        std::thread::spawn(move || builder.start(async |_| ()).now_or_never()).join().unwrap();
+    assert!(matches!(on_plain_thread, Some(Err(JobError::NoActixSystem))));
     cluster.node(0).shutdown().await;
-    assert!(matches!(run(JOB, MINUTE), Err(JobError::Stopped(_))));
+    assert!(matches!(run(JOB, MINUTE).await, Err(JobError::Stopped(_))));
 }

@@ -1,4 +1,5 @@
-//! A job that moves to another replica: in a deploy, after a crash, after downtime, and when the register fails.
+//! A job that moves to another replica: in a deploy, after a crash, after downtime, and when the lease store
+//! fails.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,7 +8,7 @@ use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::Deploy;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::{Cluster, MapOptions};
-use actix_memberlist_services::{Register, Schedule, Services};
+use actix_memberlist_services::{LeaseStore, Schedule, Services};
 use memberlist_tests::secs;
 use tokio::time::sleep;
 
@@ -15,7 +16,7 @@ use super::app::{
     DAY, HOUR, JOB, MINUTE, failures, in_both_modes, in_mode, metrics, midnight, skip_to, skipped,
     sleep_until,
 };
-use crate::keyed_actors::register::Condition;
+use crate::keyed_actors::lease_store::Condition;
 
 #[test]
 fn leave_waits_for_a_run_that_is_longer_than_the_lease() {
@@ -49,7 +50,7 @@ fn successor_repeats_an_interrupted_run_even_without_retries() {
             assert_eq!(app.history(origin), [(120, false), (120, true)]);
             let [first, second] = &app.attempts()[..] else { unreachable!() };
             assert_eq!(second.started < origin + secs(124), obeys_stop, "{second:?}");
-            assert_eq!((second.number, second.term > first.term), (2, app.register.is_some()));
+            assert_eq!((second.number, second.token > first.token), (2, app.lease_store.is_some()));
             assert_eq!((failures(&cluster), skipped(&cluster)), (vec![], vec![]));
         });
     }
@@ -82,13 +83,13 @@ fn downtime_is_followed_by_the_configured_number_of_catch_up_runs() {
             let (file, persisted) = (MemoryStore::default(), app.clone());
             let release = Rc::new(async move |node: Cluster| {
                 let app = persisted.clone();
-                if app.register.is_some() {
+                if app.lease_store.is_some() {
                     return app.schedule_on(node).await.detach();
                 }
                 let services = Services::start(&node).await.unwrap();
                 let builder = app.configure(services.schedule(JOB, Schedule::every(HOUR)));
-                let builder = builder.persist_with(MapOptions::new().persist_in_memory(file.clone())).await;
-                builder.unwrap().run(async move |run| app.run(&node, run, None).await).unwrap().detach();
+                let builder = builder.progress_options(MapOptions::new().persist_in_memory(file.clone()));
+                builder.start(async move |run| app.run(&node, run, None).await).await.unwrap().detach();
             });
             let again = release.clone();
             cluster.start(1, async move |node| release(node).await).await;
@@ -286,9 +287,9 @@ fn record_does_not_grow_with_deploys() {
 }
 
 #[test]
-fn result_survives_a_short_outage_of_the_register() {
+fn result_survives_a_short_outage_of_the_lease_store() {
     in_mode(true, Schedule::every(MINUTE), async |cluster, app, log| {
-        let (origin, condition) = (midnight(&cluster), app.register.as_ref().unwrap().condition.clone());
+        let (origin, condition) = (midnight(&cluster), app.lease_store.as_ref().unwrap().condition.clone());
         cluster.start(1, app.release()).await;
         sleep_until(&cluster, origin + secs(60) + secs(1) / 2).await;
         condition.set(Condition::Refused);
@@ -304,7 +305,7 @@ fn result_survives_a_short_outage_of_the_register() {
 fn write_with_an_unknown_outcome_costs_no_run() {
     in_mode(true, Schedule::every(MINUTE), async |cluster, app, _| {
         let (origin, condition): (_, Rc<Cell<Condition>>) =
-            (midnight(&cluster), app.register.as_ref().unwrap().condition.clone());
+            (midnight(&cluster), app.lease_store.as_ref().unwrap().condition.clone());
         app.retries.set(Some(0));
         cluster.start(2, app.release()).await;
         sleep_until(&cluster, origin + secs(59)).await;
@@ -319,14 +320,14 @@ fn write_with_an_unknown_outcome_costs_no_run() {
 #[test]
 fn unreadable_row_is_reported_and_left_unchanged() {
     in_mode(true, Schedule::every(MINUTE), async |cluster, app, log| {
-        let register = app.register.clone().unwrap();
-        register.compare_and_swap("schedule/billing", 0, b"other data".to_vec()).await.unwrap();
+        let lease_store = app.lease_store.clone().unwrap();
+        lease_store.compare_and_swap("schedule/billing", 0, b"other data".to_vec()).await.unwrap();
         cluster.start(1, app.release()).await;
         sleep(secs(150)).await;
         assert!(app.attempts().is_empty() && !metrics(&cluster, 0).overdue.is_zero());
         assert!(!log.with("delete the row to start again").is_empty());
 
-        assert!(register.compare_and_swap("schedule/billing", 1, Vec::new()).await.unwrap());
+        assert!(lease_store.compare_and_swap("schedule/billing", 1, Vec::new()).await.unwrap());
         sleep(secs(10)).await;
         assert_eq!(app.attempts().len(), 1);
     });

@@ -2,7 +2,7 @@
 //!
 //! Every occurrence has a complete run, unless an outage or a night of errors prevents it. The library counts
 //! exactly those occurrences as skipped. A complete run is repeated only if a fault kept it from being
-//! recorded, or on the other side of a partition without a register. The rules are in `year/audit.rs`.
+//! recorded, or on the other side of a partition without a lease store. The rules are in `year/audit.rs`.
 
 mod audit;
 mod billing;
@@ -33,7 +33,7 @@ const REQUIRED_HITS: [&str; 19] = [
     "crash of the runner",
     "panic",
     "partition from peers",
-    "partition from peers and register",
+    "partition from peers and lease store",
     "clock step of the runner",
     "runner whose clock is minutes ahead",
     "runner whose clock is minutes behind",
@@ -84,11 +84,11 @@ fn run_years(storage: Storage) {
 }
 
 #[test]
-fn each_night_is_run_or_counted_without_a_register() {
+fn each_night_is_run_or_counted_without_a_lease_store() {
     run_years(Storage::SharedMap);
 }
 
 #[test]
-fn each_night_is_run_or_counted_with_a_register() {
-    run_years(Storage::Register);
+fn each_night_is_run_or_counted_with_a_lease_store() {
+    run_years(Storage::LeaseStore);
 }

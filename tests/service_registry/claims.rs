@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use actix::prelude::*;
 use actix_memberlist::{Config, MemberState};
-use actix_memberlist_services::{Ended, RegisterError, Registration, Services};
+use actix_memberlist_services::{Ended, Registration, Services, ServicesError};
 use futures_util::FutureExt;
 use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::{World, addr, ms, paused, secs};
@@ -22,7 +22,7 @@ const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 1000 };
 /// Long enough for each side of a partition to declare the other one dead.
 const DETECTION_DELAY: std::time::Duration = secs(60);
 
-fn claim(services: &Services, name: &str, by: usize) -> Result<Registration, RegisterError> {
+fn claim(services: &Services, name: &str, by: usize) -> Result<Registration, ServicesError> {
     services.claim::<Quote>(name, Desk(by as u32).start())
 }
 
@@ -101,7 +101,7 @@ fn claim_of_a_partitioned_node_ends_even_if_its_successor_has_released_the_name(
 }
 
 /// Runs one random partition. The seed selects the sides, the duration, and which nodes claim which name
-/// when. Afterwards, the holder must match the table in `services/README.md`.
+/// when. Afterwards, the holder must match the rules in `docs/topics-and-names.md`.
 async fn partition(seed: u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let n = rng.random_range(2..=7);
@@ -132,7 +132,7 @@ async fn partition(seed: u64) {
                     right = (by, true);
                 }
             }
-            Err(error) => assert!(matches!(error, RegisterError::Taken(_)), "{about}: {error}"),
+            Err(error) => assert!(matches!(error, ServicesError::Taken(_)), "{about}: {error}"),
         }
         if let Ok(claimed) = claim(&nodes[by], "new", by) {
             kept.push(claimed);
@@ -181,7 +181,7 @@ fn claim_by_majority_is_refused_and_ends_without_a_quorum() {
         cut(&world, &[0, 0, 1, 1, 1]);
         sleep(DETECTION_DELAY).await;
         assert_eq!(held.ended().now_or_never(), Some(Ended::NoMajority));
-        assert_eq!(claim(&strict[1], "leader", 1).unwrap_err(), RegisterError::NoMajority);
+        assert_eq!(claim(&strict[1], "leader", 1).unwrap_err(), ServicesError::NoMajority);
         let _taken = claim(&strict[2], "leader", 2).unwrap();
         world.network.heal();
         until_all_are_alive(&world, "").await;
@@ -205,9 +205,9 @@ fn registry_is_not_ready_for_claims_until_it_has_synced() {
         world.join([2]).await;
         sleep(ms(5)).await;
         assert!(!services.is_ready());
-        assert_eq!(claim(&services, "leader", 2).unwrap_err(), RegisterError::NotReady);
+        assert_eq!(claim(&services, "leader", 2).unwrap_err(), ServicesError::NotReady);
         services.ready().await.unwrap();
-        assert!(matches!(claim(&services, "leader", 2), Err(RegisterError::Taken(_))));
+        assert!(matches!(claim(&services, "leader", 2), Err(ServicesError::Taken(_))));
         assert_eq!(services.size().0, 20_001);
     });
 }

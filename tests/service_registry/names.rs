@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::{Config, PeerMessage};
-use actix_memberlist_services::{Choice, Ended, Entry, NotFound, RegisterError, ServiceEvent, Services};
+use actix_memberlist_services::{Choice, Ended, Entry, NotFound, ServiceEvent, Services, ServicesError};
 use memberlist_tests::recorder::record;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
@@ -209,7 +209,7 @@ fn conflicting_claims_have_one_winner_and_the_loser_is_notified() {
         let one = nodes[0].claim::<Quote>("leader", Desk(0).start()).unwrap();
         let other = nodes[2].claim::<Quote>("leader", Desk(2).start()).unwrap();
         sleep(PROPAGATION_DELAY).await;
-        assert!(matches!(nodes[1].claim::<Quote>("leader", Desk(1).start()), Err(RegisterError::Taken(_))));
+        assert!(matches!(nodes[1].claim::<Quote>("leader", Desk(1).start()), Err(ServicesError::Taken(_))));
         world.network.heal();
         sleep(secs(60)).await;
         let winners: Vec<_> = nodes.iter().map(|services| services.list("leader").unwrap()).collect();
@@ -248,7 +248,7 @@ fn refused_registration_reports_the_reason() {
         let stopped = Desk(1).start();
         stopped.send(Stop).await.unwrap();
         sleep(PROPAGATION_DELAY).await;
-        assert_eq!(nodes[0].register::<Quote>("a", stopped).unwrap_err(), RegisterError::ActorStopped);
+        assert_eq!(nodes[0].register::<Quote>("a", stopped).unwrap_err(), ServicesError::ActorStopped);
         let small = World::cluster(8, Config::lan(), 1).await;
         let services = Services::start_with(&small.nodes[0], 600).await.unwrap();
         let kept: Vec<_> =
@@ -297,7 +297,7 @@ fn registry_keeps_its_actors_after_a_leave_and_reports_a_stop() {
         sleep(PROPAGATION_DELAY).await;
         assert_eq!(before.ended().await, Ended::Unknown);
         let error = nodes[1].register::<Quote>("late", Desk(3).start()).unwrap_err();
-        assert!(matches!(error, RegisterError::Stopped(_)), "{error}");
+        assert!(matches!(error, ServicesError::Stopped(_)), "{error}");
         assert!(Services::start(&world.nodes[1]).await.is_err());
     });
 }
@@ -349,7 +349,7 @@ fn registry_refuses_two_types_with_one_kind_on_one_node() {
     with_cluster(12, 1, async |_world, nodes| {
         nodes[0].register::<Quote>("desk/eur", Desk(1).start()).unwrap().detach();
         let error = nodes[0].register::<Offer>("desk/offers", Desk(2).start()).unwrap_err();
-        assert!(matches!(error, RegisterError::SameKind { kind: "quote/1", .. }), "{error:?}");
+        assert!(matches!(error, ServicesError::SameKind { kind: "quote/1", .. }), "{error:?}");
         let text = error.to_string();
         assert!(text.contains("::Quote and ") && text.contains("::Offer both have the KIND"), "{text}");
         nodes[0].register::<Quote>("desk/usd", Desk(3).start()).unwrap().detach();

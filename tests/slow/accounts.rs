@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use actix_memberlist_services::{PostgresRegister, Register};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use futures_util::future::join_all;
 use memberlist_full_tests::programs;
 use memberlist_tests::process::Process;
@@ -46,8 +46,8 @@ impl Schema {
         format!("postgres://{}:{}@{}/postgres", self.name, Self::PASSWORD, self.server)
     }
 
-    fn register(&self) -> PostgresRegister {
-        PostgresRegister::new(&self.url()).unwrap()
+    fn register(&self) -> PostgresLeaseStore {
+        PostgresLeaseStore::new(&self.url()).unwrap()
     }
 }
 
@@ -62,7 +62,7 @@ fn sql(statements: &str) -> String {
     String::from_utf8_lossy(&output.stdout).trim().into()
 }
 
-async fn read_error(register: &PostgresRegister) -> String {
+async fn read_error(register: &PostgresLeaseStore) -> String {
     register.read("a").await.unwrap_err().to_string()
 }
 
@@ -224,7 +224,7 @@ async fn register_refuses_a_server_that_is_read_only() {
 #[ignore = "needs tests/postgres"]
 async fn register_names_a_wrong_password_without_showing_it() {
     let url = Schema::new("stranger").url().replace(Schema::PASSWORD, "herring");
-    let register = PostgresRegister::new(&url).unwrap();
+    let register = PostgresLeaseStore::new(&url).unwrap();
     let error = register.read("a").await.unwrap_err();
     assert_eq!(error.to_string(), r#"PostgreSQL: password authentication failed for user "stranger""#);
     assert!(!format!("{error:?} {register:?}").contains("herring"));
@@ -237,7 +237,7 @@ async fn register_accepts_both_connection_string_formats_with_whitespace() {
     let (host, port) = schema.server.split_once(':').unwrap();
     let pairs = format!("host={host} port={port} user=pasted password={} dbname=postgres", Schema::PASSWORD);
     for text in [schema.url(), pairs] {
-        PostgresRegister::new(&format!(" \t{text}\r\n")).unwrap().read("a").await.unwrap();
+        PostgresLeaseStore::new(&format!(" \t{text}\r\n")).unwrap().read("a").await.unwrap();
     }
 }
 
@@ -251,7 +251,7 @@ fn register_explains_an_invalid_connection_string_without_quoting_it() {
         ("host=127.0.0.1 password='herring", "write it as"),
         ("mysql://u:herring@127.0.0.1/db?a=b", "does not support"),
     ] {
-        let error = PostgresRegister::new(text).unwrap_err();
+        let error = PostgresLeaseStore::new(text).unwrap_err();
         assert!(error.to_string().contains(why) && !format!("{error:?}").contains("herring"), "{error}");
     }
 }

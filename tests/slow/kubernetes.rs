@@ -1,4 +1,4 @@
-//! Tests of the Kubernetes register and of the manifests, against a real API server.
+//! Tests of the Kubernetes lease store and of the manifests, against a real API server.
 //!
 //! ```text
 //! tests/kubernetes cargo test --workspace --test slow kubernetes:: -- --include-ignored

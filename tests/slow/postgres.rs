@@ -1,4 +1,4 @@
-//! The PostgreSQL register against real servers. Each test starts its own.
+//! The PostgreSQL lease store against real servers. Each test starts its own.
 //!
 //! ```text
 //! tests/postgres cargo test --workspace --test slow postgres:: -- --include-ignored

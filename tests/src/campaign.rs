@@ -66,7 +66,7 @@ pub fn cut_for(network: MemoryNetwork, from: SocketAddr, to: SocketAddr, both_wa
     }
     spawn(async move {
         sleep(time).await;
-        network.mend(from, to);
-        network.mend(to, from);
+        network.heal_link(from, to);
+        network.heal_link(to, from);
     });
 }

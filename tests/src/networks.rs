@@ -101,7 +101,7 @@ impl Disturbance {
             Self::Pause(duration) => {
                 network.stop(addr);
                 sleep(duration).await;
-                network.go_on(addr);
+                network.continue_process(addr);
             }
             Self::SidecarRestart(duration) => {
                 network.set_sidecar(addr, Some(Sidecar::Stopped));

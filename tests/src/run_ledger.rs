@@ -25,7 +25,7 @@ pub struct RunRecord {
     pub occurrence: SystemTime,
     pub replica: NodeId,
     /// The fencing token, if the job has a register.
-    pub term: Option<u64>,
+    pub token: Option<u64>,
     /// The replica's wall clock at the start.
     pub clock: SystemTime,
     pub start: Instant,
@@ -45,7 +45,7 @@ impl RunRecord {
 impl fmt::Debug for RunRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (occurrence, ago) = (unix_seconds(self.occurrence), self.start.elapsed());
-        write!(f, "run for {occurrence} on {}, term {:?}, started {ago:?} ago", self.replica, self.term)?;
+        write!(f, "run for {occurrence} on {}, token {:?}, started {ago:?} ago", self.replica, self.token)?;
         self.end.map_or(Ok(()), |(end, ending)| write!(f, ", {ending:?} after {:?}", end - self.start))
     }
 }
@@ -61,12 +61,12 @@ pub struct RunLedger(RefCell<Vec<RunRecord>>);
 
 impl RunLedger {
     /// Records the start of a run. The run counts as interrupted if the result is dropped before its `end`.
-    pub fn start(&self, node: &Cluster, occurrence: SystemTime, term: Option<u64>) -> ActiveRun<'_> {
+    pub fn start(&self, node: &Cluster, occurrence: SystemTime, token: Option<u64>) -> ActiveRun<'_> {
         let (replica, mut runs) = (node.view().local().id.clone(), self.0.borrow_mut());
         runs.push(RunRecord {
             occurrence,
             replica,
-            term,
+            token,
             clock: node.now(),
             start: Instant::now(),
             end: None,
@@ -121,16 +121,16 @@ impl RunLedger {
     ///
     /// Panics if a run started early by its replica's clock, or with a lower fencing token than its
     /// predecessor. Also panics if the job moved to another replica without a higher token.
-    pub fn assert_never_early_and_terms_increase(&self) {
+    pub fn assert_never_early_and_tokens_increase(&self) {
         let runs = self.runs();
         for run in runs.iter() {
             assert!(run.clock >= run.occurrence, "early, at {:?}: {run:?}", run.clock);
         }
-        for (before, run) in runs.iter().zip(runs.iter().skip(1)).filter(|(_, run)| run.term.is_some()) {
-            let is_same_turn = run.term == before.term && run.replica == before.replica;
+        for (before, run) in runs.iter().zip(runs.iter().skip(1)).filter(|(_, run)| run.token.is_some()) {
+            let is_same_turn = run.token == before.token && run.replica == before.replica;
             assert!(
-                is_same_turn || run.term > before.term,
-                "the term has not increased: {:#?}",
+                is_same_turn || run.token > before.token,
+                "the token has not increased: {:#?}",
                 [before, run]
             );
         }

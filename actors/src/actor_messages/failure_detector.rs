@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use memberlist_protocol::detector::probe::{DialOutcome, Route};
 use memberlist_protocol::detector::round_trip::ProbeStats;
-use memberlist_protocol::membership::member::Rare;
+use memberlist_protocol::membership::member::Sparse;
 use memberlist_protocol::membership::{Member, Name, NodeId};
 use memberlist_protocol::wire::message::{IndirectPing, Nack, Suspect};
 
@@ -51,7 +51,7 @@ messages! {
     "indirect_ping" IndirectPing(Box<(IndirectPing, SocketAddr)>),
     /// Delivers the ack of a ping. `by` identifies the node instance that encrypted the ack, if known. Sent
     /// by `Transport`.
-    "ack" Ack { seq: u32, payload: Rare<Bytes>, digest: Option<u32>, by: u64 },
+    "ack" Ack { seq: u32, payload: Sparse<Bytes>, digest: Option<u32>, by: u64 },
     /// Reports that a peer pinged a member on this node's behalf and received no ack. Sent by `Transport`.
     "nack" Nack(Nack),
     /// Reports that a peer pinged a member on this node's behalf and found the member's host unresponsive.

@@ -35,7 +35,7 @@ use crate::public_types::{
 use crate::runtime::refused_peers::RefusedPeer;
 use crate::security::Keyring;
 use crate::send_queues::datagrams::{Target, UntypedDatagram};
-use crate::user_messages::own_broadcasts::{Broadcast, Spread};
+use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
 
 /// A handle to a running node.
 ///
@@ -285,7 +285,7 @@ impl Cluster {
     /// its peers](Self::is_in_touch).
     ///
     /// To run work on one node, prefer a scheduled job or `Services::while_claimed` from
-    /// `actix-memberlist-services`. Use fenced placement (`numbered`) if two concurrent runs would cause
+    /// `actix-memberlist-services`. Use fenced placement (`fenced`) if two concurrent runs would cause
     /// harm.
     ///
     /// This is best-effort leader election. Call this method immediately before each task that only the
@@ -450,8 +450,8 @@ impl Cluster {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.node().tls {
             return match tls.uses() {
-                crate::tls::TlsUse::Heard => "heard",
-                crate::tls::TlsUse::Spoken => "spoken",
+                crate::tls::TlsUse::Allowed => "heard",
+                crate::tls::TlsUse::Preferred => "spoken",
                 crate::tls::TlsUse::Required => "required",
             };
         }
@@ -649,7 +649,7 @@ impl Cluster {
     /// - [`SendError::Full`] if the node is overloaded.
     /// - [`SendError::Stopped`] if the node has stopped.
     #[doc(hidden)]
-    pub fn broadcast_bytes(&self, b: Broadcast) -> Result<Spread, SendError> {
+    pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
         self.node().broadcast("", b)
     }
 
@@ -667,7 +667,7 @@ impl Cluster {
     /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of
     /// that ring. A larger message is sent to each member over its link. At most 256 large broadcasts,
     /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
-    /// that, the returned [`Spread`] resolves to `Never(Busy)`.
+    /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`.
     ///
     /// # Errors
     /// - [`SendError::TooLarge`] if the message exceeds
@@ -675,7 +675,7 @@ impl Cluster {
     /// - [`SendError::Encode`] if the message cannot be encoded.
     /// - [`SendError::Full`] if the node is overloaded.
     /// - [`SendError::Stopped`] if the node has stopped.
-    pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<Spread, SendError> {
+    pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<BroadcastSent, SendError> {
         let (node, bytes) = (self.node(), peer_message::encode(msg)?);
         if node.view.borrow().alive_count() <= 1 {
             // The broadcast will be delivered to members that are not known yet. Those members may not

@@ -96,6 +96,11 @@ impl Peer {
         &self.id
     }
 
+    /// Returns the peer's node name.
+    pub fn name(&self) -> &str {
+        self.id.name()
+    }
+
     /// Returns the member's current record, or `None` if this instance is no longer alive or suspect.
     pub fn member(&self) -> Option<Arc<Member>> {
         self.node.present(&self.id)

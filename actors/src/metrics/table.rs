@@ -84,7 +84,7 @@ macro_rules! metrics_table {
         pub struct Metrics {
             $($( $(#[$doc])+ pub $field: $type, )?)*
             /// The metrics of the keyed actors that this node hosts or has hosted, by name. The lease of a
-            /// job with fenced placement (`numbered`) appears under `job/NAME`. After the first 256 names,
+            /// job with fenced placement (`fenced`) appears under `job/NAME`. After the first 256 names,
             /// further names share one entry.
             pub keyed: BTreeMap<Name, KeyedMetrics>,
             /// The jobs that this node is or was eligible to run, by name.

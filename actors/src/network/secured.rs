@@ -107,7 +107,7 @@ impl Endpoint for SecuredEndpoint {
         let (acceptor, how) = self.tls.server();
         let stage = match how {
             TlsUse::Required => Stage::Handshaking(Box::new(acceptor.accept(raw).into_fallible())),
-            TlsUse::Heard | TlsUse::Spoken => Stage::Detecting(Some((raw, acceptor))),
+            TlsUse::Allowed | TlsUse::Preferred => Stage::Detecting(Some((raw, acceptor))),
         };
         Poll::Ready(Ok((Box::new(TlsConnection { stage, with: canonical(from) }), from)))
     }

@@ -15,7 +15,7 @@ use crate::metrics::DropReason;
 use crate::node_context::NodeShared;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{Cause, NotSent};
-use crate::user_messages::own_broadcasts::{Broadcast, Spread};
+use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
 
 /// Maximum number of broadcasts that are sent together in one batch (a round) of map writes.
 const MAX_ROUND: usize = 16;
@@ -31,7 +31,7 @@ pub(super) struct Broadcasts {
     due: SortedMap<u64, Weak<Replication>>,
     /// The broadcasts that were sent in the last round. Each broadcast is stored with the maps whose writes
     /// it contains.
-    sent: Vec<(Spread, Vec<Weak<Replication>>)>,
+    sent: Vec<(BroadcastSent, Vec<Weak<Replication>>)>,
     next_round: Option<Instant>,
 }
 

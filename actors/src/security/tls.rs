@@ -93,19 +93,30 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The TLS mode of a node, used to migrate a running cluster to TLS.
 ///
-/// The modes are listed in migration order, and a node can communicate with nodes in the previous or next
-/// mode. A node in the first mode, `Heard`, can also communicate with nodes without TLS. See
-/// [`Tls::set_use`].
+/// The modes are [`Allowed`](Self::Allowed), [`Preferred`](Self::Preferred) and [`Required`](Self::Required), in
+/// migration order. A node can communicate with nodes in the previous or next mode. A node in the first mode can
+/// also communicate with nodes without TLS. See [`Tls::set_use`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[doc(alias = "TlsMode")]
 pub enum TlsUse {
-    /// Accepts both TLS and plaintext streams, and dials without TLS.
+    /// The earlier name of [`Allowed`](Self::Allowed).
+    #[doc(hidden)]
     Heard,
-    /// Accepts both TLS and plaintext streams, and dials with TLS.
+    /// The earlier name of [`Preferred`](Self::Preferred).
+    #[doc(hidden)]
     Spoken,
     /// Requires TLS on every stream.
     #[default]
     Required,
+}
+
+// These are constants, because applications may import the released variants or match on all of them.
+#[expect(non_upper_case_globals, reason = "the constants are used like variants")]
+impl TlsUse {
+    /// Accepts both TLS and plaintext streams, and dials without TLS.
+    pub const Allowed: Self = Self::Heard;
+    /// Accepts both TLS and plaintext streams, and dials with TLS.
+    pub const Preferred: Self = Self::Spoken;
 }
 
 /// The identity that this node expects in the certificate of a peer that it dials: either a fixed name or the
@@ -302,8 +313,8 @@ impl Tls {
     /// To migrate a running cluster to TLS, complete each of these steps on all nodes before starting the
     /// next:
     ///
-    /// 1. Restart each node with TLS and [`TlsUse::Heard`].
-    /// 2. Set each node to [`TlsUse::Spoken`].
+    /// 1. Restart each node with TLS and [`TlsUse::Allowed`].
+    /// 2. Set each node to [`TlsUse::Preferred`].
     /// 3. Set each node to [`TlsUse::Required`]. Until this step, plaintext streams are still accepted.
     #[doc(alias = "set_mode")]
     pub fn set_use(&self, how: TlsUse) {
@@ -375,7 +386,7 @@ impl Tls {
     /// certificate must contain. Returns `None` if the stream should not use TLS.
     pub(crate) fn client(&self, to: SocketAddr) -> Option<(Arc<ClientConfig>, ServerName<'static>)> {
         let settings = self.settings();
-        if settings.how == TlsUse::Heard {
+        if settings.how == TlsUse::Allowed {
             return None;
         }
         let name = match settings.expect {

@@ -82,7 +82,7 @@ mod testing {
 
         /// Resumes the process. Returns the wakers of the tasks that were woken in the meantime, for example
         /// by a timer.
-        pub(crate) fn go_on(&self) -> Vec<Waker> {
+        pub(crate) fn resume(&self) -> Vec<Waker> {
             let mut woken = self.woken();
             self.0.stopped.store(false, Relaxed);
             woken.drain(..).collect()

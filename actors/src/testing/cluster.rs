@@ -302,7 +302,7 @@ impl TestCluster {
         let replica = self.replica(number);
         self.0.network.stop(replica.addr());
         replica.block(duration).await;
-        self.0.network.go_on(replica.addr());
+        self.0.network.continue_process(replica.addr());
     }
 
     /// Pauses only a replica's application for `duration`, as if a handler were blocking its thread. The node

@@ -67,10 +67,10 @@ impl Broadcast {
 /// The error `Never(NoHandler)` means that no member has a handler for the broadcast. If a broadcast is sent
 /// in datagrams, rejections are not reported.
 #[derive(Debug)]
-#[doc(alias = "broadcast outcome")]
-pub struct Spread(pub(crate) Outcome);
+#[doc(alias = "Spread")]
+pub struct BroadcastSent(pub(crate) Outcome);
 
-impl Future for Spread {
+impl Future for BroadcastSent {
     type Output = Result<(), NotSent>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -80,7 +80,7 @@ impl Future for Spread {
 
 impl NodeShared {
     /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
-    pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<Spread, SendError> {
+    pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<BroadcastSent, SendError> {
         self.check_kind(kind)?;
         self.queue_broadcast(kind.into(), b)
     }
@@ -88,14 +88,18 @@ impl NodeShared {
     /// Queues a broadcast, tagged with the fingerprint of its type. A member would drop a tagged broadcast if
     /// it did not support version 4 of the wire protocol. So the fingerprint is included only if all members
     /// support that version.
-    pub(crate) fn broadcast_checked(&self, of: &MessageType, bytes: Bytes) -> Result<Spread, SendError> {
+    pub(crate) fn broadcast_checked(
+        &self,
+        of: &MessageType,
+        bytes: Bytes,
+    ) -> Result<BroadcastSent, SendError> {
         match of.tagged_kind().filter(|_| self.all_have_version_4()) {
             Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),
             None => self.broadcast(of.kind(), Broadcast::new(bytes)),
         }
     }
 
-    fn queue_broadcast(&self, kind: Cow<'static, str>, b: Broadcast) -> Result<Spread, SendError> {
+    fn queue_broadcast(&self, kind: Cow<'static, str>, b: Broadcast) -> Result<BroadcastSent, SendError> {
         let origin = self.view().local().id.clone();
         let message = UserBroadcast { origin, id: self.number(), kind, bytes: b.bytes };
         let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
@@ -118,6 +122,6 @@ impl NodeShared {
             own: self.broadcasts.clone(),
         };
         self.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
-        Ok(Spread(Outcome::new(report, self)))
+        Ok(BroadcastSent(Outcome::new(report, self)))
     }
 }

@@ -184,7 +184,7 @@ impl Kind {
             }
             Self::DuplicateName => "Stop the second node, or give it a unique name.",
             Self::Certificate => "Renew the certificate.",
-            Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable register.",
+            Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable lease store.",
             Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
             Self::MapFile => "Check free space and permissions. The node's log has the error.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",

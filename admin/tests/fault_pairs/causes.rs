@@ -165,7 +165,7 @@ impl Cause {
         let network = &site.network;
         let separate = |one: usize, other: usize| {
             for (from, to) in [(addr(one), addr(other)), (addr(other), addr(one))] {
-                if is_on { network.cut(from, to) } else { network.mend(from, to) }
+                if is_on { network.cut(from, to) } else { network.heal_link(from, to) }
             }
         };
         match *self {

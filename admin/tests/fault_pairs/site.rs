@@ -201,7 +201,7 @@ impl Site {
             host.is_paused = is_paused;
             host.process.iter().for_each(|process| process.tasks.set_paused(is_paused));
         });
-        if is_paused { self.network.stop(addr(number)) } else { self.network.go_on(addr(number)) }
+        if is_paused { self.network.stop(addr(number)) } else { self.network.continue_process(addr(number)) }
     }
 
     /// Sets the name that the host's next process uses.

@@ -31,7 +31,7 @@ enum Fault {
     /// A partition from all peers.
     Cut,
     /// A partition from all peers and from the register.
-    CutWithRegister,
+    CutWithLeaseStore,
 }
 
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ const ROUND: [Step; 16] = [
     Step::Long(Fault::Freeze),
     Step::Short(Fault::Cut),
     Step::Long(Fault::Cut),
-    Step::Long(Fault::CutWithRegister),
+    Step::Long(Fault::CutWithLeaseStore),
     Step::Both(Fault::Kill, Fault::Freeze),
     Step::Both(Fault::Cut, Fault::Freeze),
 ];
@@ -174,9 +174,9 @@ async fn inject_fault(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Resu
             node.process.signal(Signal::Continue)?;
             run.tell("thaw", Some(node));
         }
-        Fault::Cut | Fault::CutWithRegister => {
+        Fault::Cut | Fault::CutWithLeaseStore => {
             let has_server = run.options.postgres.is_some() || run.options.kubernetes.is_some();
-            let register = matches!(fault, Fault::CutWithRegister) && has_server;
+            let register = matches!(fault, Fault::CutWithLeaseStore) && has_server;
             run.tell(if register { "cut_with_register" } else { "cut" }, Some(node));
             node.process.cut(Cut { all_nodes: true, register, ..Cut::NONE })?;
             sleep(length).await;

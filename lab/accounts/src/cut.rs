@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use actix_memberlist::internal::lock;
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network, SystemNetwork};
-use actix_memberlist_services::{Register, RegisterFailure};
+use actix_memberlist_services::{LeaseStore, LeaseStoreError};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -149,8 +149,8 @@ pub(crate) struct RunRegister<R> {
     pub(crate) shared: R,
 }
 
-impl<R: Register> Register for RunRegister<R> {
-    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+impl<R: LeaseStore> LeaseStore for RunRegister<R> {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
         poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
         self.shared.read(&format!("{}/{name}", self.run)).await
     }
@@ -160,7 +160,7 @@ impl<R: Register> Register for RunRegister<R> {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
         self.shared.compare_and_swap(&format!("{}/{name}", self.run), number, value).await
     }

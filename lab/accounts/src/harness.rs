@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime};
 
 use actix_memberlist::Cluster;
-use actix_memberlist_services::{PostgresRegister, Register, Services};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore, Services};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -52,7 +52,7 @@ pub(crate) struct Run {
 pub(crate) async fn run(options: Options) -> Result<(), Error> {
     let name = format!("accounts-{}-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros(), std::process::id());
     if let Some(postgres) = &options.postgres {
-        let read = timeout(SETTLE_TIMEOUT, PostgresRegister::new(postgres)?.read(&name)).await;
+        let read = timeout(SETTLE_TIMEOUT, PostgresLeaseStore::new(postgres)?.read(&name)).await;
         read.map_err(|_| "timed out connecting to PostgreSQL")?.map_err(|error| error as Error)?;
     }
     if let Some(kubernetes) = &options.kubernetes {

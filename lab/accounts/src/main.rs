@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::PeerMessage;
-use actix_memberlist_services::{Key, Keyed, KeyedError, Register, Services, Term};
+use actix_memberlist_services::{ActorKey, FencingToken, Keyed, KeyedError, LeaseStore, Services};
 use serde::{Deserialize, Serialize};
 
 mod chaos;
@@ -75,7 +75,7 @@ impl Account {
     /// Raises the account's fencing token and reads its balance in one statement. Storage then rejects writes
     /// from all earlier actors. The token is `term`; if `term` is `None`, storage increments the stored
     /// token.
-    async fn load(storage: &Storage, key: Key, term: Option<Term>) -> Result<Self, Error> {
+    async fn load(storage: &Storage, key: ActorKey, term: Option<FencingToken>) -> Result<Self, Error> {
         let (row, balance) = storage.load(&key, term.map(i64::from)).await?;
         Ok(Self { balance, row })
     }
@@ -108,17 +108,17 @@ impl Handler<Deposit> for Account {
 
 /// Hosts accounts on this node, with fenced placement if there is a register and best-effort placement
 /// otherwise.
-fn host(services: &Services, storage: Storage, register: Option<impl Register>) -> Result<Keyed, Error> {
+fn host(services: &Services, storage: Storage, register: Option<impl LeaseStore>) -> Result<Keyed, Error> {
     let accounts = match register {
         Some(register) => services
-            .numbered(register)
-            .keyed("account", async move |key: Key, term: Term| {
+            .fenced(register)
+            .keyed("account", async move |key: ActorKey, term: FencingToken| {
                 Account::load(&storage, key, Some(term)).await
             })
             .handles::<Deposit>()
             .start()?,
         None => services
-            .keyed("account", async move |key: Key| Account::load(&storage, key, None).await)
+            .keyed("account", async move |key: ActorKey| Account::load(&storage, key, None).await)
             .handles::<Deposit>()
             .start()?,
     };

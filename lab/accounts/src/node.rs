@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
-use actix_memberlist_raft::RaftRegister;
-use actix_memberlist_services::{KubernetesRegister, MemoryRegister, PostgresRegister, Services};
+use actix_memberlist_raft::RaftLeaseStore;
+use actix_memberlist_services::{KubernetesLeaseStore, MemoryLeaseStore, PostgresLeaseStore, Services};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -61,8 +61,8 @@ pub(crate) struct Kubernetes {
 }
 
 impl Kubernetes {
-    pub(crate) fn register(&self) -> std::io::Result<KubernetesRegister> {
-        KubernetesRegister::with_server("chaos", &self.url, &self.credentials)
+    pub(crate) fn register(&self) -> std::io::Result<KubernetesLeaseStore> {
+        KubernetesLeaseStore::with_server("chaos", &self.url, &self.credentials)
     }
 }
 
@@ -81,9 +81,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let services = Services::start(&node).await?;
     let storage = Storage { addr: storage, node: process };
     let (keyed, _voter) = match authority {
-        Authority::View => (crate::host(&services, storage, None::<MemoryRegister>)?, None),
+        Authority::View => (crate::host(&services, storage, None::<MemoryLeaseStore>)?, None),
         Authority::Postgres(url) => {
-            let register = RunRegister { run, shared: PostgresRegister::new(&url)? };
+            let register = RunRegister { run, shared: PostgresLeaseStore::new(&url)? };
             (crate::host(&services, storage, Some(register))?, None)
         }
         Authority::Kubernetes(kubernetes) => {
@@ -91,7 +91,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
             (crate::host(&services, storage, Some(register))?, None)
         }
         Authority::Raft { voters, file } => {
-            let register = RaftRegister::new(&node, voters);
+            let register = RaftLeaseStore::new(&node, voters);
             let voter = register.voter(file).start().await?;
             (crate::host(&services, storage, Some(register))?, Some(voter))
         }

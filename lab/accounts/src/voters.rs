@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::Cluster;
-use actix_memberlist_raft::{RaftRegister, Role};
+use actix_memberlist_raft::{RaftLeaseStore, Role};
 use tokio::time::sleep;
 
 use crate::Error;
@@ -18,7 +18,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A run's Raft group. The directory with the voters' files is removed on drop.
 pub(crate) struct Voters {
-    register: RaftRegister,
+    register: RaftLeaseStore,
     names: RefCell<Vec<String>>,
     dir: PathBuf,
 }
@@ -27,7 +27,7 @@ impl Voters {
     pub(crate) fn new(member: &Cluster, run: &str) -> Self {
         let names: Vec<_> = (1..=3).map(|number| format!("node-{number}")).collect();
         let dir = std::env::temp_dir().join(run);
-        Self { register: RaftRegister::new(member, &names), names: RefCell::new(names), dir }
+        Self { register: RaftLeaseStore::new(member, &names), names: RefCell::new(names), dir }
     }
 
     /// Returns the register settings for starting the named node.

@@ -38,7 +38,7 @@ struct RunResult {
     bytes: f64,
 }
 
-async fn run(n: usize, config: Config, [stop, go_on]: [Set; 2], lasts: Duration, seed: u64) -> RunResult {
+async fn run(n: usize, config: Config, [stop, resume]: [Set; 2], lasts: Duration, seed: u64) -> RunResult {
     let fleet = Fleet::of(n, seed, config).await;
     sleep(WARM_UP).await;
     drop(fleet.heard());
@@ -47,7 +47,7 @@ async fn run(n: usize, config: Config, [stop, go_on]: [Set; 2], lasts: Duration,
     for i in &still {
         stop(&fleet.network, fleet.addr(*i));
         sleep(lasts).await;
-        go_on(&fleet.network, fleet.addr(*i));
+        resume(&fleet.network, fleet.addr(*i));
         sleep(PAUSE_INTERVAL).await;
     }
     let (packets, bytes) = fleet.load().since(before, n, begin.elapsed());
@@ -100,5 +100,5 @@ pub(super) fn frozen(options: &Options) -> Vec<Row> {
 }
 
 pub(super) fn stopped(options: &Options) -> Vec<Row> {
-    rows(&[3.0, 5.0, 8.0, 12.0], [MemoryNetwork::stop, MemoryNetwork::go_on], options)
+    rows(&[3.0, 5.0, 8.0, 12.0], [MemoryNetwork::stop, MemoryNetwork::continue_process], options)
 }

@@ -150,7 +150,7 @@ impl NetworkFaults {
             match (before.stopped, faults.stopped) {
                 (false, true) => network.stop(at),
                 (true, false) => {
-                    network.go_on(at);
+                    network.continue_process(at);
                     self.goes_on = true;
                 }
                 _ => {}

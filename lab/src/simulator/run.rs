@@ -408,7 +408,7 @@ impl Sim {
 
     async fn stop(&mut self, i: usize) -> Result<(), Broken> {
         // Resume the process first, because a paused process cannot shut down.
-        self.network.go_on(self.hosts[i].at);
+        self.network.continue_process(self.hosts[i].at);
         let aloud = self.aloud();
         let Self { hosts, observations, report, .. } = self;
         let host = &mut hosts[i];

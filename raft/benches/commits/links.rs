@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::{Cluster, Until};
-use actix_memberlist_raft::RaftRegister;
+use actix_memberlist_raft::RaftLeaseStore;
 use actix_memberlist_raft::RowChange::{self, CompareAndSwap};
 use memberlist_tests::directory::Directory;
 
@@ -19,14 +19,14 @@ async fn node(name: &str) -> Result<Cluster, Error> {
 
 pub(crate) async fn voter(name: &str, file: PathBuf) -> Result<(), Error> {
     let node = node(name).await?;
-    let _voter = RaftRegister::new(&node, VOTERS).voter(file).start().await?;
+    let _voter = RaftLeaseStore::new(&node, VOTERS).voter(file).start().await?;
     greet_and_wait(node.view().local().addr).await
 }
 
 pub(crate) struct Group {
     processes: Vec<Process>,
     node: Cluster,
-    pub(crate) register: RaftRegister,
+    pub(crate) register: RaftLeaseStore,
 }
 
 impl Group {
@@ -34,7 +34,7 @@ impl Group {
         let (processes, node) = (Process::start_all("--links-voter", directory)?, node("client").await?);
         node.join(&processes.iter().map(|process| &*process.greeting).collect::<Vec<_>>()).await?;
         node.ready(Until::Members(4), TIMEOUT).await?;
-        let register = RaftRegister::new(&node, VOTERS);
+        let register = RaftLeaseStore::new(&node, VOTERS);
         register.read(&String::new(), TIMEOUT).await?;
         Ok(Self { processes, node, register })
     }
@@ -68,7 +68,7 @@ impl Group {
     }
 }
 
-impl Writer for RaftRegister {
+impl Writer for RaftLeaseStore {
     async fn swap(&mut self, command: RowChange) -> Result<Option<bool>, Error> {
         Ok(self.write(&command, TIMEOUT).await?)
     }

@@ -29,7 +29,7 @@ impl Target {
         let id = u64::from_str_radix(&own_status(group, to).await.id.unwrap(), 16).unwrap();
         let handler = handler_id(group.client().voters());
         let mut peers = group.processes[from].node.peers().into_iter();
-        Self { peer: peers.find(|peer| peer.id().name() == name(to)).unwrap().at(handler), handler, id }
+        Self { peer: peers.find(|peer| peer.name() == name(to)).unwrap().at(handler), handler, id }
     }
 
     /// Uploads a snapshot whose body follows after `delay`. Returns `true` if the voter responds.

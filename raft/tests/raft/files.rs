@@ -10,7 +10,7 @@ use actix_memberlist_raft::testing::openraft::StorageError;
 use actix_memberlist_raft::testing::openraft::testing::log::{StoreBuilder, Suite};
 use actix_memberlist_raft::testing::redb::{Database, TableDefinition};
 use actix_memberlist_raft::testing::{self, Log, Machine, Types};
-use actix_memberlist_raft::{RaftRegister, Rows, Voter, VoterError};
+use actix_memberlist_raft::{RaftLeaseStore, Rows, Voter, VoterError};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
 
@@ -32,17 +32,17 @@ fn store_passes_the_suite_of_openraft() {
 }
 
 async fn start(node: &Cluster, file: &Path) -> Result<Voter, VoterError> {
-    RaftRegister::new(node, ["a"]).voter(file).start().await
+    RaftLeaseStore::new(node, ["a"]).voter(file).start().await
 }
 
-async fn swap(register: &RaftRegister, number: u64, value: &'static str) {
+async fn swap(register: &RaftLeaseStore, number: u64, value: &'static str) {
     assert_eq!(
         register.write(&CompareAndSwap("key".into(), number, value.into()), WAIT_LIMIT).await,
         Ok(Some(true))
     );
 }
 
-async fn read(register: &RaftRegister) -> (u64, bytes::Bytes) {
+async fn read(register: &RaftLeaseStore) -> (u64, bytes::Bytes) {
     register.read(&"key".into(), WAIT_LIMIT).await.unwrap()
 }
 
@@ -50,7 +50,7 @@ async fn read(register: &RaftRegister) -> (u64, bytes::Bytes) {
 fn file_and_directories_are_created_and_survive_a_restart() {
     real(async {
         let (directory, node) = (Directory::new(), started(local("a")).await);
-        let (file, register) = (directory.file("new/folders/voter"), RaftRegister::new(&node, ["a"]));
+        let (file, register) = (directory.file("new/folders/voter"), RaftLeaseStore::new(&node, ["a"]));
         let voter = start(&node, &file).await.unwrap();
         swap(&register, 0, "x").await;
         assert_error_contains(start(&node, &file).await, "voter is in use by another voter");
@@ -98,7 +98,7 @@ fn file_of_format_1_opens() {
         let pieces: [(_, &[u8]); 2] = [((4, 0), b"\x01\x03key"), ((4, 5), b"\x05\x01x\x44")];
         write_rows(&directory.file("voter"), &meta, &log, &pieces);
         let _voter = start(&node, &directory.file("voter")).await.unwrap();
-        assert_eq!(read(&RaftRegister::new(&node, ["a"])).await, (6, "y".into()));
+        assert_eq!(read(&RaftLeaseStore::new(&node, ["a"])).await, (6, "y".into()));
     });
 }
 
@@ -108,7 +108,7 @@ fn unusable_file_is_reported_with_the_reason() {
         let (directory, node) = (Directory::new(), started(local("a")).await);
         let file = directory.file("voter");
         let voter = start(&node, &file).await.unwrap();
-        swap(&RaftRegister::new(&node, ["a"]), 0, "a value to be damaged").await;
+        swap(&RaftLeaseStore::new(&node, ["a"]), 0, "a value to be damaged").await;
         voter.stop().await;
         let whole = fs::read(&file).unwrap();
         let other = started(local("b")).await;
@@ -144,7 +144,7 @@ fn bad_setting_is_refused_before_a_file_is_made() {
     real(async {
         let (directory, node) = (Directory::new(), started(local("a")).await);
         let voter =
-            |node, names: &str| RaftRegister::new(node, names.split(',')).voter(directory.file("voter"));
+            |node, names: &str| RaftLeaseStore::new(node, names.split(',')).voter(directory.file("voter"));
         assert_error_contains(voter(&node, " ").start().await, "a group must have 1 to 7 voters, got 0");
         assert_error_contains(voter(&node, "a,b,c,d,e,f,g,h").start().await, "got 8");
         assert_error_contains(
@@ -156,7 +156,7 @@ fn bad_setting_is_refused_before_a_file_is_made() {
         assert_error_contains(voter(&modest, "a").start().await, "max_message_size of at least 1048576");
         assert_error_contains(voter(&node, "a").recover().await, "voter does not exist");
         assert_error_contains(
-            RaftRegister::new(&node, [""]).read(&"key".into(), WAIT_LIMIT).await,
+            RaftLeaseStore::new(&node, [""]).read(&"key".into(), WAIT_LIMIT).await,
             "no voter of the group",
         );
         node.shutdown().await;
@@ -169,7 +169,7 @@ fn bad_setting_is_refused_before_a_file_is_made() {
 fn group_is_recovered_from_the_last_file() {
     real(async {
         let (directory, mut nodes, mut voters) = (Directory::new(), Vec::<Cluster>::new(), Vec::new());
-        let register = |node: &Cluster| RaftRegister::new(node, ["a", "b", "c"]);
+        let register = |node: &Cluster| RaftLeaseStore::new(node, ["a", "b", "c"]);
         for name in ["a", "b", "c"] {
             let node = started(local(name)).await;
             if let Some(first) = nodes.first() {

@@ -109,7 +109,7 @@ impl<S: StateMachine> Group<S> {
         let process = &self.processes[i];
         process.program.set_paused(true);
         self.disks[i].cut_power(&mut self.rng);
-        self.world.network.go_on(addr(i));
+        self.world.network.continue_process(addr(i));
         process.node.shutdown().await;
         process.program.kill();
     }
@@ -117,7 +117,11 @@ impl<S: StateMachine> Group<S> {
     /// Pauses a process, like SIGSTOP, or resumes it.
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
         self.processes[i].program.set_paused(is_stopped);
-        if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
+        if is_stopped {
+            self.world.network.stop(addr(i))
+        } else {
+            self.world.network.continue_process(addr(i))
+        }
     }
 
     /// Returns the Raft handle of the last node.

@@ -1,11 +1,11 @@
-//! Keyed actors and jobs with fenced placement, backed by a Raft register.
+//! Keyed actors and jobs with fenced placement, backed by a Raft lease store.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::PeerMessage;
-use actix_memberlist_services::{Key, Services, Term};
+use actix_memberlist_services::{ActorKey, FencingToken, Services};
 use memberlist_tests::{addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::group::Group;
 
 /// An actor that replies with its fencing token.
-struct Holder(Term);
+struct Holder(FencingToken);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
@@ -36,20 +36,20 @@ fn actor_and_job_survive_an_election_and_leave_a_partitioned_host() {
     paused(async {
         let mut group: Group = Group::new(1, 3, 3).await;
         group.bootstrap().await;
-        let (steps, mut hosts) = (Rc::new(RefCell::new(Vec::<(usize, Term)>::new())), Vec::new());
+        let (steps, mut hosts) = (Rc::new(RefCell::new(Vec::<(usize, FencingToken)>::new())), Vec::new());
         for i in 3..6 {
             let process = &group.processes[i];
             let services = Services::start(&process.node).await.unwrap();
-            let (numbered, steps) = (services.numbered(process.raft.clone()), steps.clone());
-            let holders = numbered.keyed("holder", async |_: Key, term| Ok(Holder(term)));
+            let (fenced, steps) = (services.fenced(process.raft.clone()), steps.clone());
+            let holders = fenced.keyed("holder", async |_: ActorKey, token| Ok(Holder(token)));
             hosts.push((holders.handles::<WhichTerm>().start().unwrap(), services));
             process.program.spawn(async move {
-                let job = async |term| loop {
-                    steps.borrow_mut().push((i, term));
+                let job = async |token| loop {
+                    steps.borrow_mut().push((i, token));
                     steps.borrow_mut().dedup();
                     sleep(ms(50)).await;
                 };
-                let _: Result<(), _> = numbered.while_claimed("cron", job).await;
+                let _: Result<(), _> = fenced.while_claimed("cron", job).await;
             });
         }
         sleep(secs(8)).await;
@@ -58,17 +58,17 @@ fn actor_and_job_survive_an_election_and_leave_a_partitioned_host() {
         let is_with_runner =
             |key: &String| holders.at(key).node().unwrap().name() == crate::group::name(runner);
         let key = (0..).map(|n| format!("key-{n}")).find(is_with_runner).unwrap();
-        let term = holders.at(&key).ask(&WhichTerm, secs(5)).await.unwrap();
+        let token = holders.at(&key).ask(&WhichTerm, secs(5)).await.unwrap();
 
         let leader = group.leader().await;
         group.world.network.unplug(addr(leader));
         sleep(secs(10)).await;
-        assert_eq!(holders.at(&key).ask(&WhichTerm, secs(5)).await, Ok(term));
+        assert_eq!(holders.at(&key).ask(&WhichTerm, secs(5)).await, Ok(token));
         assert_eq!(steps.borrow().len(), 1, "{steps:?}");
 
         group.world.network.unplug(addr(runner));
         sleep(secs(20)).await;
-        assert!(holders.at(&key).ask(&WhichTerm, secs(5)).await.unwrap() > term);
+        assert!(holders.at(&key).ask(&WhichTerm, secs(5)).await.unwrap() > token);
         let steps = steps.borrow();
         assert!(steps.len() == 2 && steps[1].0 != runner && steps[1].1 > steps[0].1, "{steps:?}");
     });

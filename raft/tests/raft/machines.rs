@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use actix_memberlist_raft::RowChange::CompareAndSwap;
-use actix_memberlist_raft::{Raft, RaftError, RaftRegister, Role, Rows, StateMachine};
+use actix_memberlist_raft::{Raft, RaftError, RaftLeaseStore, Role, Rows, StateMachine};
 use memberlist_tests::{paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -75,7 +75,7 @@ fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
         group.log_size = 1000;
         group.bootstrap().await;
         let register = |group: &Group<Counter>, i: usize| {
-            RaftRegister::new(&group.processes[i].node, &group.initial_voters)
+            RaftLeaseStore::new(&group.processes[i].node, &group.initial_voters)
         };
         let start = async |group: &Group<Counter>, i: usize| {
             let disk = Disk::default();

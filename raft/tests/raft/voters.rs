@@ -267,7 +267,7 @@ fn replacement_of_the_leader_succeeds_if_its_successor_is_known_before_its_answe
         let (old, client) = (&group.processes[leader].node, &group.processes[4].node);
         old.faults().to(client).unwrap().stall();
         assert_eq!(voters.replace(&name(leader), "n003", TIMEOUT).await, Ok(()));
-        old.faults().mend(client).unwrap();
+        old.faults().heal(client).unwrap();
         assert_eq!(member_indexes(&group.settle().await), [a.min(b), a.max(b), 3]);
     });
 }

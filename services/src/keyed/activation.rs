@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::clock;
 use super::envelope::Queue;
-use super::key::{Key, StopReason, Term};
+use super::key::{ActorKey, FencingToken, StopReason};
 use super::messages::HandedState;
 use super::permit::Permit;
 use super::slot::Loss;
@@ -68,8 +68,8 @@ pub(super) enum Ending {
 
 /// The state shared between a host and the task of one actor, which may run on another thread.
 pub(super) struct Activation {
-    pub(super) key: Key,
-    pub(super) term: Option<Term>,
+    pub(super) key: ActorKey,
+    pub(super) token: Option<FencingToken>,
     pub(super) queue: Arc<Queue>,
     pub(super) permit: Arc<Permit>,
     /// The actor's state while it is being handed off. Before the actor starts, this is the state received
@@ -116,8 +116,8 @@ pub(super) struct Activation {
 
 impl Activation {
     pub(super) fn new(
-        key: Key,
-        term: Option<Term>,
+        key: ActorKey,
+        token: Option<FencingToken>,
         queue: Arc<Queue>,
         permit: Arc<Permit>,
         limits: Limits,
@@ -125,7 +125,7 @@ impl Activation {
     ) -> Self {
         Self {
             key,
-            term,
+            token,
             queue,
             permit,
             state: Mutex::default(),
@@ -165,7 +165,7 @@ impl Activation {
             StopReason::Lost if self.permit.presence.is_revoked() => {
                 self.invalidate_state(Loss::HostStopped, String::new())
             }
-            StopReason::Lost if self.term.is_some() => self.invalidate_state(Loss::LostLease, String::new()),
+            StopReason::Lost if self.token.is_some() => self.invalidate_state(Loss::LostLease, String::new()),
             StopReason::Lost => self.invalidate_state(Loss::HostStopped, String::new()),
         }
         if reason == StopReason::Lost {

@@ -28,7 +28,7 @@ use tracing::Span;
 use super::activation::{Activation, catch};
 use super::clock;
 use super::envelope::Envelope;
-use super::key::{Key, StopReason, Term};
+use super::key::{ActorKey, FencingToken, StopReason};
 use super::messages::{HandedState, Outcome, Refusal, encode};
 use super::runner::NewBody;
 use super::slot::Loss;
@@ -44,7 +44,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Creates the actor for a key.
 pub(super) type Start<A> =
-    Box<dyn Fn(Key, Option<Term>) -> LocalBoxFuture<'static, Result<A, Box<dyn Error>>>>;
+    Box<dyn Fn(ActorKey, Option<FencingToken>) -> LocalBoxFuture<'static, Result<A, Box<dyn Error>>>>;
 
 /// Passes a message of one type to an actor.
 pub(super) type Begin<A> = fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> Begun;
@@ -163,7 +163,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
 
     /// Starts the actor, and runs it until it has stopped and all its requests have ended.
     async fn body(self: Rc<Self>, activation: Arc<Activation>) -> Result<(), String> {
-        let started = (self.start)(activation.key.clone(), activation.term);
+        let started = (self.start)(activation.key.clone(), activation.token);
         let mut actor = started.await.map_err(|error| error.to_string())?;
         // The host checked the type when the state arrived.
         let state = lock(&activation.state).take().and_then(|state| self.state_types.read(&state));

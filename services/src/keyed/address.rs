@@ -89,7 +89,7 @@ impl fmt::Debug for KeyedActor {
 impl Services {
     /// Returns a handle for sending requests to the keyed actors of `name`, without hosting any on this node.
     ///
-    /// The handle does not need access to the register (the compare-and-swap store), even if the hosts use
+    /// The handle does not need access to the lease store (the compare-and-swap store), even if the hosts use
     /// fenced placement.
     pub fn keys(&self, name: &str) -> Keyed {
         Keyed::new(&self.inner, name.into(), None)
@@ -241,7 +241,7 @@ impl Route {
         let (rendezvous, changed) = &mut *self.hosts();
         if changed.has_changed().unwrap_or(true) {
             changed.mark_unchanged();
-            let hosts = Hosts::read(&self.inner.read(), &self.name, &[Hosting::ByView, Hosting::Numbered]);
+            let hosts = Hosts::read(&self.inner.read(), &self.name, &[Hosting::ByView, Hosting::Fenced]);
             // If no host is ready, route to any host, so that the caller learns the reason.
             *rendezvous = match &hosts.offers[..] {
                 [] => Rendezvous::new(&hosts.all),
@@ -275,7 +275,7 @@ impl Route {
                     continue;
                 }
                 Err(Failed::Redirected(_)) => NotHandled::Moving,
-                // Until its lease has expired, a host that has stopped remains the owner in the register.
+                // Until its lease has expired, a host that has stopped remains the owner in the lease store.
                 Err(Failed::Temporary(NO_HANDLER)) if was_named => NotHandled::Moving,
                 Err(Failed::Temporary(why)) => why,
             };
@@ -354,7 +354,7 @@ impl Route {
         let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
         // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
         // wait for the next owner.
-        if node.with_view(|view| view.is_unreachable(peer.id().name())) {
+        if node.with_view(|view| view.is_unreachable(peer.name())) {
             return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)).into());
         }
         Ok(peer)

@@ -16,13 +16,13 @@ use super::address::Keyed;
 use super::clock::{self, MAX_DURATION};
 use super::host::{self, HostSettings, OnLeave, RequestType};
 use super::hosts::Hosting;
-use super::key::Key;
+use super::key::ActorKey;
 use super::messages::HandedState;
-use super::row::Numbering;
+use super::row::Fencing;
 use super::runner::{NewBody, Runner};
 use super::state_types::{KeyOnly, StateTypes};
 use super::workers::Workers;
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 
@@ -40,7 +40,7 @@ impl Services {
     /// In a planned move, a key's new actor starts after the old actor has stopped. However, a key can have
     /// two actors during a partition, or when its node is wrongly declared dead. If that is unacceptable,
     /// make your storage reject writes from the older actor, or use fenced placement with
-    /// [`numbered`](Services::numbered).
+    /// [`fenced`](Services::fenced).
     ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
@@ -74,7 +74,7 @@ impl Services {
     pub fn keyed<A: Actor<Context = Context<A>>>(
         &self,
         name: &str,
-        start: impl AsyncFn(Key) -> Result<A, Box<dyn Error>> + 'static,
+        start: impl AsyncFn(ActorKey) -> Result<A, Box<dyn Error>> + 'static,
     ) -> KeyedBuilder<A> {
         let start = Rc::new(start);
         let start: Start<A> = Box::new(move |key, _| {
@@ -86,7 +86,7 @@ impl Services {
 
     /// Starts hosting keyed actors on `threads` new threads, so that they can use several cores.
     ///
-    /// `build` returns the builder from [`keyed`](Self::keyed) or [`Numbered::keyed`](crate::Numbered::keyed).
+    /// `build` returns the builder from [`keyed`](Self::keyed) or [`Fenced::keyed`](crate::Fenced::keyed).
     /// It is called once on the current thread and once on each new thread, like the factory of actix-web's
     /// `HttpServer`, and must configure the same actors each time. The actors therefore need not be `Send`.
     ///
@@ -127,7 +127,7 @@ impl Services {
         &self,
         threads: usize,
         build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
-    ) -> Result<Keyed, RegisterError> {
+    ) -> Result<Keyed, ServicesError> {
         let builder = build(self);
         if clock::is_paused() {
             return builder.start();
@@ -143,12 +143,12 @@ impl Services {
 }
 
 /// A builder for hosting keyed actors, returned by [`Services::keyed`] and
-/// [`Numbered::keyed`](crate::Numbered::keyed).
+/// [`Fenced::keyed`](crate::Fenced::keyed).
 #[must_use = "no actors are hosted until you call `start`"]
 pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     inner: Arc<Inner>,
     name: Arc<str>,
-    numbering: Option<Numbering>,
+    fencing: Option<Fencing>,
     limits: Limits,
     served: Vec<RequestType>,
     start: Start<A>,
@@ -165,11 +165,11 @@ impl<A: Actor<Context = Context<A>>> fmt::Debug for KeyedBuilder<A> {
 }
 
 impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
-    pub(super) fn new(inner: &Arc<Inner>, name: &str, numbering: Option<Numbering>, start: Start<A>) -> Self {
+    pub(super) fn new(inner: &Arc<Inner>, name: &str, fencing: Option<Fencing>, start: Start<A>) -> Self {
         Self {
             inner: inner.clone(),
             name: name.into(),
-            numbering,
+            fencing,
             limits: DEFAULT_LIMITS,
             served: Vec::new(),
             start,
@@ -285,28 +285,28 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// handle does not stop it.
     ///
     /// # Errors
-    /// - [`RegisterError::Taken`] if this node already hosts the name.
-    /// - [`RegisterError::OtherPromise`] if a peer hosts the name with the other placement mode.
-    /// - [`RegisterError::Migration`] if a migration does not lead to the state type.
-    /// - Another [`RegisterError`] if the host cannot be registered.
+    /// - [`ServicesError::Taken`] if this node already hosts the name.
+    /// - [`ServicesError::OtherPromise`] if a peer hosts the name with the other placement mode.
+    /// - [`ServicesError::Migration`] if a migration does not lead to the state type.
+    /// - Another [`ServicesError`] if the host cannot be registered.
     ///
     /// # Panics
     /// Panics if called outside an actix system, as [`Actor::start`] does.
-    pub fn start(self) -> Result<Keyed, RegisterError> {
+    pub fn start(self) -> Result<Keyed, ServicesError> {
         self.start_with(|_, new_body| Runner::Local(new_body))
     }
 
     /// Starts the host. `runner` receives the name and the function that runs an actor on this thread.
-    fn start_with(self, runner: impl FnOnce(&Arc<str>, NewBody) -> Runner) -> Result<Keyed, RegisterError> {
+    fn start_with(self, runner: impl FnOnce(&Arc<str>, NewBody) -> Runner) -> Result<Keyed, ServicesError> {
         self.state_types.validate()?;
-        let (inner, name, numbering) = (self.inner.clone(), self.name.clone(), self.numbering.clone());
+        let (inner, name, fencing) = (self.inner.clone(), self.name.clone(), self.fencing.clone());
         let (limits, served, resumes_after_move) =
             (self.limits, self.served.clone(), self.resumes_after_move);
         let hooks = self.into_hooks();
         let settings = HostSettings {
             name: name.clone(),
-            hosting: if numbering.is_some() { Hosting::Numbered } else { Hosting::ByView },
-            numbering,
+            hosting: if fencing.is_some() { Hosting::Fenced } else { Hosting::ByView },
+            fencing,
             limits,
             served,
             state_types: hooks.state_types.clone(),

@@ -39,7 +39,7 @@ pub enum NotHandled {
     /// The key is moving to another node, and its previous owner has not released it yet.
     #[error("the key is moving to another node; retry later")]
     Moving,
-    /// The node that hosts the key is not allowed to run actors, because it could not read the register in
+    /// The node that hosts the key is not allowed to run actors, because it could not read the lease store in
     /// time to renew its lease. The string describes why the renewal failed.
     #[error("the key's host has no lease: {0}")]
     NoLease(String),

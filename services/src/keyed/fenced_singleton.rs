@@ -13,12 +13,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, Limits};
 use super::clock::{self, MAX_DURATION};
-use super::fenced::Numbered;
+use super::fenced::Fenced;
 use super::host::{self, HostHandle, HostSettings, OnLeave};
 use super::hosts::Hosting;
-use super::key::Term;
+use super::key::FencingToken;
 use super::runner::Runner;
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::singleton::job::JobRuns;
 
 /// A period during which this node owns the job.
@@ -39,12 +39,12 @@ pub(crate) struct FencedCandidate {
 
 impl FencedCandidate {
     /// Registers this node as a candidate to run the job `name`.
-    pub(crate) fn start(numbered: &Numbered, name: &str, on_leave: OnLeave) -> Result<Self, RegisterError> {
+    pub(crate) fn start(fenced: &Fenced, name: &str, on_leave: OnLeave) -> Result<Self, ServicesError> {
         let (sender, turns) = mpsc::unbounded_channel();
         let settings = HostSettings {
             name: name.into(),
             hosting: Hosting::Job,
-            numbering: Some(numbered.numbering.clone()),
+            fencing: Some(fenced.fencing.clone()),
             // A short timeout is enough, because the job's future is dropped the next time that `take_turn`
             // is polled, and does not run until then.
             limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
@@ -56,19 +56,19 @@ impl FencedCandidate {
                 Box::pin(offer_turn(activation, sender.clone()))
             })),
         };
-        Ok(Self { host: host::start(&numbered.inner, settings)?, turns })
+        Ok(Self { host: host::start(&fenced.inner, settings)?, turns })
     }
 
     /// Waits until this node owns the job, and then runs `job`. Returns `None` if the node loses ownership
     /// before `job` completes.
     pub(crate) async fn take_turn<T>(
         &mut self,
-        job: impl AsyncFnOnce(Term) -> T,
+        job: impl AsyncFnOnce(FencingToken) -> T,
     ) -> Result<Option<T>, Stopped> {
         let mut turn = self.turns.recv().await.ok_or(Stopped)?;
         let activation = &turn.activation;
-        let Some(term) = activation.term else { return Ok(None) };
-        let mut run = pin!(async { job(term).await });
+        let Some(token) = activation.token else { return Ok(None) };
+        let mut run = pin!(async { job(token).await });
         let outcome = poll_fn(|cx| {
             if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin(clock::now()) {
                 return Poll::Ready(None);
@@ -93,35 +93,36 @@ impl Drop for FencedCandidate {
     }
 }
 
-impl Numbered {
+impl Fenced {
     /// Runs a job as a cluster singleton with a fencing token.
     ///
-    /// Unlike [`Services::while_claimed`](crate::Services::while_claimed), this method uses the register, so
-    /// the job runs on one node at a time even during a partition. The job receives a [`Term`] with which to
-    /// fence its writes.
+    /// Unlike [`Services::while_claimed`](crate::Services::while_claimed), this method uses the lease store,
+    /// so the job runs on one node at a time even during a partition. The job receives a [`FencingToken`]
+    /// with which to fence its writes.
     ///
     /// The job stays on its node until the node leaves, dies or loses its lease, and is then dropped at its
     /// next `await`. If the job's thread hangs for the duration of a lease, the job moves to another node.
     /// Panics, joins and leaves are handled as in `Services::while_claimed`.
     ///
-    /// A job of the same name that runs without the register is independent of this job, and is not excluded.
+    /// A job of the same name that runs without the lease store is independent of this job, and is not
+    /// excluded.
     ///
     /// ```
-    /// # use actix_memberlist_services::{MemoryRegister, RegisterError, Services, Term};
-    /// # async fn forward_next_event(_: Term) {}
-    /// # async fn example(services: Services, register: MemoryRegister) -> Result<(), RegisterError> {
-    /// let relay_outbox = async |term: Term| {
+    /// # use actix_memberlist_services::{MemoryLeaseStore, ServicesError, Services, FencingToken};
+    /// # async fn forward_next_event(_: FencingToken) {}
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), ServicesError> {
+    /// let relay_outbox = async |token: FencingToken| {
     ///     loop {
-    ///         forward_next_event(term).await;
+    ///         forward_next_event(token).await;
     ///     }
     /// };
-    /// services.numbered(register).while_claimed("outbox", relay_outbox).await
+    /// services.fenced(lease_store).while_claimed("outbox", relay_outbox).await
     /// # }
     /// ```
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] if the name is invalid, the registry is full or the node stops. While the
-    /// register is unavailable, the call waits and logs the reason.
+    /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. While the
+    /// lease store is unavailable, the call waits and logs the reason.
     ///
     /// # Panics
     /// Panics if called outside an actix system.
@@ -129,12 +130,12 @@ impl Numbered {
     pub async fn while_claimed<T>(
         &self,
         name: &str,
-        mut job: impl AsyncFnMut(Term) -> T,
-    ) -> Result<T, RegisterError> {
+        mut job: impl AsyncFnMut(FencingToken) -> T,
+    ) -> Result<T, ServicesError> {
         let mut runs = JobRuns::new(&self.inner, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
         loop {
-            match candidate.take_turn(async |term| runs.run(async { job(term).await }).await).await? {
+            match candidate.take_turn(async |token| runs.run(async { job(token).await }).await).await? {
                 Some(Ok(result)) => return Ok(result),
                 Some(Err(backoff)) => {
                     drop(candidate);

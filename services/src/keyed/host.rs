@@ -1,7 +1,7 @@
 //! The actor that runs this node's share of a named group of keyed actors. This actor is called a host.
 //!
 //! After each event the host [advances](Host::advance): it updates the placement from the view or the
-//! register, requests and releases slots, and starts and stops actors. The host runs on the same thread as
+//! lease store, requests and releases slots, and starts and stops actors. The host runs on the same thread as
 //! the application's actors, unless those have [threads of their own](super::workers).
 
 use std::cell::RefCell;
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 pub(super) use self::announcement::Presence;
 use self::announcement::{Entries, HUNG_TIMEOUT_BY_VIEW, watchdog};
-use self::by_lease::ByRegister;
+use self::by_lease::ByLease;
 use self::by_view::ByView;
 use self::handoff::Handoffs;
 use self::keys::Keys;
@@ -33,14 +33,14 @@ use super::key::StopReason;
 use super::permit::{Basis, Permit};
 use super::placement::HostId;
 use super::reporter::Reporter;
-use super::row::Numbering;
+use super::row::Fencing;
 use super::runner::Runner;
 use super::slot::{Loss, Phase, PlacementMode};
 use super::slots::Slots;
 use super::state_types::StateTypes;
 use super::stats::KeyedStats;
 use crate::registry::entry::check_name;
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 
@@ -69,7 +69,7 @@ pub(crate) enum OnLeave {
 pub(super) struct HostSettings {
     pub(super) name: Arc<str>,
     pub(super) hosting: Hosting,
-    pub(super) numbering: Option<Numbering>,
+    pub(super) fencing: Option<Fencing>,
     pub(super) limits: Limits,
     pub(super) served: Vec<RequestType>,
     pub(super) state_types: Rc<StateTypes>,
@@ -84,26 +84,26 @@ impl HostSettings {
     /// - The name is invalid.
     /// - This node already hosts the name.
     /// - Another node hosts the name with the other placement mode.
-    fn check(&self, inner: &Inner) -> Result<(), RegisterError> {
-        check_name(&self.name).map_err(|why| RegisterError::text(&self.name, why))?;
+    fn check(&self, inner: &Inner) -> Result<(), ServicesError> {
+        check_name(&self.name).map_err(|why| ServicesError::text(&self.name, why))?;
         if let Some(other) = self.hosting.with_other_mode(&inner.read(), &self.name) {
-            return Err(RegisterError::OtherPromise {
+            return Err(ServicesError::OtherPromise {
                 name: self.name.to_string(),
                 node: other.node.clone(),
             });
         }
         if let Some(own) = self.hosting.own(&inner.read(), &self.name) {
-            return Err(RegisterError::Taken(own));
+            return Err(ServicesError::Taken(own));
         }
         self.served.iter().try_for_each(|served| (served.check)(inner))
     }
 }
 
 /// The source of a host's placement (the assignment of slots to hosts): either the node's own membership view
-/// or the shared register.
+/// or the shared lease store.
 enum Source {
     View(ByView),
-    Register(Box<ByRegister>),
+    Lease(Box<ByLease>),
 }
 
 pub(super) struct Host {
@@ -129,8 +129,8 @@ impl Host {
     /// polled.
     fn new(
         HostSetup { inner, settings, reporter, stop }: &HostSetup,
-    ) -> Result<(Context<Self>, Self), RegisterError> {
-        let HostSettings { name, hosting, numbering, served, on_leave, .. } = &**settings;
+    ) -> Result<(Context<Self>, Self), ServicesError> {
+        let HostSettings { name, hosting, fencing, served, on_leave, .. } = &**settings;
         let mut ctx = Context::new();
         let (addr, mut handlers) = (ctx.address(), Vec::new());
         let entry =
@@ -150,7 +150,7 @@ impl Host {
         );
 
         let presence = Presence::new(Entries { _host: entry, _handlers: handlers, offer: None });
-        let hung_timeout = numbering.as_ref().map_or(HUNG_TIMEOUT_BY_VIEW, |numbering| numbering.lease);
+        let hung_timeout = fencing.as_ref().map_or(HUNG_TIMEOUT_BY_VIEW, |fencing| fencing.lease);
         let watchdog = watchdog(
             Arc::downgrade(&presence),
             inner.clone(),
@@ -161,11 +161,11 @@ impl Host {
         );
         inner.node.upgrade().ok_or(Stopped)?.spawn(watchdog)?;
 
-        let (source, mode, basis) = match numbering.clone() {
-            Some(numbering) => {
-                let basis = Basis::Lease { end: AtomicCell::new(None), length: numbering.lease };
-                let source = Box::new(ByRegister::new(numbering, *hosting, name, now));
-                (Source::Register(source), PlacementMode::Numbered, basis)
+        let (source, mode, basis) = match fencing.clone() {
+            Some(fencing) => {
+                let basis = Basis::Lease { end: AtomicCell::new(None), length: fencing.lease };
+                let source = Box::new(ByLease::new(fencing, *hosting, name, now));
+                (Source::Lease(source), PlacementMode::Fenced, basis)
             }
             None => {
                 let (was_out_of_touch, checked) = Default::default();
@@ -216,7 +216,7 @@ impl Host {
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
             self.follow_view(&node, now, ctx);
-            self.follow_register(&node, now, ctx);
+            self.follow_lease_store(&node, now, ctx);
         }
         self.take_steps(ctx);
         self.ask_previous_owners(&node, now, ctx);
@@ -244,9 +244,7 @@ impl Host {
         let me = &self.slots.me;
         let is_placed = match &self.source {
             Source::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
-            Source::Register(by_register) => {
-                by_register.lease.end.is_some() && by_register.lease.placement.lists(me)
-            }
+            Source::Lease(by_lease) => by_lease.lease.end.is_some() && by_lease.lease.placement.lists(me),
         };
         is_placed && self.leaving.is_none() && self.slots.count(Phase::Waiting) == 0
     }
@@ -339,7 +337,7 @@ impl Host {
             }
             match &mut self.source {
                 Source::View(by_view) => *by_view = ByView::new(now),
-                Source::Register(by_register) => by_register.read_at(now),
+                Source::Lease(by_lease) => by_lease.read_at(now),
             }
         }
         is_member
@@ -373,8 +371,8 @@ impl Host {
             (Hosts::read(&state, name, &[*hosting]), hosting.with_other_mode(&state, name));
         drop(state);
         match &mut self.source {
-            Source::Register(_) if hosts.offers == self.hosts.offers => {}
-            Source::Register(by_register) => by_register.lease.offers_changed(clock::now()),
+            Source::Lease(_) if hosts.offers == self.hosts.offers => {}
+            Source::Lease(by_lease) => by_lease.lease.offers_changed(clock::now()),
             Source::View(by_view) => {
                 // The entry of a starting host appears before its offer. But if this host is new itself, a
                 // host without an offer may also be a leaving host that still holds states.

@@ -1,8 +1,8 @@
 //! The registry entries that describe the hosts of a named group of keyed actors.
 //!
 //! A host has one entry for as long as it runs. While it is ready to own slots, it has a second entry, called
-//! its offer. A host that is leaving or cannot read the register withdraws its offer, but still responds to
-//! requests.
+//! its offer. A host that is leaving or cannot read the lease store withdraws its offer, but still responds
+//! to requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::registry::state::State;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hosting {
     ByView,
-    Numbered,
+    Fenced,
     Job,
 }
 
@@ -30,7 +30,7 @@ impl Hosting {
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::ByView => "view",
-            Self::Numbered => "numbered",
+            Self::Fenced => "numbered",
             Self::Job => "job",
         }
     }
@@ -58,8 +58,8 @@ impl Hosting {
     /// entry.
     pub(super) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         let other = match self {
-            Self::ByView => Self::Numbered,
-            Self::Numbered => Self::ByView,
+            Self::ByView => Self::Fenced,
+            Self::Fenced => Self::ByView,
             Self::Job => return None,
         };
         other.entries(state, name).next().cloned()

@@ -13,12 +13,12 @@ pub const MAX_KEY: usize = 1024;
 ///
 /// An actor can keep its key and call [`stop_reason`](Self::stop_reason) to find out why it is being stopped.
 #[derive(Clone)]
-pub struct Key {
+pub struct ActorKey {
     text: Arc<str>,
     stop_reason: Arc<OnceLock<StopReason>>,
 }
 
-impl Key {
+impl ActorKey {
     pub(super) fn new(text: Arc<str>) -> Self {
         Self { text, stop_reason: Arc::default() }
     }
@@ -36,7 +36,7 @@ impl Key {
     }
 }
 
-impl Deref for Key {
+impl Deref for ActorKey {
     type Target = str;
 
     fn deref(&self) -> &str {
@@ -44,26 +44,26 @@ impl Deref for Key {
     }
 }
 
-impl AsRef<str> for Key {
+impl AsRef<str> for ActorKey {
     fn as_ref(&self) -> &str {
         self
     }
 }
 
 /// Creates a key for testing an actor without a cluster.
-impl From<&str> for Key {
+impl From<&str> for ActorKey {
     fn from(text: &str) -> Self {
         Self::new(text.into())
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ActorKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.text.fmt(f)
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for ActorKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.text.fmt(f)
     }
@@ -85,54 +85,54 @@ pub enum StopReason {
     Lost,
 }
 
-/// The fencing token of a [fenced](crate::Numbered) actor or job.
+/// The fencing token of a [fenced](crate::Fenced) actor or job.
 ///
-/// Each later actor for the same key has a higher term, regardless of the node on which it runs. Your storage
-/// should keep the highest term that it has seen *for each key*, and reject writes with any other term. A
-/// term fits in an `i64` (`BIGINT` in SQL).
+/// Each later actor for the same key has a higher token, regardless of the node on which it runs. Your
+/// storage should keep the highest token that it has seen *for each key*, and reject writes with any other
+/// token. A token fits in an `i64` (`BIGINT` in SQL).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "i64")]
-#[doc(alias = "fencing token")]
-pub struct Term(u64);
+#[doc(alias = "Term")]
+pub struct FencingToken(u64);
 
-impl Term {
+impl FencingToken {
     /// The number of low bits of a fencing token that hold the count of actors started by one host. The
-    /// remaining bits hold the register version.
+    /// remaining bits hold the lease store version.
     const START_BITS: u32 = 22;
 
-    /// The highest register version that fits in a fencing token. At one register write per second, it would
-    /// be reached after 69,000 years.
+    /// The highest lease store version that fits in a fencing token. At one lease store write per second, it
+    /// would be reached after 69,000 years.
     pub(super) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
 
-    /// Builds a fencing token. `number` is the register version, and `starts` is the number of actors that
+    /// Builds a fencing token. `number` is the lease store version, and `starts` is the number of actors that
     /// the host has started under that version. Returns `None` if `starts` does not fit in the token.
     pub(super) fn new(number: u64, starts: u64) -> Option<Self> {
         (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))
     }
 }
 
-/// Converts a value loaded from storage into a term. Fails if the value is negative.
-impl TryFrom<i64> for Term {
+/// Converts a value loaded from storage into a token. Fails if the value is negative.
+impl TryFrom<i64> for FencingToken {
     type Error = std::num::TryFromIntError;
 
-    fn try_from(term: i64) -> Result<Self, Self::Error> {
-        term.try_into().map(Self)
+    fn try_from(token: i64) -> Result<Self, Self::Error> {
+        token.try_into().map(Self)
     }
 }
 
-impl From<Term> for u64 {
-    fn from(term: Term) -> Self {
-        term.0
+impl From<FencingToken> for u64 {
+    fn from(token: FencingToken) -> Self {
+        token.0
     }
 }
 
-impl From<Term> for i64 {
-    fn from(term: Term) -> Self {
-        term.0.cast_signed()
+impl From<FencingToken> for i64 {
+    fn from(token: FencingToken) -> Self {
+        token.0.cast_signed()
     }
 }
 
-impl fmt::Display for Term {
+impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }

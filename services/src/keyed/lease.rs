@@ -1,11 +1,11 @@
 //! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
-//! A host's lease starts when the host *sent* its last successful register call. Before a peer takes over one
-//! of that host's slots, the peer waits slightly longer than a lease. That wait starts when the peer
+//! A host's lease starts when the host *sent* its last successful lease store call. Before a peer takes over
+//! one of that host's slots, the peer waits slightly longer than a lease. That wait starts when the peer
 //! *received* the new placement.
 //!
-//! The host sent its call before the register changed, and the peer received its response after the change.
-//! Their clocks therefore need not be synchronized.
+//! The host sent its call before the lease store changed, and the peer received its response after the
+//! change. Their clocks therefore need not be synchronized.
 
 use std::time::{Duration, Instant};
 
@@ -20,26 +20,27 @@ const DRIFT_DIVISOR: u32 = 50;
 /// The maximum delay before a host proposes a new placement. The delay starts when the set of ready hosts
 /// changes.
 ///
-/// Hosts write to the register in turn. The first host waits for one such delay, the second host for two, and
-/// so on.
+/// Hosts write to the lease store in turn. The first host waits for one such delay, the second host for two,
+/// and so on.
 const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The time at which a register call was sent, and the register version that the host knew at that time.
+/// The time at which a lease store call was sent, and the lease store version that the host knew at that
+/// time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallStart {
     at: Instant,
-    /// The highest register version that the host had seen when it sent the call.
+    /// The highest lease store version that the host had seen when it sent the call.
     known: u64,
 }
 
-/// The effect of a register response on the lease.
+/// The effect of a lease store response on the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// The register's response does not renew the lease. Either it arrived too late, or the host has already
-    /// processed a newer response.
+    /// The lease store's response does not renew the lease. Either it arrived too late, or the host has
+    /// already processed a newer response.
     Late,
-    /// The register has lost writes: it returned an older version, or a different placement for a known
-    /// version. The lease ends, because the register may reuse version numbers.
+    /// The lease store has lost writes: it returned an older version, or a different placement for a known
+    /// version. The lease ends, because the lease store may reuse version numbers.
     WentBack,
     /// The lease begins or is extended.
     Granted,
@@ -59,7 +60,7 @@ pub(super) struct PeerView<'a> {
     pub(super) is_alone: bool,
 }
 
-/// A host's lease, and the placement that it last read from the register.
+/// A host's lease, and the placement that it last read from the lease store.
 pub(super) struct Lease {
     pub(super) length: Duration,
     rule: Rule,
@@ -68,7 +69,7 @@ pub(super) struct Lease {
     /// When the lease expires, or `None` if the host has no lease.
     pub(super) end: Option<Instant>,
     seen: NumberHistory,
-    /// When this host first saw the current register version, or when the lease began if that is later.
+    /// When this host first saw the current lease store version, or when the lease began if that is later.
     renewed: Instant,
     /// When this host first noticed a difference between the placement's hosts and the ready hosts. `None` if
     /// the placement is up to date. `offers_changed` holds the time at which the set of ready hosts last
@@ -108,8 +109,8 @@ impl Lease {
         self.end.take_if(|end| *end <= now).is_some()
     }
 
-    /// Updates the lease and the placement from a register response. [`expire`](Self::expire) must be called
-    /// before this method.
+    /// Updates the lease and the placement from a lease store response. [`expire`](Self::expire) must be
+    /// called before this method.
     pub(super) fn answered(
         &mut self,
         asked: CallStart,
@@ -141,7 +142,7 @@ impl Lease {
         Renewal::Granted
     }
 
-    /// Returns the oldest register version that may still be in use. A version is in use until all leases
+    /// Returns the oldest lease store version that may still be in use. A version is in use until all leases
     /// granted under it have expired.
     pub(super) fn oldest(&mut self, now: Instant) -> u64 {
         self.seen.passed(now).max(self.placement.oldest)
@@ -156,14 +157,14 @@ impl Lease {
         self.offers_changed = now;
     }
 
-    /// Returns the placement that this host should write to the register now, or `None` if no write is due.
-    /// The placement lists the hosts that are ready to own slots.
+    /// Returns the placement that this host should write to the lease store now, or `None` if no write is
+    /// due. The placement lists the hosts that are ready to own slots.
     ///
     /// Hosts in the current placement take turns to write, in list order. To take its turn, a host must be
     /// able to reach at least half of the listed hosts. These hosts also rewrite an unchanged list as a
     /// heartbeat. Other hosts may write only after that heartbeat stops.
     ///
-    /// Both sides of a partition may be able to reach the register. These rules keep the two sides from
+    /// Both sides of a partition may be able to reach the lease store. These rules keep the two sides from
     /// taking slots from each other.
     pub(super) fn proposal(
         &mut self,
@@ -189,7 +190,7 @@ impl Lease {
             _ if peer_view.is_abandoned && peer_view.is_alone => (now, 0),
             _ if peer_view.is_abandoned => (change?, among_offers),
             Some(turn) if peer_view.unreachable * 2 <= listed => {
-                // After a register outage, the other hosts need time to renew their offers.
+                // After a lease store outage, the other hosts need time to renew their offers.
                 let all_are_back = self.granted + self.length / 5 + step;
                 (change.map_or(self.renewed + self.length * 2 / 3, |at| at.max(all_are_back)), turn)
             }
@@ -216,9 +217,9 @@ impl Lease {
         offers
     }
 
-    /// Returns the next placement that a leaving host should write to the register, if any. The first write
-    /// removes the host from the placement's host list. Once `is_drained` is true, a second write records
-    /// that the host has released its slots.
+    /// Returns the next placement that a leaving host should write to the lease store, if any. The first
+    /// write removes the host from the placement's host list. Once `is_drained` is true, a second write
+    /// records that the host has released its slots.
     pub(super) fn resignation(
         &mut self,
         me: &HostId,
@@ -263,7 +264,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns a lease with four hosts, whose first register call started at `start` and took one second.
+    /// Returns a lease with four hosts, whose first lease store call started at `start` and took one second.
     fn granted(start: Instant) -> Lease {
         let mut lease = Lease::new(SECOND * 5, Rule::Hashed, start);
         let placement = Placement::default().next(1, &offers(0..4), 0);
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_register_number_ends_the_lease_unless_the_read_was_overtaken() {
+    fn lower_lease_store_number_ends_the_lease_unless_the_read_was_overtaken() {
         let start = Instant::now();
         let mut lease = granted(start);
         let early = Lease::new(SECOND * 5, Rule::Hashed, start).ask(start);

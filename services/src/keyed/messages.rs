@@ -89,7 +89,7 @@ pub(super) enum Refusal {
 #[peer_message(kind = "services.release/1")]
 pub(super) struct Release {
     pub(super) from: HostId,
-    /// The register version that assigned the slots to the sender, or 0 in best-effort placement.
+    /// The lease store version that assigned the slots to the sender, or 0 in best-effort placement.
     pub(super) number: u64,
     pub(super) slots: Vec<Slot>,
     /// The maximum total size of the states in the response, in bytes.
@@ -195,8 +195,8 @@ impl HandedState {
 }
 
 /// Notifies another host that the sender's placement or slots have changed. The receiver repeats any pending
-/// release request to the sender. If `number` is newer than the receiver's last known register version, the
-/// receiver also reads the register.
+/// release request to the sender. If `number` is newer than the receiver's last known lease store version,
+/// the receiver also reads the lease store.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]

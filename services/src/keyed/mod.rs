@@ -2,7 +2,7 @@
 //!
 //! Each key belongs to a slot (a shard of keys), and each slot belongs to one of the nodes that host the
 //! name. Best-effort placement ("by view") derives the owners from each node's membership view. Fenced
-//! placement ("numbered") derives them from a register. The diagram shows the handoff of a slot when its
+//! placement derives them from a lease store. The diagram shows the handoff of a slot when its
 //! owner leaves:
 //!
 //! ```text
@@ -59,9 +59,9 @@ pub use self::address::{Keyed, KeyedActor};
 pub(crate) use self::answers::Answers;
 pub use self::builder::KeyedBuilder;
 pub use self::error::{KeyedError, NotHandled};
-pub use self::fenced::Numbered;
+pub use self::fenced::Fenced;
 pub(crate) use self::fenced_singleton::FencedCandidate;
 pub(crate) use self::host::OnLeave;
-pub use self::key::{Key, MAX_KEY, StopReason, Term};
-pub(crate) use self::row::Numbering;
+pub use self::key::{ActorKey, FencingToken, MAX_KEY, StopReason};
+pub(crate) use self::row::Fencing;
 pub use self::stats::KeyedStats;

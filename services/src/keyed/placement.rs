@@ -96,8 +96,8 @@ impl Rule {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) host: HostId,
-    /// The host's lease duration. After the host sends a successful register call, it may keep running actors
-    /// for this long. Peers wait this long before they take over its slots.
+    /// The host's lease duration. After the host sends a successful lease store call, it may keep running
+    /// actors for this long. Peers wait this long before they take over its slots.
     pub(super) lease: Duration,
 }
 
@@ -131,7 +131,7 @@ pub(super) struct OwnershipPeriod {
 }
 
 /// The hosts that currently share a group of keyed actors or a job, plus the hosts that did so recently. In
-/// fenced placement, this is the value stored in the register.
+/// fenced placement, this is the value stored in the lease store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
     /// The oldest placement version that may still be in use. All leases granted under earlier versions have
@@ -240,14 +240,14 @@ impl Placement {
     }
 
     /// Returns the ready hosts in `offers`, except those that withdrew from the placement after version
-    /// `oldest`. The registry lags behind the register, so it may still show a withdrawn host as ready.
+    /// `oldest`. The registry lags behind the lease store, so it may still show a withdrawn host as ready.
     pub(super) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
         let resigned: SortedSet<_> = resigned.map(|listed| &listed.offer.host).collect();
         offers.iter().filter(|offer| !resigned.contains(&offer.host)).cloned().collect()
     }
 
-    /// Checks a placement that was read from the register at version `number`. Returns `false` if the
+    /// Checks a placement that was read from the lease store at version `number`. Returns `false` if the
     /// placement refers to a later version, or if a host's lease exceeds `MAX_LEASE`.
     pub(super) fn is_valid(&self, number: u64) -> bool {
         let is_valid = |listed: &Listed| {

@@ -42,7 +42,7 @@ pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PlacementMode {
     ByView,
-    Numbered,
+    Fenced,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -179,7 +179,7 @@ impl SlotState {
     pub(super) fn give_up(&mut self, mode: PlacementMode, last: u64, now: Instant) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
-            if mode == PlacementMode::Numbered {
+            if mode == PlacementMode::Fenced {
                 self.generation = last;
             }
         }
@@ -227,7 +227,7 @@ impl SlotState {
             std::mem::take(&mut self.min_generation).max(if self.has_custody() { 0 } else { for_copies });
         if self.generation < min_generation && !(mode == PlacementMode::ByView && self.has_custody()) {
             self.drop_states(Loss::Conflict);
-            if mode == PlacementMode::Numbered {
+            if mode == PlacementMode::Fenced {
                 self.generation = min_generation;
             }
         }
@@ -289,15 +289,15 @@ impl SlotState {
         is_over: impl Fn(&PreviousOwner) -> bool,
     ) {
         for owner in self.previous_owners.extract_if(.., |owner| is_over(owner)) {
-            let generation = if mode == PlacementMode::Numbered { owner.period.from } else { u64::MAX };
+            let generation = if mode == PlacementMode::Fenced { owner.period.from } else { u64::MAX };
             if self.phase == Phase::Waiting {
                 self.min_generation = self.min_generation.max(generation);
             }
         }
     }
 
-    /// Stops waiting for each previous owner that has released all its slots, according to the register. Used
-    /// only in fenced placement.
+    /// Stops waiting for each previous owner that has released all its slots, according to the lease_store.
+    /// Used only in fenced placement.
     pub(super) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
         for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {
             self.min_copy_generation = self.min_copy_generation.max(owner.period.from);

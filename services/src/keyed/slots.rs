@@ -58,8 +58,7 @@ impl Slots {
         self.is_lost = false;
         let owners = placement.owners(self.rule);
         let before = std::mem::replace(&mut self.number, number);
-        let missed =
-            if self.mode == PlacementMode::Numbered { placement.oldest.saturating_sub(1) } else { 0 };
+        let missed = if self.mode == PlacementMode::Fenced { placement.oldest.saturating_sub(1) } else { 0 };
         for (slot, state) in (0..).zip(&mut self.all) {
             state.owner = owners.now(slot).cloned();
             let is_own = state.owner.as_ref() == Some(&self.me);
@@ -176,7 +175,7 @@ impl Slots {
         filter(&mut handoff);
         if !is_awaited {
             state.adopt(handoff);
-        } else if self.mode == PlacementMode::Numbered {
+        } else if self.mode == PlacementMode::Fenced {
             state.receive_numbered(by, handoff);
         } else if state.receive_by_view(by, handoff, given_to.filter(|next| *next != self.me), now) {
             self.steps.push((slot, SlotAction::Stop(StopReason::Replaced)));

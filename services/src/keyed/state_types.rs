@@ -7,7 +7,7 @@ use actix_memberlist::{MessageType, PeerMessage, from_bytes};
 use serde::{Deserialize, Serialize};
 
 use super::messages::HandedState;
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 
 /// A placeholder for the state of an actor that has no state to hand off. It is sent when `resume_after_move`
 /// is enabled without `hand_over`. It carries no data, and only tells the new host which key to restart.
@@ -72,10 +72,10 @@ impl StateTypes {
     }
 
     /// Checks that each older state type can be converted to the current state type.
-    pub(super) fn validate(&self) -> Result<(), RegisterError> {
+    pub(super) fn validate(&self) -> Result<(), ServicesError> {
         let leads_to_current = |from: &StateType| self.chain(from.id).any(|step| self.is_current(step.to));
         let broken = self.migrations.iter().map(|step| &step.from).find(|from| !leads_to_current(from));
-        broken.map_or(Ok(()), |from| Err(RegisterError::Migration { from: from.described.name() }))
+        broken.map_or(Ok(()), |from| Err(ServicesError::Migration { from: from.described.name() }))
     }
 
     /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.

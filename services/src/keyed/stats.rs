@@ -34,7 +34,7 @@ pub struct KeyedStats {
     /// The number of actor states lost on this node, for any reason. The log and the metric
     /// `memberlist_keyed_lost_states` give the reasons.
     pub dropped_states: u64,
-    /// The number of failed register calls.
+    /// The number of failed calls to the lease store.
     pub register_errors: u64,
     /// The number of times that this node lost its lease.
     pub lost_leases: u64,

@@ -29,7 +29,7 @@ thread_local! {
     /// The start time and the latest possible end time of the current pause, during which no actor on this
     /// thread is polled.
     static CURRENT_PAUSE: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
-    static REGISTER_CALLS: Cell<usize> = const { Cell::new(0) };
+    static LEASE_STORE_CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Records the duration of an actor's poll, which started at `began`. Pauses all actors on this thread if
@@ -60,33 +60,33 @@ pub(super) fn are_handlers_quick() -> bool {
 
 /// Returns how long an actor must wait before calling this function again, or `None` if it may run now.
 ///
-/// Actors are paused after they have blocked the thread for too long. The pause continues while a register
+/// Actors are paused after they have blocked the thread for too long. The pause continues while a lease store
 /// call is in flight, because such a call needs several iterations of the runtime. The pause is never longer
-/// than the blocking that caused it, so an unavailable register costs at most half of the thread's time.
+/// than the blocking that caused it, so an unavailable lease store costs at most half of the thread's time.
 pub(super) fn pause(now: Instant) -> Option<Duration> {
     let (began, latest_end) = CURRENT_PAUSE.get()?;
     // A pause that starts in the future belongs to an earlier test runtime on this thread.
     let paused_for = now.checked_duration_since(began);
     let paused_for = paused_for
-        .filter(|paused_for| *paused_for < MIN_PAUSE || REGISTER_CALLS.get() > 0 && now < latest_end);
+        .filter(|paused_for| *paused_for < MIN_PAUSE || LEASE_STORE_CALLS.get() > 0 && now < latest_end);
     if paused_for.is_none() {
         CURRENT_PAUSE.set(None);
     }
     paused_for.map(|paused_for| (paused_for / 2).max(MIN_PAUSE))
 }
 
-/// A guard that marks a register call as in flight.
-pub(super) struct RegisterCall(());
+/// A guard that marks a lease store call as in flight.
+pub(super) struct LeaseStoreCall(());
 
-impl RegisterCall {
+impl LeaseStoreCall {
     pub(super) fn begin() -> Self {
-        REGISTER_CALLS.set(REGISTER_CALLS.get() + 1);
+        LEASE_STORE_CALLS.set(LEASE_STORE_CALLS.get() + 1);
         Self(())
     }
 }
 
-impl Drop for RegisterCall {
+impl Drop for LeaseStoreCall {
     fn drop(&mut self) {
-        REGISTER_CALLS.set(REGISTER_CALLS.get() - 1);
+        LEASE_STORE_CALLS.set(LEASE_STORE_CALLS.get() - 1);
     }
 }

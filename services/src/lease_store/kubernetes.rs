@@ -1,4 +1,4 @@
-//! A register backed by Kubernetes Lease objects.
+//! A lease store backed by Kubernetes Lease objects.
 
 mod client;
 mod lease;
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use self::client::{Client, Response};
 use self::lease::{Lease, MIN_WRITE_INTERVAL};
 use self::server::Server;
-use super::{Register, RegisterFailure};
+use super::{LeaseStore, LeaseStoreError};
 
 /// The directory in which Kubernetes mounts the credentials of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -27,20 +27,20 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a compare-and-swap is attempted while other programs edit the Lease, such as its labels.
 const MAX_ATTEMPTS: usize = 3;
 
-/// A [`Register`] backed by the Kubernetes API, with one Lease object per name.
+/// A [`LeaseStore`] backed by the Kubernetes API, with one Lease object per name.
 ///
 /// Hosts never create a Lease. While the Lease of a name is missing, calls fail with an error that contains
 /// the `kubectl` command to create it, and no actor of that name runs. A new Lease starts at a version number
 /// that follows from its creation time, so it does not repeat the fencing tokens of a deleted Lease.
 ///
-/// The service account needs the verbs `get` and `patch` on `leases.coordination.k8s.io`. The register reads
-/// the token for each request, and the CA certificate for each new connection, so both can rotate. Clones share
-/// their connections, 16 at most. A call fails after ten seconds.
+/// The service account needs the verbs `get` and `patch` on `leases.coordination.k8s.io`. The lease store
+/// reads the token for each request, and the CA certificate for each new connection, so both can rotate.
+/// Clones share their connections, 16 at most. A call fails after ten seconds.
 ///
 /// ```no_run
-/// # use actix_memberlist_services::{KubernetesRegister, Services};
+/// # use actix_memberlist_services::{KubernetesLeaseStore, Services};
 /// # fn example(services: &Services) -> std::io::Result<()> {
-/// let fenced = services.numbered(KubernetesRegister::new("shop")?);
+/// let fenced = services.fenced(KubernetesLeaseStore::new("shop")?);
 /// # Ok(())
 /// # }
 /// ```
@@ -49,15 +49,15 @@ const MAX_ATTEMPTS: usize = 3;
 /// the setup, the permissions and recovery.
 #[derive(Clone)]
 #[doc(alias = "k8s", alias = "lease")]
-pub struct KubernetesRegister {
+pub struct KubernetesLeaseStore {
     application: Arc<str>,
     namespace: Arc<str>,
     client: Arc<Client>,
 }
 
-impl KubernetesRegister {
-    /// Creates a register in the pod's namespace, with the pod's service account. The register connects on
-    /// the first call.
+impl KubernetesLeaseStore {
+    /// Creates a lease store in the pod's namespace, with the pod's service account. The lease store connects
+    /// on the first call.
     ///
     /// `application` is the first part of each Lease's name. All hosts must pass the same value, and other
     /// applications in the namespace must pass different values.
@@ -71,14 +71,14 @@ impl KubernetesRegister {
         Self::with_server(application, &url, SERVICE_ACCOUNT)
     }
 
-    /// Creates a register for the API server at `url`, such as `https://kubernetes.example.com:6443`.
+    /// Creates a lease store for the API server at `url`, such as `https://kubernetes.example.com:6443`.
     ///
     /// `credentials` is a directory with the same files as a service account's volume: `token` holds a bearer
     /// token, `ca.crt` the PEM certificates that verify the server, and `namespace` the Leases' namespace.
     ///
     /// # Errors
     /// Returns an error if the URL is not of the form `https://HOST[:PORT]`, a file cannot be used, or
-    /// `application` is invalid as in [`KubernetesRegister::new`]. The error never contains the token.
+    /// `application` is invalid as in [`KubernetesLeaseStore::new`]. The error never contains the token.
     pub fn with_server(application: &str, url: &str, credentials: impl AsRef<Path>) -> io::Result<Self> {
         names::check_label("application name", application).map_err(invalid)?;
         let server = Server::new(url, PathBuf::from(credentials.as_ref())).map_err(invalid)?;
@@ -108,7 +108,7 @@ impl KubernetesRegister {
     ///
     /// # Errors
     /// Returns an error if the API server is unreachable or refuses the request.
-    pub async fn create(&self, name: &str) -> Result<bool, RegisterFailure> {
+    pub async fn create(&self, name: &str) -> Result<bool, LeaseStoreError> {
         let lease = self.lease_name(name);
         call(async {
             let response = self.client.send(Method::POST, &self.leases(), Some(lease::empty(&lease))).await?;
@@ -159,8 +159,8 @@ impl KubernetesRegister {
     }
 }
 
-impl Register for KubernetesRegister {
-    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+impl LeaseStore for KubernetesLeaseStore {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
         let Lease { number, value, .. } = call(self.get(&self.lease_name(name))).await?;
         Ok((number, value))
     }
@@ -170,7 +170,7 @@ impl Register for KubernetesRegister {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         let lease = self.lease_name(name);
         let path = format!("{}/{lease}", self.leases());
         call(async {
@@ -193,16 +193,16 @@ impl Register for KubernetesRegister {
     }
 }
 
-impl fmt::Debug for KubernetesRegister {
+impl fmt::Debug for KubernetesLeaseStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KubernetesRegister")
+        f.debug_struct("KubernetesLeaseStore")
             .field("application", &self.application)
             .field("namespace", &self.namespace)
             .finish_non_exhaustive()
     }
 }
 
-async fn call<T>(requests: impl Future<Output = Result<T, String>>) -> Result<T, RegisterFailure> {
+async fn call<T>(requests: impl Future<Output = Result<T, String>>) -> Result<T, LeaseStoreError> {
     let result = timeout(CALL_TIMEOUT, requests).await;
     let result =
         result.unwrap_or_else(|_| Err(format!("no response from the API server in {CALL_TIMEOUT:?}")));
@@ -210,5 +210,5 @@ async fn call<T>(requests: impl Future<Output = Result<T, String>>) -> Result<T,
 }
 
 fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("cannot configure the Kubernetes register: {why}"))
+    io::Error::new(io::ErrorKind::InvalidInput, format!("cannot configure the Kubernetes lease store: {why}"))
 }

@@ -1,20 +1,20 @@
-//! An in-memory register.
+//! An in-memory lease store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use super::{Register, RegisterFailure};
+use super::{LeaseStore, LeaseStoreError};
 use actix_memberlist::internal::lock;
 
 /// The version number and value stored under a name.
 type Row = (u64, Vec<u8>);
 
-/// An in-memory [`Register`] for tests whose nodes run in one process. Clones share the same data.
+/// An in-memory [`LeaseStore`] for tests whose nodes run in one process. Clones share the same data.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryRegister(Arc<Mutex<BTreeMap<String, Row>>>);
+pub struct MemoryLeaseStore(Arc<Mutex<BTreeMap<String, Row>>>);
 
-impl Register for MemoryRegister {
-    async fn read(&self, name: &str) -> Result<Row, RegisterFailure> {
+impl LeaseStore for MemoryLeaseStore {
+    async fn read(&self, name: &str) -> Result<Row, LeaseStoreError> {
         let rows = lock(&self.0);
         Ok(rows.get(name).cloned().unwrap_or_default())
     }
@@ -24,7 +24,7 @@ impl Register for MemoryRegister {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         let mut rows = lock(&self.0);
         let row = rows.entry(name.to_owned()).or_default();
         let is_expected = row.0 == number;

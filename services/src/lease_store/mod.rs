@@ -1,4 +1,4 @@
-//! The register: a linearizable compare-and-swap store that is independent of gossip.
+//! The lease store: a linearizable compare-and-swap store that is independent of gossip.
 
 use std::error::Error;
 
@@ -9,19 +9,20 @@ mod memory;
 mod postgres;
 
 #[cfg(feature = "kubernetes")]
-pub use self::kubernetes::KubernetesRegister;
-pub use self::memory::MemoryRegister;
+pub use self::kubernetes::KubernetesLeaseStore;
+pub use self::memory::MemoryLeaseStore;
 #[cfg(feature = "postgres")]
-pub use self::postgres::PostgresRegister;
+pub use self::postgres::PostgresLeaseStore;
 
-/// The error returned by a [`Register`] call. It is logged and sent to peers, so it must not contain secrets.
-pub type RegisterFailure = Box<dyn Error + Send + Sync>;
+/// The error returned by a [`LeaseStore`] call. It is logged and sent to peers, so it must not contain
+/// secrets.
+pub type LeaseStoreError = Box<dyn Error + Send + Sync>;
 
 /// A compare-and-swap store that records which nodes host the keyed actors of each name. See
-/// [`Services::numbered`](crate::Services::numbered).
+/// [`Services::fenced`](crate::Services::fenced).
 ///
-/// For each name, the register stores a value and a version number. The value takes about 30 bytes per host.
-/// The version number increases by one with each write.
+/// For each name, the lease store stores a value and a version number. The value takes about 30 bytes per
+/// host. The version number increases by one with each write.
 ///
 /// Both methods must be linearizable. A read must return the last successful write, so it must not be served
 /// by a replica or a cache. A failover must not lose writes.
@@ -29,11 +30,11 @@ pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 /// The methods run on the actors' thread and must not block. Calls may overlap. A call that takes longer than
 /// the lease duration is cancelled.
 #[doc(alias = "compare-and-swap store")]
-pub trait Register: 'static {
+pub trait LeaseStore: 'static {
     /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.
     ///
-    /// A register may also start a name at a higher number, to stay above the numbers of lost writes.
-    fn read(&self, name: &str) -> impl Future<Output = Result<(u64, Vec<u8>), RegisterFailure>>;
+    /// A lease store may also start a name at a higher number, to stay above the numbers of lost writes.
+    fn read(&self, name: &str) -> impl Future<Output = Result<(u64, Vec<u8>), LeaseStoreError>>;
 
     /// Stores `value` under `name` with the version number `number + 1`, provided that the current version
     /// number is `number`. Returns whether the value was stored.
@@ -44,5 +45,5 @@ pub trait Register: 'static {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> impl Future<Output = Result<bool, RegisterFailure>>;
+    ) -> impl Future<Output = Result<bool, LeaseStoreError>>;
 }

@@ -1,4 +1,4 @@
-//! A register backed by a PostgreSQL table.
+//! A lease store backed by a PostgreSQL table.
 
 mod connect;
 mod options;
@@ -21,20 +21,20 @@ use self::connect::{Connection, Connector, describe};
 use self::options::Options;
 use self::pool::{Failure, OnProgress, Pool};
 use self::reads::Reads;
-use super::{Register, RegisterFailure};
+use super::{LeaseStore, LeaseStoreError};
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
                       (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)";
 
-/// A [`Register`] backed by PostgreSQL, with one row per name in the table `memberlist_register`.
+/// A [`LeaseStore`] backed by PostgreSQL, with one row per name in the table `memberlist_register`.
 ///
-/// The register connects on the first call, and reconnects after a broken connection or a cancelled call.
+/// The lease store connects on the first call, and reconnects after a broken connection or a cancelled call.
 /// Clones share their connections: two at most, and a third while a connection is unresponsive. Each call is
 /// a single message that leaves no session state, so a paused node holds no locks, and poolers such as
 /// PgBouncer are supported in transaction mode. A call fails if it waits for a lock for one second.
 ///
 /// A standby or read-only server is rejected, because it may return a stale version number. If the connection
-/// string lists several hosts, the register uses a host that allows writes, and tries the last such host
+/// string lists several hosts, the lease store uses a host that allows writes, and tries the last such host
 /// first. Failover requires a synchronous standby; otherwise a version number can be issued twice.
 ///
 /// The table is created if it is missing. If it already exists, the `SELECT`, `INSERT` and `UPDATE`
@@ -44,16 +44,16 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
 /// CREATE TABLE memberlist_register (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)
 /// ```
 ///
-/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/registers.md) lists the
+/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/lease-stores.md) lists the
 /// connection options and the timeouts.
 #[derive(Clone)]
-pub struct PostgresRegister {
+pub struct PostgresLeaseStore {
     pool: Arc<Pool>,
     reads: Arc<Reads>,
 }
 
-impl PostgresRegister {
-    /// Creates a register from a connection string, which is either a URL
+impl PostgresLeaseStore {
+    /// Creates a lease store from a connection string, which is either a URL
     /// (`postgres://user:password@host/database?sslmode=require`) or has the form `host=.. user=..`.
     ///
     /// The TLS options have the same meaning as in libpq. The default, `sslmode=prefer`, uses TLS if the
@@ -70,12 +70,12 @@ impl PostgresRegister {
         Ok(Self::from_connector(Connector::new(options, move |config| tls.clone().connect(config).boxed())))
     }
 
-    /// Creates a register that uses your own TLS connector, from a crate such as `postgres-native-tls`. The
-    /// connector decides which certificates are trusted. A server without TLS is also accepted, unless the
-    /// connection string has `sslmode=require`.
+    /// Creates a lease store that uses your own TLS connector, from a crate such as `postgres-native-tls`.
+    /// The connector decides which certificates are trusted. A server without TLS is also accepted, unless
+    /// the connection string has `sslmode=require`.
     ///
     /// # Errors
-    /// Returns the same errors as [`PostgresRegister::new`]. Options that configure the built-in connector,
+    /// Returns the same errors as [`PostgresLeaseStore::new`]. Options that configure the built-in connector,
     /// such as `sslmode=verify-full` and `sslrootcert`, are errors too, because they would have no effect.
     pub fn with_tls<T>(connection_string: &str, tls: T) -> io::Result<Self>
     where
@@ -97,19 +97,19 @@ impl PostgresRegister {
     /// Gets the password from a function, for passwords that expire, such as IAM tokens.
     ///
     /// The function is called before each new connection, and overrides the password in the connection
-    /// string. If the function fails, or takes more than ten seconds, the register call fails. The function's
-    /// error is logged and sent to peers, so it must not contain secrets.
+    /// string. If the function fails, or takes more than ten seconds, the lease store call fails. The
+    /// function's error is logged and sent to peers, so it must not contain secrets.
     ///
-    /// The returned register shares no connections with earlier clones.
+    /// The returned lease store shares no connections with earlier clones.
     ///
     /// ```
-    /// use actix_memberlist_services::PostgresRegister;
+    /// use actix_memberlist_services::PostgresLeaseStore;
     ///
     /// async fn generate_token() -> std::io::Result<String> {
     ///     Ok("a token from your provider's SDK".into())
     /// }
     ///
-    /// let register = PostgresRegister::new("postgres://app@db.example.com/shop?sslmode=require")?
+    /// let lease_store = PostgresLeaseStore::new("postgres://app@db.example.com/shop?sslmode=require")?
     ///     .with_password(generate_token);
     /// # Ok::<(), std::io::Error>(())
     /// ```
@@ -118,7 +118,7 @@ impl PostgresRegister {
     pub fn with_password<F, E>(self, password: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<String, E>> + Send + 'static,
-        E: Into<RegisterFailure>,
+        E: Into<LeaseStoreError>,
     {
         let password = move || {
             let password = password();
@@ -132,8 +132,8 @@ impl PostgresRegister {
     }
 }
 
-impl Register for PostgresRegister {
-    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+impl LeaseStore for PostgresLeaseStore {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
         let (pool, row) = (self.pool.clone(), name.to_owned());
         let read = self.reads.join_or_start(name, move |mut on_progress| {
             async move { read_row(&pool, &row, &mut *on_progress).await }.boxed()
@@ -146,7 +146,7 @@ impl Register for PostgresRegister {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         // No row can have a number that exceeds a `bigint`.
         let Ok(number) = i64::try_from(number) else { return Ok(false) };
         let name = literal(name).map_err(failure)?;
@@ -173,9 +173,9 @@ impl Register for PostgresRegister {
 
 /// Omits the connection string entirely, because parts of an unescaped password can be parsed as other
 /// fields, such as the host.
-impl fmt::Debug for PostgresRegister {
+impl fmt::Debug for PostgresLeaseStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PostgresRegister").finish_non_exhaustive()
+        f.debug_struct("PostgresLeaseStore").finish_non_exhaustive()
     }
 }
 
@@ -228,6 +228,6 @@ fn invalid(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("invalid PostgreSQL connection string: {why}"))
 }
 
-fn failure(why: String) -> RegisterFailure {
+fn failure(why: String) -> LeaseStoreError {
     format!("PostgreSQL: {why}").into()
 }

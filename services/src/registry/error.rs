@@ -26,10 +26,10 @@ pub enum NotFound {
 
 actix_memberlist::debug_as_display!(NotFound);
 
-/// The error returned when an actor cannot be registered.
+/// The reason why an actor, a subscription, a singleton or a host of keyed actors could not be started.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum RegisterError {
+pub enum ServicesError {
     /// The name, pattern or label is invalid.
     #[error("invalid name, pattern or label {text:?}: {why}")]
     Text {
@@ -77,7 +77,7 @@ pub enum RegisterError {
     /// A peer hosts the keyed actors of this name with a different placement mode: one node uses best-effort
     /// placement and the other fenced placement. A key could then have two actors.
     #[error(
-        "{node} hosts {name:?} with another placement mode; use `numbered` on all hosts of a name or \
+        "{node} hosts {name:?} with another placement mode; use `fenced` on all hosts of a name or \
             on none"
     )]
     #[doc(alias = "placement mode")]
@@ -97,9 +97,9 @@ pub enum RegisterError {
     },
 }
 
-actix_memberlist::debug_as_display!(RegisterError);
+actix_memberlist::debug_as_display!(ServicesError);
 
-impl RegisterError {
+impl ServicesError {
     pub(crate) fn text(text: &str, why: &'static str) -> Self {
         Self::Text { text: text.to_owned(), why }
     }

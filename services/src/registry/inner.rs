@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 
 use super::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
 use super::entry::{Ended, Entry, Role};
-use super::error::RegisterError;
+use super::error::ServicesError;
 use super::extension::Extensions;
 use super::replica::{Change, Event, Registry};
 use super::state::{LocalActor, State};
@@ -59,14 +59,14 @@ impl Inner {
     }
 
     /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND.
-    pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), RegisterError> {
+    pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), ServicesError> {
         let this = MessageType::of::<M>();
         let mut types = lock(&self.types);
         let first = types.entry(M::KIND).or_insert_with(|| this.clone());
         if first.is_like(&this) {
             return Ok(());
         }
-        Err(RegisterError::SameKind { kind: M::KIND, types: [first.name(), this.name()] })
+        Err(ServicesError::SameKind { kind: M::KIND, types: [first.name(), this.name()] })
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {

@@ -9,7 +9,7 @@ use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::claims::ClaimKey;
 use super::entry::{Ended, Entry, MAX_NAME, Record, Role, check_name};
-use super::error::RegisterError;
+use super::error::ServicesError;
 use super::inner::Inner;
 use super::replica::Change;
 use super::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeClaim, State};
@@ -45,7 +45,7 @@ impl Registration {
         is_connected: Arc<IsConnected>,
         on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
         serve: impl FnOnce(&Cluster, u64) -> Result<Option<Subscription>, Stopped>,
-    ) -> Result<Self, RegisterError> {
+    ) -> Result<Self, ServicesError> {
         let mut own = LocalActor::new(is_connected);
         own.on_end = on_end;
         Self::enter_own(inner, record, own, |_, _, _| Ok(()), serve)
@@ -58,19 +58,19 @@ impl Registration {
         is_connected: Arc<IsConnected>,
         needs_majority: bool,
         serve: Arc<ServeClaim>,
-    ) -> Result<Self, RegisterError> {
+    ) -> Result<Self, ServicesError> {
         inner.withdraw_stopped_claim(&name, &kind);
         let record = Record { name, kind, label: None, role: Role::Claim(u64::MAX) };
         let number_it = |state: &State, record: &mut Record, own: &mut LocalActor| {
             let key = (record.name.clone(), record.kind.clone());
             if let Some(other) = state.holder(&key) {
-                return Err(RegisterError::Taken(other.clone()));
+                return Err(ServicesError::Taken(other.clone()));
             }
             if !*inner.complete.borrow() {
-                return Err(RegisterError::NotReady);
+                return Err(ServicesError::NotReady);
             }
             if needs_majority && !state.reachability.has_majority() {
-                return Err(RegisterError::NoMajority);
+                return Err(ServicesError::NoMajority);
             }
             let (number, minority_number) =
                 state.reachability.number(inner.started, state.ended_claims.get(&key));
@@ -87,16 +87,16 @@ impl Registration {
         inner: &Arc<Inner>,
         mut record: Record,
         mut own: LocalActor,
-        complete: impl FnOnce(&State, &mut Record, &mut LocalActor) -> Result<(), RegisterError>,
+        complete: impl FnOnce(&State, &mut Record, &mut LocalActor) -> Result<(), ServicesError>,
         serve: impl FnOnce(&Cluster, u64) -> Result<Option<Subscription>, Stopped>,
-    ) -> Result<Self, RegisterError> {
+    ) -> Result<Self, ServicesError> {
         let held = own.held.clone();
-        check_name(&record.name).map_err(|why| RegisterError::text(&record.name, why))?;
+        check_name(&record.name).map_err(|why| ServicesError::text(&record.name, why))?;
         if let Some(label) = record.label.as_deref().filter(|label| label.len() > MAX_NAME) {
-            return Err(RegisterError::text(label, "it is longer than 255 bytes"));
+            return Err(ServicesError::text(label, "it is longer than 255 bytes"));
         }
         if !(own.is_connected)() {
-            return Err(RegisterError::ActorStopped);
+            return Err(ServicesError::ActorStopped);
         }
         let node = inner.node.upgrade().ok_or(Stopped)?;
         // On an early return, the lock is released before `own` is dropped, because dropping `own` runs
@@ -108,7 +108,7 @@ impl Registration {
         let registry = &state.registry;
         if registry.bytes() + record.cost() > registry.max_bytes {
             let (entries, bytes, max) = (registry.len(), registry.bytes(), registry.max_bytes);
-            return Err(RegisterError::Full { entries, bytes, max });
+            return Err(ServicesError::Full { entries, bytes, max });
         }
         complete(&state, &mut record, &mut own)?;
         let number = registry.version(&state.id) + 1;

@@ -14,7 +14,7 @@ use super::run::{JobResult, Run};
 use super::schedule::{Schedule, ScheduleError};
 use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
 use super::task::{self, MAX_JOBS, ScheduledJob};
-use crate::keyed::{Numbered, Term};
+use crate::keyed::{Fenced, FencingToken};
 use crate::registry::entry::check_name;
 use crate::services::Services;
 
@@ -76,12 +76,13 @@ impl JobSettings {
 }
 
 /// A builder that configures and starts a scheduled job. Created by [`Services::schedule`] or
-/// [`Numbered::schedule`].
-#[must_use = "the job is not scheduled until `run` is called"]
+/// [`Fenced::schedule`].
+#[must_use = "the job is not scheduled until `start` is awaited"]
 pub struct ScheduleBuilder<S> {
     services: S,
     settings: JobSettings,
-    record_options: MapOptions,
+    progress_file: Option<PathBuf>,
+    progress_options: Option<MapOptions>,
 }
 
 impl<S> fmt::Debug for ScheduleBuilder<S> {
@@ -97,16 +98,17 @@ impl Services {
     /// [`while_claimed`](Services::while_claimed).
     ///
     /// Execution is at least once: a run is retried if it fails, or if a crash or a deploy interrupts it.
-    /// Each side of a partition may run the job, which [`Numbered::schedule`] prevents. The
+    /// Each side of a partition may run the job, which [`Fenced::schedule`] prevents. The
     /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/scheduled-jobs.md) lists
     /// all guarantees.
     ///
     /// ```
     /// # use actix_memberlist_services::{Schedule, Services};
     /// # async fn bill(_: std::time::SystemTime) -> std::io::Result<()> { Ok(()) }
-    /// # fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
     /// let nightly = Schedule::cron("0 3 * * *")?.in_zone("Europe/Berlin")?;
-    /// services.schedule("billing", nightly).run(async |run| bill(run.scheduled_for()).await)?.detach();
+    /// let job = services.schedule("billing", nightly).start(async |run| bill(run.scheduled_for()).await).await?;
+    /// job.detach();
     /// # Ok(())
     /// # }
     /// ```
@@ -116,22 +118,23 @@ impl Services {
     }
 }
 
-impl Numbered {
-    /// Schedules a job like [`Services::schedule`], but stores the job's progress in the register. This adds
-    /// three guarantees:
+impl Fenced {
+    /// Schedules a job like [`Services::schedule`], but stores the job's progress in the lease store. This
+    /// adds three guarantees:
     ///
     /// - The job runs on only one replica, even during a partition.
     /// - The job's progress survives a shutdown of all replicas.
     /// - Each execution receives a fencing token.
     ///
     /// ```
-    /// # use actix_memberlist_services::{MemoryRegister, Schedule, Services, Term};
-    /// # async fn bill(_: std::time::SystemTime, _: Term) -> std::io::Result<()> { Ok(()) }
-    /// # fn example(services: Services, register: MemoryRegister) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use actix_memberlist_services::{MemoryLeaseStore, Schedule, Services, FencingToken};
+    /// # async fn bill(_: std::time::SystemTime, _: FencingToken) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>> {
     /// services
-    ///     .numbered(register)
+    ///     .fenced(lease_store)
     ///     .schedule("billing", Schedule::cron("@daily")?)
-    ///     .run(async |run, term| bill(run.scheduled_for(), term).await)?
+    ///     .start(async |run, token| bill(run.scheduled_for(), token).await)
+    ///     .await?
     ///     .detach();
     /// # Ok(())
     /// # }
@@ -145,7 +148,7 @@ impl<S> ScheduleBuilder<S> {
     fn new(services: S, name: &str, schedule: Schedule) -> Self {
         let settings =
             JobSettings { name: name.into(), schedule, policy: DEFAULT_POLICY, overdue_after: None };
-        Self { services, settings, record_options: MapOptions::new() }
+        Self { services, settings, progress_file: None, progress_options: None }
     }
 
     /// Sets the maximum number of retries for an occurrence after an error, a panic or a crash. The default
@@ -186,31 +189,25 @@ impl<S> ScheduleBuilder<S> {
 
 impl ScheduleBuilder<Services> {
     /// Stores the job's progress record in a file, so that it survives a shutdown of all replicas. The
-    /// directory must exist, and each replica needs its own file for each job. This method opens the file,
-    /// and waits up to ten seconds for the node to join the cluster.
-    ///
-    /// # Errors
-    /// Returns [`JobError::Record`] if the file is damaged, locked or not writable. Also returns the errors
-    /// of `run`.
-    pub async fn persist(self, path: impl Into<PathBuf>) -> Result<Self, JobError> {
-        self.persist_with(MapOptions::new().persist(path)).await
+    /// directory must exist, and each replica needs its own file for each job.
+    #[doc(alias = "persist")]
+    pub fn progress_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.progress_file = Some(path.into());
+        self
     }
 
-    /// Works like [`persist`](Self::persist), but accepts options for the shared map that stores the job's
-    /// progress record. Tests in virtual time use this with `MapOptions::persist_in_memory`. Do not set a
-    /// TTL, because the record would expire.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`persist`](Self::persist).
-    pub async fn persist_with(self, options: MapOptions) -> Result<Self, JobError> {
-        self.settings.check()?;
-        let store = MapStore::new(&self.services.inner, &self.settings.name, options.clone());
-        store.open().await.map_err(JobError::Record)?;
-        Ok(Self { record_options: options, ..self })
+    /// Sets the options of the shared map that stores the job's progress record. Tests in virtual time use this
+    /// with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire.
+    pub fn progress_options(mut self, options: MapOptions) -> Self {
+        self.progress_options = Some(options);
+        self
     }
 
-    /// Starts the schedule on this replica, and returns immediately. The job runs on the calling thread, so
-    /// move blocking work to `spawn_blocking`.
+    /// Starts the schedule on this replica. The job runs on the calling thread, so move blocking work to
+    /// `spawn_blocking`.
+    ///
+    /// With a [progress file](Self::progress_file) or [options](Self::progress_options), this opens the job's
+    /// record, and waits up to ten seconds for the node to join the cluster. Otherwise it returns immediately.
     ///
     /// # Errors
     /// Returns a [`JobError`] in these cases:
@@ -218,25 +215,51 @@ impl ScheduleBuilder<Services> {
     /// - The name or the interval is invalid.
     /// - This node already schedules a job with this name.
     /// - This node already schedules 200 jobs.
+    /// - The progress file is damaged, locked or not writable.
     /// - The thread has no actix system.
     /// - The node has stopped.
     ///
     /// # Panics
     /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
-    pub fn run<R: JobResult>(
+    pub async fn start<R: JobResult>(
+        self,
+        job: impl AsyncFnMut(Run) -> R + 'static,
+    ) -> Result<ScheduledJob, JobError> {
+        if self.progress_file.is_some() || self.progress_options.is_some() {
+            // A job that cannot be scheduled must not leave its file open.
+            task::check_available(&self.services.inner, &self.settings.name)?;
+            self.open_progress().await?;
+        }
+        self.spawn(job)
+    }
+
+    fn progress_store(&self) -> MapStore {
+        let mut options = self.progress_options.clone().unwrap_or_default();
+        if let Some(path) = &self.progress_file {
+            options = options.persist(path);
+        }
+        MapStore::new(&self.services.inner, &self.settings.name, options)
+    }
+
+    pub(crate) async fn open_progress(&self) -> Result<(), JobError> {
+        self.settings.check()?;
+        self.progress_store().open().await.map(drop).map_err(JobError::Record)
+    }
+
+    pub(crate) fn spawn<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
         self.settings.check()?;
-        let store = Store::Map(MapStore::new(&self.services.inner, &self.settings.name, self.record_options));
+        let store = Store::Map(self.progress_store());
         task::start(self.settings, Mode::Claim(self.services), store, async move |run, _| {
             job(run).await.into_result()
         })
     }
 }
 
-impl ScheduleBuilder<Numbered> {
-    /// Starts the schedule on this replica, and returns immediately. While the register is unavailable, no
+impl ScheduleBuilder<Fenced> {
+    /// Starts the schedule on this replica, and returns immediately. While the lease store is unavailable, no
     /// run starts, and the log gives the reason.
     ///
     /// The job runs on the calling thread. Move blocking work to `spawn_blocking`, because a blocked thread
@@ -253,14 +276,21 @@ impl ScheduleBuilder<Numbered> {
     ///
     /// # Panics
     /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
-    pub fn run<R: JobResult>(
+    pub async fn start<R: JobResult>(
         self,
-        mut job: impl AsyncFnMut(Run, Term) -> R + 'static,
+        job: impl AsyncFnMut(Run, FencingToken) -> R + 'static,
+    ) -> Result<ScheduledJob, JobError> {
+        self.spawn(job)
+    }
+
+    pub(crate) fn spawn<R: JobResult>(
+        self,
+        mut job: impl AsyncFnMut(Run, FencingToken) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
         self.settings.check()?;
-        let store = Store::Row(RowStore::new(self.services.numbering.clone(), &self.settings.name));
-        task::start(self.settings, Mode::Lease(self.services), store, async move |run, term| {
-            job(run, term.ok_or("the run has no fencing token")?).await.into_result()
+        let store = Store::Row(RowStore::new(self.services.fencing.clone(), &self.settings.name));
+        task::start(self.settings, Mode::Lease(self.services), store, async move |run, token| {
+            job(run, token.ok_or("the run has no fencing token")?).await.into_result()
         })
     }
 }

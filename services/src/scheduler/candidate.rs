@@ -3,31 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::keyed::{self, Numbered, OnLeave, Term};
-use crate::registry::error::RegisterError;
+use crate::keyed::{self, Fenced, FencingToken, OnLeave};
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 
 pub(super) enum Mode {
     /// The job runs on the replica that has claimed its name in the registry.
     Claim(Services),
-    /// The job runs on the replica that holds its lease in the register.
-    Lease(Numbered),
+    /// The job runs on the replica that holds its lease in the lease store.
+    Lease(Fenced),
 }
 
 impl Mode {
     pub(super) fn inner(&self) -> &Arc<Inner> {
         match self {
             Self::Claim(services) => &services.inner,
-            Self::Lease(numbered) => &numbered.inner,
+            Self::Lease(fenced) => &fenced.inner,
         }
     }
 
-    pub(super) fn stand_by<'m>(&'m self, name: &'m str) -> Result<Candidate<'m>, RegisterError> {
+    pub(super) fn stand_by<'m>(&'m self, name: &'m str) -> Result<Candidate<'m>, ServicesError> {
         Ok(match self {
             Self::Claim(services) => Candidate::Claim { services, name },
-            Self::Lease(numbered) => {
-                Candidate::Lease(keyed::FencedCandidate::start(numbered, name, OnLeave::KeepLease)?)
+            Self::Lease(fenced) => {
+                Candidate::Lease(keyed::FencedCandidate::start(fenced, name, OnLeave::KeepLease)?)
             }
         })
     }
@@ -45,14 +45,14 @@ impl Candidate<'_> {
     /// loses ownership before `turn` finishes.
     pub(super) async fn take_turn<T>(
         &mut self,
-        turn: impl AsyncFnOnce(Option<Term>) -> T,
-    ) -> Result<Option<T>, RegisterError> {
+        turn: impl AsyncFnOnce(Option<FencingToken>) -> T,
+    ) -> Result<Option<T>, ServicesError> {
         match self {
             Self::Claim { services, name } => {
                 let claim = services.wait_for_job(name, Duration::ZERO).await?;
                 Ok(services.while_held(&claim, turn(None)).await?)
             }
-            Self::Lease(candidate) => Ok(candidate.take_turn(async |term| turn(Some(term)).await).await?),
+            Self::Lease(candidate) => Ok(candidate.take_turn(async |token| turn(Some(token)).await).await?),
         }
     }
 

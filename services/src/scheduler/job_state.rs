@@ -30,7 +30,7 @@ pub(super) struct Job {
     pub(super) runs: RunCounter,
     pub(super) scheduled_at: Instant,
     /// The result of the job's last run on this replica, if it has not been saved yet. The result is kept
-    /// even after the lease is lost. Otherwise a short register outage would cause a completed run to be
+    /// even after the lease is lost. Otherwise a short lease store outage would cause a completed run to be
     /// repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,

@@ -1,7 +1,7 @@
 //! Scheduled jobs, which run on one replica for each occurrence of a [`Schedule`](crate::Schedule).
 //!
 //! A job combines two existing mechanisms. A claim, as in `while_claimed`, selects the replica that runs the
-//! job. A shared map or a row of the register stores the job's progress, which is called its record.
+//! job. A shared map or a row of the lease store stores the job's progress, which is called its record.
 //!
 //! ```text
 //!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop or a lost claim

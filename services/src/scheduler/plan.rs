@@ -247,7 +247,7 @@ mod tests {
     }
 
     /// Checks that planning copes with arbitrary records, because operators can edit a job's row in the
-    /// register.
+    /// lease store.
     #[test]
     fn no_record_causes_a_panic_or_an_early_run() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);

@@ -1,7 +1,7 @@
 //! The progress record of a scheduled job. It tells the next replica that takes over the job which
 //! occurrences have been handled.
 //!
-//! The record is stored as JSON in the register and in map files. Later releases may only add fields with
+//! The record is stored as JSON in the lease store and in map files. Later releases may only add fields with
 //! defaults.
 
 use std::cmp::Reverse;
@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 use super::time::{DAY, HOUR, Millis};
-use crate::keyed::Term;
+use crate::keyed::FencingToken;
 
 /// How far the timestamps in a job's record may be ahead of the local clock before a warning is logged.
 pub(super) const MAX_CLOCK_SKEW: Millis = HOUR;
@@ -32,8 +32,9 @@ pub(super) struct Record {
     /// A period with unhandled occurrences: no replica has run them or reported them as skipped yet.
     pub(super) gap: Option<Gap>,
     /// The fencing token of the replica that last wrote this record. Set only if the record is stored in a
-    /// register.
-    pub(super) term: Option<Term>,
+    /// lease store.
+    #[serde(rename = "term")]
+    pub(super) token: Option<FencingToken>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +122,7 @@ impl Record {
             last_success: None,
             jump: None,
             gap: None,
-            term: None,
+            token: None,
         }
     }
 
@@ -145,12 +146,12 @@ impl Record {
     /// the record with the more advanced execution state wins. The times at which the records were written
     /// are ignored.
     pub(super) fn merge(self, other: Self) -> Self {
-        let (created, last_success, term) = (
+        let (created, last_success, token) = (
             self.created.min(other.created),
             self.last_success.max(other.last_success),
-            self.term.max(other.term),
+            self.token.max(other.token),
         );
-        Self { created, last_success, term, ..if other.rank() > self.rank() { other } else { self } }
+        Self { created, last_success, token, ..if other.rank() > self.rank() { other } else { self } }
     }
 
     /// Returns the time up to which all occurrences have been started or skipped.
@@ -308,7 +309,7 @@ mod tests {
         record.skip_until(7_199_000);
         record.start(7_200_000, false);
         record.end(RunOutcome::Failed, 7_200_005, 5);
-        (record.gap, record.term) = (Some(Gap { after: 1, until: 2 }), Term::try_from(7).ok());
+        (record.gap, record.token) = (Some(Gap { after: 1, until: 2 }), FencingToken::try_from(7).ok());
         assert_eq!(serde_json::to_string(&record).unwrap(), stored);
         assert_eq!(serde_json::from_str::<Record>(&stored.replacen('{', r#"{"new":1,"#, 1)).unwrap(), record);
     }

@@ -1,4 +1,4 @@
-//! Storage for a job's record, in either a shared map or the register.
+//! Storage for a job's record, in either a shared map or the lease store.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ mod row;
 pub(super) use self::map::MapStore;
 pub(super) use self::row::RowStore;
 
-/// The prefix that is added to a job's name to form the name of its shared map or register row.
+/// The prefix that is added to a job's name to form the name of its shared map or lease store row.
 const PREFIX: &str = "schedule/";
 
 /// The maximum length of a job's name, in bytes. The name and its prefix must fit the 64-byte limit on shared
 /// map names.
 pub(super) const MAX_JOB_NAME: usize = 64 - PREFIX.len();
 
-/// The version number that the job's register row had when it was read. Always 0 if the job's record is
+/// The version number that the job's lease store row had when it was read. Always 0 if the job's record is
 /// stored in a shared map.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Version(u64);
@@ -59,8 +59,8 @@ impl Store {
 
     /// Saves a job record that supersedes the stored record. The call can safely be retried after an error.
     ///
-    /// If the store is a register, returns `false` if another replica has written the record since `version`
-    /// was read.
+    /// If the store is a lease store, returns `false` if another replica has written the record since
+    /// `version` was read.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {
             Self::Map(map) => map.save(record).await.map(|()| true).map_err(|error| error.to_string()),
@@ -78,7 +78,7 @@ impl Store {
     }
 
     /// Waits until the job's record may have changed, or until the timeout `within` expires. Only a shared
-    /// map reports changes, so with a register this always waits for the full timeout.
+    /// map reports changes, so with a lease store this always waits for the full timeout.
     pub(super) async fn changed(&self, within: Duration) {
         match self {
             Self::Map(map) => _ = timeout(within, map.changed()).await,
@@ -87,7 +87,7 @@ impl Store {
     }
 
     /// Closes the shared map that holds this replica's copy of the job's record. Does nothing if the record
-    /// is stored in a register.
+    /// is stored in a lease store.
     pub(super) async fn close(&self) {
         if let Self::Map(map) = self {
             map.close().await;

@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::{Backoff, now, panic_error};
+use actix_memberlist::internal::{Backoff, SortedSet, now, panic_error};
 use actix_memberlist::{Cluster, Stopped};
 use futures_util::FutureExt;
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ use super::monitor::log;
 use super::run::{Stop, StopSignal};
 use super::store::Store;
 use super::turn::{Turn, TurnEnd, Work, until};
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::singleton::node_jobs::{Leave, NodeJobs};
 
@@ -90,6 +90,22 @@ impl fmt::Debug for ScheduledJob {
     }
 }
 
+/// Checks that this node can schedule a job named `name` now.
+pub(super) fn check_available(inner: &Inner, name: &Arc<str>) -> Result<(), JobError> {
+    inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+    check_room(&NodeJobs::of(inner).scheduled(), name)
+}
+
+fn check_room(scheduled: &SortedSet<Arc<str>>, name: &Arc<str>) -> Result<(), JobError> {
+    if scheduled.contains(name) {
+        Err(JobError::AlreadyScheduled(name.to_string()))
+    } else if scheduled.len() >= MAX_JOBS {
+        Err(JobError::TooMany)
+    } else {
+        Ok(())
+    }
+}
+
 pub(super) fn start(
     settings: JobSettings,
     mode: Mode,
@@ -98,11 +114,10 @@ pub(super) fn start(
 ) -> Result<ScheduledJob, JobError> {
     let (inner, name) = (mode.inner(), settings.name.clone());
     let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    match NodeJobs::of(inner).scheduled() {
-        names if names.contains(&name) => return Err(JobError::AlreadyScheduled(name.to_string())),
-        names if names.len() >= MAX_JOBS => return Err(JobError::TooMany),
-        mut names => names.insert(name.clone()),
-    };
+    let mut names = NodeJobs::of(inner).scheduled();
+    check_room(&names, &name)?;
+    names.insert(name.clone());
+    drop(names);
     let (stop, unscheduled) = watch::channel(None);
     let handle = ScheduledJob { name, inner: Arc::downgrade(inner), stop, is_detached: false };
     let task = Task { job: Job::new(&node, settings, store), mode, unscheduled };
@@ -131,9 +146,9 @@ impl From<Stopped> for Fault {
     }
 }
 
-impl From<RegisterError> for Fault {
-    fn from(error: RegisterError) -> Self {
-        if matches!(error, RegisterError::Stopped(_)) {
+impl From<ServicesError> for Fault {
+    fn from(error: ServicesError) -> Self {
+        if matches!(error, ServicesError::Stopped(_)) {
             Self::NodeStopped
         } else {
             Self::Other(error.to_string())
@@ -257,8 +272,8 @@ impl Task {
                 pending().await
             }
         };
-        let turn = candidate.take_turn(async |term| {
-            Turn::begin(&self.job, term, stop.clone(), is_last_resort()).run(work).await
+        let turn = candidate.take_turn(async |token| {
+            Turn::begin(&self.job, token, stop.clone(), is_last_resort()).run(work).await
         });
         tokio::select! {
             biased;

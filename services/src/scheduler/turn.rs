@@ -16,7 +16,7 @@ use super::record::{Record, RunOutcome};
 use super::run::{Run, Stop, StopSignal};
 use super::store::Version;
 use super::time::{Millis, display, millis, system_time};
-use crate::keyed::Term;
+use crate::keyed::FencingToken;
 
 /// How often the scheduler rereads the wall clock while it waits for an occurrence. Polling is needed because
 /// timers do not follow adjustments of the wall clock.
@@ -26,9 +26,9 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
 /// The closure that the application provides for a scheduled job. Its error string is written to the log.
-pub(super) trait Work: AsyncFnMut(Run, Option<Term>) -> Result<(), String> {}
+pub(super) trait Work: AsyncFnMut(Run, Option<FencingToken>) -> Result<(), String> {}
 
-impl<F: AsyncFnMut(Run, Option<Term>) -> Result<(), String>> Work for F {}
+impl<F: AsyncFnMut(Run, Option<FencingToken>) -> Result<(), String>> Work for F {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TurnEnd {
@@ -57,7 +57,7 @@ impl RunEnd {
 
 pub(super) struct Turn<'j> {
     job: &'j Job,
-    term: Option<Term>,
+    token: Option<FencingToken>,
     stop: StopSignal,
     began: Instant,
     /// Whether this replica has already given up the job once because of clock skew, and no other replica
@@ -66,9 +66,14 @@ pub(super) struct Turn<'j> {
 }
 
 impl<'j> Turn<'j> {
-    pub(super) fn begin(job: &'j Job, term: Option<Term>, stop: StopSignal, is_last_resort: bool) -> Self {
+    pub(super) fn begin(
+        job: &'j Job,
+        token: Option<FencingToken>,
+        stop: StopSignal,
+        is_last_resort: bool,
+    ) -> Self {
         job.is_holder.set(true);
-        Self { job, term, stop, began: now(), is_last_resort }
+        Self { job, token, stop, began: now(), is_last_resort }
     }
 
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
@@ -87,7 +92,7 @@ impl<'j> Turn<'j> {
             let is_ahead = record.is_ahead(times.now);
             // If the clock becomes wrong again later, give the other replicas another chance to take over.
             self.is_last_resort &= is_ahead;
-            if record.term > self.term {
+            if record.token > self.token {
                 self.wait_as_former_holder(&record).await;
             } else if is_ahead && !self.is_last_resort && job.running_node()?.view().alive_count() > 1 {
                 return Ok(TurnEnd::ClockDisagrees);
@@ -133,14 +138,14 @@ impl<'j> Turn<'j> {
     /// newer token means that this replica's lease has expired unnoticed. That can happen in a paused virtual
     /// machine, because its clocks stop.
     async fn wait_as_former_holder(&self, record: &Record) {
-        let term = record.term.map(u64::from).unwrap_or_default();
-        self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));
+        let token = record.token.map(u64::from).unwrap_or_default();
+        self.job.monitor.store_failed(&format!("the record belongs to the later fencing token {token}"));
         self.unless_stopped(sleep(CLOCK_INTERVAL)).await;
     }
 
     async fn reset(&self, version: Version, record: Record) {
         let (job, since) = (self.job, display(record.since));
-        match job.store.replace(version, &Record { term: self.term, ..record }).await {
+        match job.store.replace(version, &Record { token: self.token, ..record }).await {
             Ok(true) => {
                 log!(job.monitor, warn, %since, "reset the record of a scheduled job after a wrong clock")
             }
@@ -231,7 +236,7 @@ impl<'j> Turn<'j> {
         };
         let end = tokio::select! {
             biased;
-            result = job.runs.run(async { work(run, self.term).await }) => match result {
+            result = job.runs.run(async { work(run, self.token).await }) => match result {
                 Ok(Ok(())) => RunEnd::Completed,
                 Ok(Err(error)) if stop.borrow().is_some() => RunEnd::Stopped(error),
                 Ok(Err(error)) => RunEnd::Failed(Failure::Error, error),
@@ -278,7 +283,7 @@ impl<'j> Turn<'j> {
     /// Saves the job's record, and retries while the store fails. Returns `false` if another replica has
     /// written the record since `version` was read.
     async fn save(&self, version: Version, record: &mut Record) -> bool {
-        record.term = self.term;
+        record.token = self.token;
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
         loop {
             match self.job.store.save(version, record).await {

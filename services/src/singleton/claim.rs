@@ -3,7 +3,7 @@
 use actix::Recipient;
 use actix_memberlist::PeerMessage;
 
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::registration::Registration;
 use crate::services::{Services, handler};
 
@@ -22,9 +22,9 @@ impl Services {
     /// name, that other node wins.
     ///
     /// # Errors
-    /// - [`RegisterError::Taken`] if this node knows of another claim to the name.
-    /// - [`RegisterError::NotReady`] if this node has not received the entries of its peers yet.
-    /// - [`RegisterError::NoMajority`] if this handle was created with [`by_majority`](Services::by_majority)
+    /// - [`ServicesError::Taken`] if this node knows of another claim to the name.
+    /// - [`ServicesError::NotReady`] if this node has not received the entries of its peers yet.
+    /// - [`ServicesError::NoMajority`] if this handle was created with [`by_majority`](Services::by_majority)
     ///   and there is no quorum.
     /// - The errors of [`register`](Services::register).
     #[doc(alias = "singleton")]
@@ -32,7 +32,7 @@ impl Services {
         &self,
         name: &str,
         to: impl Into<Recipient<M>>,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let (is_connected, serve) = handler(&self.inner, name, to.into())?;
         Registration::claim(
             &self.inner,
@@ -46,7 +46,7 @@ impl Services {
     /// Returns a handle to the same registry. Claims made through the returned handle require a quorum.
     ///
     /// A quorum is more than half of the members, where dead members count towards the total. Without a
-    /// quorum, a new claim fails with [`RegisterError::NoMajority`], and an existing claim ends with
+    /// quorum, a new claim fails with [`ServicesError::NoMajority`], and an existing claim ends with
     /// [`Ended::NoMajority`](crate::Ended::NoMajority).
     ///
     /// Nodes on the minority side of a partition therefore give up these claims once they detect the

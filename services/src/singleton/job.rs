@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 
 use super::node_jobs::NodeJobs;
 use crate::registry::entry::{Ended, check_name};
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::services::Services;
@@ -44,7 +44,7 @@ impl Services {
     ///
     /// Two instances of the job can run concurrently, either briefly after a failure or on both sides of a
     /// partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job whose
-    /// thread hangs keeps the name. [`Numbered::while_claimed`](crate::Numbered::while_claimed) has neither
+    /// thread hangs keeps the name. [`Fenced::while_claimed`](crate::Fenced::while_claimed) has neither
     /// limitation, and provides a fencing token.
     ///
     /// This is the usual way to run continuous work on one node, such as a queue consumer. For work at fixed
@@ -52,9 +52,9 @@ impl Services {
     /// whenever another node takes over the name.
     ///
     /// ```
-    /// # use actix_memberlist_services::{RegisterError, Services};
+    /// # use actix_memberlist_services::{ServicesError, Services};
     /// # async fn forward_next_event() {}
-    /// # async fn example(services: Services) -> Result<(), RegisterError> {
+    /// # async fn example(services: Services) -> Result<(), ServicesError> {
     /// let relay_outbox = async || {
     ///     loop {
     ///         forward_next_event().await;
@@ -65,14 +65,14 @@ impl Services {
     /// ```
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] if the name is invalid, the registry is full or the node stops. Temporary
+    /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. Temporary
     /// errors are retried.
     #[doc(alias = "singleton", alias = "leader election")]
     pub async fn while_claimed<T>(
         &self,
         name: &str,
         mut job: impl AsyncFnMut() -> T,
-    ) -> Result<T, RegisterError> {
+    ) -> Result<T, ServicesError> {
         let (mut runs, mut delay) = (JobRuns::new(&self.inner, name)?, Duration::ZERO);
         loop {
             let mut leave = NodeJobs::of(&self.inner).leave.subscribe();
@@ -96,7 +96,7 @@ impl Services {
         &self,
         name: &str,
         delay: Duration,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let (key, serve) = ((name.into(), JOB.into()), Arc::new(|_: &Cluster, _| Ok(None)));
         self.wait_for(key, Arc::new(|| true), serve, delay).await
     }
@@ -141,8 +141,8 @@ pub(crate) struct JobRuns {
 }
 
 impl JobRuns {
-    pub(crate) fn new(inner: &Inner, name: &str) -> Result<Self, RegisterError> {
-        check_name(name).map_err(|why| RegisterError::text(name, why))?;
+    pub(crate) fn new(inner: &Inner, name: &str) -> Result<Self, ServicesError> {
+        check_name(name).map_err(|why| ServicesError::text(name, why))?;
         let node = inner.node.upgrade().ok_or(Stopped)?;
         let metrics = RunCounter::new(&node, name);
         let backoff = Backoff::new(PANIC_BACKOFF.0, PANIC_BACKOFF.1);

@@ -25,7 +25,7 @@ pub(crate) struct Leave {
     cancelled_at: Instant,
 }
 
-/// Tracks the singleton jobs and scheduled jobs of a node. Jobs started with `Numbered::while_claimed` are
+/// Tracks the singleton jobs and scheduled jobs of a node. Jobs started with `Fenced::while_claimed` are
 /// not included, because each has a host that stops it.
 #[derive(Default)]
 pub(crate) struct NodeJobs {

@@ -19,7 +19,7 @@ use super::join_gate::JoinGate;
 use super::node_jobs::NodeJobs;
 use crate::registry::claims::ClaimKey;
 use crate::registry::entry::{Entry, Record, Role, STANDBY, check_name};
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::state::{IsConnected, ServeClaim, State};
@@ -47,13 +47,13 @@ impl Services {
     ///
     /// # Errors
     /// Returns the errors of [`register`](Services::register). Temporary errors, such as
-    /// [`RegisterError::Taken`], are retried.
+    /// [`ServicesError::Taken`], are retried.
     #[doc(alias = "standby", alias = "failover")]
     pub async fn stand_by<M: PeerMessage>(
         &self,
         name: &str,
         to: impl Into<Recipient<M>>,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let (is_connected, serve) = handler(&self.inner, name, to.into())?;
         self.wait_for((name.into(), M::KIND.into()), is_connected, serve, Duration::ZERO).await
     }
@@ -76,7 +76,7 @@ impl Services {
         is_connected: Arc<IsConnected>,
         serve: Arc<ServeClaim>,
         delay: Duration,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let (mut reply, claimed) = oneshot::channel();
         let services = self.clone();
         self.inner.node.upgrade().ok_or(Stopped)?.spawn(async move {
@@ -102,9 +102,9 @@ impl Services {
         key: ClaimKey,
         is_connected: Arc<IsConnected>,
         serve: Arc<ServeClaim>,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let Self { inner, needs_majority } = self;
-        check_name(&key.0).map_err(|why| RegisterError::text(&key.0, why))?;
+        check_name(&key.0).map_err(|why| ServicesError::text(&key.0, why))?;
         let record =
             Record { name: key.0.clone(), kind: STANDBY.into(), label: Some(key.1.clone()), role: Role::Hub };
         let enter =
@@ -119,7 +119,7 @@ impl Services {
             let mut changed = pin!(notifier.notified());
             changed.as_mut().enable();
             if !is_connected() {
-                return Err(RegisterError::ActorStopped);
+                return Err(ServicesError::ActorStopped);
             }
             let may_claim = |node: Cluster| {
                 !NodeJobs::of(inner).is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
@@ -144,7 +144,7 @@ impl Services {
                     *needs_majority,
                     serve.clone(),
                 ) {
-                    Err(RegisterError::Taken(_) | RegisterError::NotReady | RegisterError::NoMajority) => {}
+                    Err(ServicesError::Taken(_) | ServicesError::NotReady | ServicesError::NoMajority) => {}
                     claimed => return claimed,
                 }
             }

@@ -15,7 +15,7 @@ use super::node_topics::{NodeTopics, OpenHub};
 use super::publication::{MAX_PUBLISHED, Position, Publication};
 use super::subscriber::{Subscriber, TopicEvent};
 use crate::registry::entry::{Ended, Record, Role};
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 
@@ -31,7 +31,7 @@ pub(super) fn join<M: PeerMessage + Sync>(
     inner: &Arc<Inner>,
     key: TopicKey,
     to: Recipient<TopicEvent<M>>,
-) -> Result<u64, RegisterError> {
+) -> Result<u64, ServicesError> {
     inner.check_type::<M>()?;
     let mut hubs = NodeTopics::of(inner).hubs();
     if let Some(hub) = hubs.open.get(&key).and_then(OpenHub::subscribers) {

@@ -19,7 +19,7 @@ use actix::Recipient;
 use actix_memberlist::{PeerMessage, SendError, to_bytes};
 
 use crate::registry::entry::{Record, Role};
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::services::Services;
@@ -95,13 +95,13 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// [`Registration::known`] to wait until all nodes know of the subscription.
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] in these cases:
+    /// Returns a [`ServicesError`] in these cases:
     ///
     /// - The topic's name is invalid.
     /// - The registry is full.
     /// - Another message type has the same KIND.
     /// - The actor or the node has stopped.
-    pub fn subscribe(&self, to: impl Into<Recipient<TopicEvent<M>>>) -> Result<Registration, RegisterError> {
+    pub fn subscribe(&self, to: impl Into<Recipient<TopicEvent<M>>>) -> Result<Registration, ServicesError> {
         self.subscribe_as("", to)
     }
 
@@ -109,13 +109,13 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// [`presence`](Topic::presence) reports.
     ///
     /// # Errors
-    /// Returns the errors of [`subscribe`](Topic::subscribe), or [`RegisterError::Text`] if the label is
+    /// Returns the errors of [`subscribe`](Topic::subscribe), or [`ServicesError::Text`] if the label is
     /// longer than 255 bytes.
     pub fn subscribe_as(
         &self,
         label: &str,
         to: impl Into<Recipient<TopicEvent<M>>>,
-    ) -> Result<Registration, RegisterError> {
+    ) -> Result<Registration, ServicesError> {
         let to = to.into();
         let number = hub::join(&self.inner, self.key(), to.clone())?;
         let (inner, key) = (Arc::downgrade(&self.inner), self.key());

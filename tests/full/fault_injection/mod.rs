@@ -98,7 +98,7 @@ fn partitioned_peer_is_dead_until_the_partition_heals() {
             "traffic passed through the partition"
         );
 
-        a.faults().mend(&id).unwrap();
+        a.faults().heal(&id).unwrap();
         holds(a, "b", MemberState::Alive).await;
         holds(b, "a", MemberState::Alive).await;
     });
@@ -111,7 +111,7 @@ fn partition_by_address_blocks_joins_until_it_heals() {
         a.faults().from(&of).unwrap().cut();
         assert!(!join(b, a).await);
         assert!(a.view().get("b").is_none(), "the state of b was merged despite the partition");
-        a.faults().mend(&of).unwrap();
+        a.faults().heal(&of).unwrap();
         assert!(join(b, a).await);
         holds(a, "b", MemberState::Alive).await;
     });
@@ -126,7 +126,7 @@ fn send_only_node_becomes_known_but_learns_no_peers() {
         // Node a merges the state from b, although b receives no response.
         assert!(a.view().get("b").is_some());
         assert!(b.view().get("a").is_none());
-        a.faults().mend(&of).unwrap();
+        a.faults().heal(&of).unwrap();
         holds(b, "a", MemberState::Alive).await;
     });
 }
@@ -146,7 +146,7 @@ fn partition_between_two_of_three_members_only_delays_messages() {
         assert!(timeout(secs(8), &mut sent).await.is_err(), "a message passed through the partition");
         assert!(world.all_hold(0..3, 0, MemberState::Alive) && world.all_hold(0..3, 1, MemberState::Alive));
         assert_eq!((at_a.borrow().len(), at_b.borrow().len()), (1, 1));
-        a.faults().mend(b).unwrap();
+        a.faults().heal(b).unwrap();
         assert_eq!(timeout(WAIT_TIMEOUT, sent).await.unwrap(), [Ok(()), Ok(())]);
         sleep(ms(10)).await;
         assert_eq!((&*at_a.borrow(), &*at_b.borrow()), (&vec![0, 1], &vec![0, 1]));
@@ -189,7 +189,7 @@ fn peer_faults_apply_to_a_stream_once_the_peer_identifies_itself() {
         let mut both = std::pin::pin!(both);
         assert!(timeout(secs(5), &mut both).await.is_err());
         assert!(heard.borrow().is_empty());
-        a.faults().mend(b).unwrap();
+        a.faults().heal(b).unwrap();
         assert_eq!(timeout(WAIT_TIMEOUT, both).await.unwrap(), (Ok(()), Ok(())));
         sleep(ms(10)).await;
         heard.borrow_mut().sort_unstable();
@@ -237,7 +237,7 @@ fn fault_applies_to_an_address_and_is_healed_with_an_old_instance_id() {
         world.wait_until(WAIT_TIMEOUT, met).await.expect("the third node should gossip the new instance");
         let mut sent = a.peer(&new).unwrap().send(&Note(1)).unwrap();
         assert!(timeout(secs(5), &mut sent).await.is_err());
-        a.faults().mend(&old).unwrap();
+        a.faults().heal(&old).unwrap();
         timeout(WAIT_TIMEOUT, sent).await.unwrap().unwrap();
         sleep(ms(10)).await;
         assert_eq!(*heard.borrow(), [1]);
@@ -255,7 +255,7 @@ fn node_shares_the_faults_of_a_supplied_faulty_network() {
         let b = world.builder(1).network(network).start().await.unwrap();
         mine.faults().cut(&addr(1)).unwrap();
         assert!(b.join(&["10.0.0.1:7946"]).await.is_err());
-        a.faults().mend(&Everyone).unwrap();
+        a.faults().heal(&Everyone).unwrap();
         b.join(&["10.0.0.1:7946"]).await.unwrap();
         assert_eq!(Faulty::new(SystemNetwork, 1).host(), SystemNetwork.host());
         a.shutdown().await;

@@ -116,7 +116,7 @@ fn partition_drops_datagrams_only_in_its_direction() {
         two.say(b"lost");
         two.answer(b"heard");
         assert_eq!(heard(&two.here).await, b"heard");
-        two.both().mend();
+        two.both().heal();
         two.say(b"whole");
         assert_eq!(heard(&two.there).await, b"whole");
 
@@ -129,7 +129,7 @@ fn partition_drops_datagrams_only_in_its_direction() {
             assert!(two.here.try_recv(&mut [0; 100]).is_err());
             sleep(ms(1)).await;
         }
-        two.both().mend();
+        two.both().heal();
         two.answer(b"whole");
         assert_eq!(heard(&two.here).await, b"whole");
         assert_eq!(two.faults.stats().cut, 2);
@@ -141,16 +141,16 @@ fn global_fault_applies_to_peers_without_an_override() {
     on_both(async |two| {
         let other = two.network.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         two.faults.cut(&Everyone).unwrap();
-        two.faults.mend(&other.local_addr()).unwrap();
+        two.faults.heal(&other.local_addr()).unwrap();
         two.say(b"lost");
         two.here.try_send(b"an exception", other.local_addr()).unwrap();
         assert_eq!(heard(&other).await, b"an exception");
-        two.faults.mend(&Everyone).unwrap();
+        two.faults.heal(&Everyone).unwrap();
         two.say(b"whole");
         assert_eq!(heard(&two.there).await, b"whole");
         // Healing the global fault removes the exception. Healing a per-peer fault creates no exception.
         two.both().cut();
-        two.both().mend();
+        two.both().heal();
         two.faults.cut(&Everyone).unwrap();
         two.here.try_send(b"lost", other.local_addr()).unwrap();
         two.say(b"lost");
@@ -181,7 +181,7 @@ fn datagram_loss_and_duplication_follow_the_rates_and_the_seed() {
             runs.push(got);
 
             // Incoming datagrams are duplicated, too.
-            two.both().mend();
+            two.both().heal();
             two.inward().duplicate(1.0);
             two.answer(b"twice");
             assert_eq!((heard(&two.here).await, heard(&two.here).await), (b"twice".into(), b"twice".into()));
@@ -231,7 +231,7 @@ fn partitioned_stream_hides_eof_and_resumes_after_healing() {
         let late = two.here.dial(two.there.local_addr());
         assert!(timeout(ms(100), late).await.is_err(), "a dial succeeded despite the partition");
 
-        two.both().mend();
+        two.both().heal();
         // A read also flushes earlier writes.
         assert_eq!(read(&mut a, 4).await, b"back");
         assert_eq!(read(&mut b, 3).await, b"two");
@@ -248,7 +248,7 @@ fn partitioned_stream_hides_eof_and_resumes_after_healing() {
         two.inward().loss(0.1);
         let (e, mut f) = {
             let dialled = two.outward();
-            dialled.mend();
+            dialled.heal();
             let both = two.dial().await;
             dialled.cut();
             both
@@ -256,7 +256,7 @@ fn partitioned_stream_hides_eof_and_resumes_after_healing() {
         drop(e);
         two.inward().loss(0.2);
         assert_no_data(&mut f).await;
-        two.both().mend();
+        two.both().heal();
         assert_eq!(rest(&mut f).await, (Vec::new(), None));
         let ended = async { (rest(&mut b).await, read_after(&mut c, &mut d).await) };
         // The endpoint flushes the remaining bytes of a dropped stream.
@@ -323,7 +323,7 @@ fn stalled_stream_fills_its_buffer_while_dials_pass() {
         let (mut c, mut d) = two.dial().await;
         c.write_all(b"stays").await.unwrap();
         assert_no_data(&mut d).await;
-        two.both().mend();
+        two.both().heal();
         let says = async {
             a.write_all(b"end").await.unwrap();
             a.read(&mut [0]).await
@@ -419,7 +419,7 @@ fn throttle_limits_the_rate_and_delay_preserves_order() {
         // The first slice is sent immediately.
         assert!(start.elapsed() >= ms(440), "{:?}", start.elapsed());
 
-        two.both().mend();
+        two.both().heal();
         two.both().delay(ms(1)..ms(40));
         let said: Vec<u8> = (0..100).collect();
         let says = async {
@@ -448,7 +448,7 @@ fn inbound_partition_hides_the_peers_close_from_a_writer() {
             }
         }
         assert_no_data(&mut a).await;
-        two.both().mend();
+        two.both().heal();
         let learns = async { while a.write(b"x").await.is_ok() {} };
         timeout(WAIT_TIMEOUT, learns).await.unwrap();
     });
@@ -464,7 +464,7 @@ fn fault_change_wakes_pending_streams() {
         b.write_all(b"one").await.unwrap();
         sleep(ms(50)).await;
         assert!(!reads.is_finished());
-        two.both().mend();
+        two.both().heal();
         sleep(ms(50)).await;
         assert_eq!(two.both().reset(), 1);
         let (got, broken, _) = timeout(WAIT_TIMEOUT, reads).await.expect("the task should be woken").unwrap();

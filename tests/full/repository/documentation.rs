@@ -13,7 +13,7 @@ const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 39] = [
+const DOCUMENTS: [&str; 42] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -29,6 +29,7 @@ const DOCUMENTS: [&str; 39] = [
     "docs/hashicorp.md",
     "docs/keyed-actors.md",
     "docs/kubernetes.md",
+    "docs/lease-stores.md",
     "docs/map-replication.md",
     "docs/messages.md",
     "docs/metrics.md",
@@ -44,9 +45,11 @@ const DOCUMENTS: [&str; 39] = [
     "docs/stability.md",
     "docs/supervision.md",
     "docs/testing.md",
+    "docs/topics-and-names.md",
     "docs/tour.md",
     "docs/tracing.md",
     "docs/troubleshooting.md",
+    "docs/upgrading.md",
     "examples/README.md",
     "examples/web_service/README.md",
     "fuzz/README.md",

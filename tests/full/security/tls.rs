@@ -309,7 +309,7 @@ fn cluster_migrates_to_tls_in_three_steps_without_downtime() {
         let tls: Vec<_> = (0..3).map(|_| authority.tls()).collect();
         assert_eq!(tls[0].uses(), TlsUse::Required);
         for (i, tls) in tls.iter().enumerate() {
-            tls.set_use(TlsUse::Heard);
+            tls.set_use(TlsUse::Allowed);
             world.nodes[i].shutdown().await;
             let (with, seed) = (tls.clone(), 1000 + i as u64);
             world.nodes[i] =
@@ -326,14 +326,14 @@ fn cluster_migrates_to_tls_in_three_steps_without_downtime() {
             all_can_talk(&world, "heard").await;
         }
         let tap = Tap::default();
-        for how in [TlsUse::Spoken, TlsUse::Required] {
+        for how in [TlsUse::Preferred, TlsUse::Required] {
             for (i, tls) in tls.iter().enumerate() {
                 tls.set_use(how);
                 // Replacing the certificates does not change the TLS mode.
                 tls.replace(&authority.tls());
                 all_can_talk(&world, &format!("{how:?} at {i}")).await;
             }
-            if how == TlsUse::Spoken {
+            if how == TlsUse::Preferred {
                 let plain = world.builder(3).start().await.expect("the node should start");
                 assert!(plain.join(&["10.0.0.1:7946"]).await.is_ok());
                 assert!(plain.leave(WAIT_TIMEOUT).await.is_ok());

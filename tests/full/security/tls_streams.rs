@@ -236,7 +236,7 @@ fn tls_links_reconnect_without_loss_or_duplicates() {
 fn silent_stream_times_out_alike_where_plain_streams_are_accepted_too() {
     paused(async {
         let tls = Authority::new().tls();
-        tls.set_use(TlsUse::Spoken);
+        tls.set_use(TlsUse::Preferred);
         let mut world = World::new(16, Config::lan());
         start(&mut world, &tls).await;
         let stranger = source(&world, "10.9.9.9:1").await;

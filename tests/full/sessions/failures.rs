@@ -120,23 +120,23 @@ async fn a_change_that_a_healthy_replica_does_not_confirm_fails_and_still_replic
     let expected =
         SessionError::Unconfirmed { replica: peer.view().local().id.clone(), reason: MissingReason::Timeout };
     // A confirmed write between the faults makes the peer count as reachable again.
-    let mend = async || {
-        node.faults().mend(&peer).unwrap();
+    let heal = async || {
+        node.faults().heal(&peer).unwrap();
         cluster.run_for(SETTLE).await;
         assert_everywhere(&cluster, &login(&a, "eve").await, Some("eve"));
     };
     assert_eq!(cause(a.save(state("bob"), &TTL).await), expected);
-    mend().await;
+    heal().await;
 
     stall();
     assert_eq!(cause(a.update(copy(&updated), state("bob"), &TTL).await), expected);
-    mend().await;
+    heal().await;
     assert_everywhere(&cluster, &updated, Some("bob"));
 
     stall();
     assert_eq!(a.delete(&deleted).await.unwrap_err().downcast_ref(), Some(&expected));
     assert_eq!(load(&b, &deleted).await, Some(state("ann")));
-    mend().await;
+    heal().await;
     assert_everywhere(&cluster, &deleted, None);
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, PeerMessage, Until, cluster_test};
-use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, MemoryRegister, Services};
+use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, MemoryLeaseStore, Services};
 use futures_util::future::{join, join_all, join3};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::secs;
@@ -176,12 +176,12 @@ fn stopped_thread_is_replaced_and_its_states_are_reported_as_lost() {
 #[test]
 fn hung_thread_takes_its_host_out_of_service_until_it_recovers() {
     real(async {
-        let (node, shared, register) = (started(local("host")).await, shared(), MemoryRegister::default());
+        let (node, shared, register) = (started(local("host")).await, shared(), MemoryLeaseStore::default());
         let for_actors = shared.clone();
         let build = move |services: &Services| {
             let shared = for_actors.clone();
             let start = async move |_, _| Ok(Counter { count: 0, shared: shared.clone() });
-            services.numbered(register.clone()).lease(secs(3)).keyed("counters", start).handles::<Increment>()
+            services.fenced(register.clone()).lease(secs(3)).keyed("counters", start).handles::<Increment>()
         };
         let keyed = Services::start(&node).await.unwrap().keyed_on_threads(2, build).unwrap();
         assert_eq!(increment(&keyed, "hangs", Increment::Plain).await, Ok(1));

@@ -319,8 +319,8 @@ impl<'de> Deserialize<'de> for Halt {
     fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
         // The sender deserializes it, too.
         let here = thread::current().name() == Some("memberlist");
-        let go_on = here.then(|| RELEASE.lock().expect("no panic").take()).flatten();
-        go_on.map_or(Ok(()), |go_on| go_on.recv_timeout(secs(10))).map_err(serde::de::Error::custom)?;
+        let resume = here.then(|| RELEASE.lock().expect("no panic").take()).flatten();
+        resume.map_or(Ok(()), |resume| resume.recv_timeout(secs(10))).map_err(serde::de::Error::custom)?;
         Ok(Self)
     }
 }
@@ -337,14 +337,14 @@ fn request_times_out_while_the_thread_of_the_node_is_blocked() {
         a.serve::<Halt>(TestHandler.start().recipient()).expect("the node should be running").detach();
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
         assert_eq!(a.ready(Until::Members(2), secs(5)).await, Ok(true));
-        let (go_on, halted) = mpsc::channel();
+        let (resume, halted) = mpsc::channel();
         *RELEASE.lock().expect("no panic") = Some(halted);
         let told = b.peers()[0].send(&Halt).expect("the queue should have capacity");
         while RELEASE.lock().expect("no panic").is_some() {
             sleep(ms(1)).await;
         }
         assert_eq!(a.peers()[0].ask(&Answered(1), ms(20)).await, Err(AskError::Timeout));
-        go_on.send(()).expect("the receiver should be alive");
+        resume.send(()).expect("the receiver should be alive");
         assert_eq!(told.await, Ok(()));
         a.shutdown().await;
         b.shutdown().await;

@@ -27,6 +27,10 @@ pub struct ReplacingRedis;
 pub struct Messages;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/topics-and-names.md")]
+pub struct TopicsAndNames;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/shared-values.md")]
 pub struct SharedValues;
 

@@ -22,7 +22,7 @@ pub struct Partition {
     pub end: Option<Instant>,
     /// The replicas that stayed connected to each other.
     pub majority: Vec<NodeId>,
-    pub cuts_register: bool,
+    pub cuts_lease_store: bool,
 }
 
 impl Partition {
@@ -52,7 +52,7 @@ impl Audit {
     /// Checks all nights up to this one, whose occurrence must be complete.
     pub fn check(&mut self, cluster: &TestCluster, billing: &Billing, night: usize) {
         let ledger = &billing.ledger;
-        ledger.assert_never_early_and_terms_increase();
+        ledger.assert_never_early_and_tokens_increase();
         let occurrences: BTreeSet<_> = (0..NIGHTS).map(occurrence).collect();
         for run in ledger.runs().iter() {
             assert!(occurrences.contains(&run.occurrence), "not an occurrence: {run:?}");
@@ -92,15 +92,15 @@ impl Audit {
                 .any(|partition| partition.separates(replicas, first.start, second.start))
     }
 
-    /// Returns whether a crash or an unreachable register kept a replica from recording its complete run.
+    /// Returns whether a crash or an unreachable lease store kept a replica from recording its complete run.
     fn was_not_recorded(&self, billing: &Billing, run: &RunRecord) -> bool {
         let Some((end, _)) = run.end else { return false };
         let deadline = end + RECORDING_TIME;
         let is_cut_off = |partition: &Partition| {
-            partition.cuts_register && partition.separates([&run.replica; 2], end, deadline)
+            partition.cuts_lease_store && partition.separates([&run.replica; 2], end, deadline)
         };
         self.crashes.iter().any(|(victim, time)| *victim == run.replica && *time <= deadline)
-            || billing.storage == Storage::Register && self.partitions.iter().any(is_cut_off)
+            || billing.storage == Storage::LeaseStore && self.partitions.iter().any(is_cut_off)
     }
 
     /// Returns the sums of the skip and failure counters of all replicas, including those that have ended.

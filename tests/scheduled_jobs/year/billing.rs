@@ -9,7 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{Cluster, MapOptions};
-use actix_memberlist_services::{MemoryRegister, Register, RegisterFailure, Run, Schedule, Services, Term};
+use actix_memberlist_services::{
+    FencingToken, LeaseStore, LeaseStoreError, MemoryLeaseStore, Run, Schedule, Services,
+};
 use memberlist_tests::campaign::Story;
 use memberlist_tests::ms;
 use memberlist_tests::run_ledger::{Ending, RunLedger};
@@ -22,7 +24,7 @@ pub const NAME: &str = "billing";
 pub enum Storage {
     /// A persisted shared map.
     SharedMap,
-    Register,
+    LeaseStore,
 }
 
 /// How the runs behave from now on.
@@ -42,10 +44,10 @@ pub struct Billing {
     pub storage: Storage,
     pub behavior: Behavior,
     pub ledger: RunLedger,
-    /// The replicas that cannot reach the register.
-    pub cut_from_register: RefCell<Vec<SocketAddr>>,
+    /// The replicas that cannot reach the lease store.
+    pub cut_from_lease_store: RefCell<Vec<SocketAddr>>,
     pub story: Story,
-    register: MemoryRegister,
+    lease_store: MemoryLeaseStore,
     /// Persistent volumes with their latest users, in the order in which they were mounted.
     disks: RefCell<Vec<(Cluster, MemoryStore)>>,
 }
@@ -56,9 +58,9 @@ impl Billing {
             storage,
             behavior: Behavior::default(),
             ledger: RunLedger::default(),
-            cut_from_register: RefCell::default(),
+            cut_from_lease_store: RefCell::default(),
             story: Story::new(is_printed),
-            register: MemoryRegister::default(),
+            lease_store: MemoryLeaseStore::default(),
             disks: RefCell::default(),
         })
     }
@@ -70,12 +72,12 @@ impl Billing {
             let schedule = Schedule::cron("30 2 * * *").unwrap().in_zone("Europe/Berlin").unwrap();
             let job = if billing.storage == Storage::SharedMap {
                 let options = MapOptions::new().persist_in_memory(billing.mount_disk(&node));
-                let builder = services.schedule(NAME, schedule).persist_with(options).await.unwrap();
-                builder.run(async move |run| billing.work(&node, run, None).await)
+                let builder = services.schedule(NAME, schedule).progress_options(options);
+                builder.start(async move |run| billing.work(&node, run, None).await).await
             } else {
                 let connection = Connection { billing: billing.clone(), from: node.view().local().addr };
-                let builder = services.numbered(connection).schedule(NAME, schedule);
-                builder.run(async move |run, term| billing.work(&node, run, Some(term)).await)
+                let builder = services.fenced(connection).schedule(NAME, schedule);
+                builder.start(async move |run, token| billing.work(&node, run, Some(token)).await).await
             };
             job.unwrap().detach();
         }
@@ -90,9 +92,9 @@ impl Billing {
         disk
     }
 
-    async fn work(&self, node: &Cluster, run: Run, term: Option<Term>) -> Result<(), &'static str> {
+    async fn work(&self, node: &Cluster, run: Run, token: Option<FencingToken>) -> Result<(), &'static str> {
         let Behavior { duration, obeys_stop, panics, failing } = &self.behavior;
-        let active = self.ledger.start(node, run.scheduled_for(), term.map(u64::from));
+        let active = self.ledger.start(node, run.scheduled_for(), token.map(u64::from));
         self.story.tell(|| format!("{:?}, attempt {}", self.ledger.active().unwrap(), run.attempt()));
         tokio::select! {
             biased;
@@ -115,7 +117,7 @@ impl Billing {
     }
 }
 
-/// One replica's connection to the register.
+/// One replica's connection to the lease store.
 struct Connection {
     billing: Rc<Billing>,
     from: SocketAddr,
@@ -123,19 +125,19 @@ struct Connection {
 
 impl Connection {
     /// Carries a request or a reply. A write whose reply fails has taken effect.
-    async fn transmit(&self) -> Result<(), RegisterFailure> {
+    async fn transmit(&self) -> Result<(), LeaseStoreError> {
         sleep(ms(1)).await;
-        if self.billing.cut_from_register.borrow().contains(&self.from) {
-            return Err("the register is unreachable".into());
+        if self.billing.cut_from_lease_store.borrow().contains(&self.from) {
+            return Err("the lease store is unreachable".into());
         }
         Ok(())
     }
 }
 
-impl Register for Connection {
-    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+impl LeaseStore for Connection {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
         self.transmit().await?;
-        let row = self.billing.register.read(name).await;
+        let row = self.billing.lease_store.read(name).await;
         self.transmit().await?;
         row
     }
@@ -145,9 +147,9 @@ impl Register for Connection {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         self.transmit().await?;
-        let is_written = self.billing.register.compare_and_swap(name, number, value).await;
+        let is_written = self.billing.lease_store.compare_and_swap(name, number, value).await;
         self.transmit().await?;
         is_written
     }

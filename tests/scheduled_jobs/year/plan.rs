@@ -21,8 +21,8 @@ pub enum Fault {
     Crash(Victim, Duration),
     /// This many runs panic.
     Panics(u32),
-    /// The replica is isolated from its peers, and possibly from the register. The next fault may overlap.
-    Partition { victim: Victim, duration: Duration, cuts_register: bool },
+    /// The replica is isolated from its peers, and possibly from the lease store. The next fault may overlap.
+    Partition { victim: Victim, duration: Duration, cuts_lease_store: bool },
     /// The replica's clock is set to this many seconds from the correct time.
     ClockStep(Victim, i64),
 }
@@ -78,7 +78,8 @@ pub fn draw_year(rng: &mut Xoshiro256PlusPlus, storage: Storage) -> Vec<Night> {
             continue;
         }
         nights[first].is_failing = true;
-        // The skip is counted in the next night. Without a register, each side of a partition would count it.
+        // The skip is counted in the next night. Without a lease store, each side of a partition would count
+        // it.
         if storage == Storage::SharedMap {
             nights[first + 1].faults.retain(|(_, fault)| !matches!(fault, Fault::Partition { .. }));
         }
@@ -115,7 +116,7 @@ fn draw_fault(rng: &mut Xoshiro256PlusPlus) -> Fault {
         7 | 8 => Fault::Partition {
             victim,
             duration: ms(rng.random_range(1000..60_000)),
-            cuts_register: rng.random(),
+            cuts_lease_store: rng.random(),
         },
         _ => Fault::ClockStep(victim, draw_skew(rng)),
     }

@@ -220,19 +220,19 @@ impl Simulation {
                 sleep(downtime).await;
                 self.cluster.start(1, self.billing.app()).await;
             }
-            Fault::Partition { victim, duration, cuts_register } => {
+            Fault::Partition { victim, duration, cuts_lease_store } => {
                 if let Some(healing) = self.healing.take() {
                     healing.await.unwrap();
                 }
                 let (number, replica) = self.choose(victim);
                 if self.billing.ledger.active().is_some_and(|run| run.replica == id(&replica)) {
-                    self.hit(if cuts_register {
-                        "partition from peers and register"
+                    self.hit(if cuts_lease_store {
+                        "partition from peers and lease store"
                     } else {
                         "partition from peers"
                     });
                 }
-                self.isolate(number, duration, cuts_register);
+                self.isolate(number, duration, cuts_lease_store);
             }
             Fault::ClockStep(victim, skew) => {
                 let (number, replica) = self.choose(victim);
@@ -267,24 +267,24 @@ impl Simulation {
         }
     }
 
-    fn isolate(&mut self, number: usize, duration: Duration, cuts_register: bool) {
+    fn isolate(&mut self, number: usize, duration: Duration, cuts_lease_store: bool) {
         let others: Vec<_> = (0..REPLICAS).filter(|other| *other != number).collect();
         let majority = others.iter().map(|other| id(&self.cluster.replica(*other))).collect();
         self.audit.borrow_mut().partitions.push(Partition {
             start: Instant::now(),
             end: None,
             majority,
-            cuts_register,
+            cuts_lease_store,
         });
         self.cluster.partition(&[number], &others);
-        if cuts_register {
-            self.billing.cut_from_register.borrow_mut().push(self.cluster.replica(number).addr());
+        if cuts_lease_store {
+            self.billing.cut_from_lease_store.borrow_mut().push(self.cluster.replica(number).addr());
         }
         let (cluster, billing, audit) = (self.cluster.clone(), self.billing.clone(), self.audit.clone());
         self.healing = Some(spawn(async move {
             sleep(duration).await;
             cluster.heal();
-            billing.cut_from_register.take();
+            billing.cut_from_lease_store.take();
             billing.story.tell(|| "the network is healed".into());
             wait_until_reunited(&cluster).await;
             billing.story.tell(|| "the replicas are reunited".into());

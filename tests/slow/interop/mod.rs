@@ -275,7 +275,7 @@ fn check_mixed_cluster(options: impl FnOnce() -> ClusterOptions) {
         );
         assert!(start.elapsed() < crash(6), "{:?}", start.elapsed());
 
-        ours[0].cluster.faults().mend("go-0").unwrap();
+        ours[0].cluster.faults().heal("go-0").unwrap();
 
         let [mut staying, mut leaving] = rest;
         ours[1].cluster.leave(TIMEOUT).await.unwrap();

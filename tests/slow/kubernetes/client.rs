@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
-use actix_memberlist_services::{KubernetesRegister, Register};
+use actix_memberlist_services::{KubernetesLeaseStore, LeaseStore};
 use futures_util::future::join_all;
 use memberlist_full_tests::certificates::Authority;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -32,7 +32,7 @@ fn response(status: &str, body: &str) -> Option<String> {
 
 /// A server that sends one response on each connection and then closes it without notice.
 struct Mock {
-    register: KubernetesRegister,
+    lease_store: KubernetesLeaseStore,
     credentials: PathBuf,
     authority: Authority,
     connections: Arc<AtomicUsize>,
@@ -69,12 +69,12 @@ impl Mock {
             }
         });
         let credentials = credentials(test, &authority);
-        let register = KubernetesRegister::with_server("shop", &url, &credentials).unwrap();
-        Self { register, credentials, authority, connections }
+        let lease_store = KubernetesLeaseStore::with_server("shop", &url, &credentials).unwrap();
+        Self { lease_store, credentials, authority, connections }
     }
 
     async fn error(&self) -> String {
-        self.register.read("a").await.unwrap_err().to_string()
+        self.lease_store.read("a").await.unwrap_err().to_string()
     }
 }
 
@@ -84,7 +84,7 @@ fn invalid_configuration_is_explained_without_secrets() {
     let assert_fails = |application: &str, url: &str, (file, text): (&str, &str), why: &str| {
         let directory = credentials("invalid", &authority);
         fs::write(directory.join(file), text).unwrap();
-        let error = KubernetesRegister::with_server(application, url, directory).unwrap_err();
+        let error = KubernetesLeaseStore::with_server(application, url, directory).unwrap_err();
         assert!(
             error.to_string().contains(why) && !format!("{error:?}").contains("herring"),
             "{url}: {error}"
@@ -118,14 +118,14 @@ async fn server_is_verified_with_the_current_ca_file_and_closed_connections_are_
     assert!(mock.error().await.contains("invalid peer certificate"));
     fs::write(mock.credentials.join("ca.crt"), mock.authority.pem()).unwrap();
     for _ in 0..3 {
-        assert_eq!(mock.register.read("a").await.unwrap(), (200, vec![]));
+        assert_eq!(mock.lease_store.read("a").await.unwrap(), (200, vec![]));
     }
 }
 
 #[actix_rt::test]
 async fn write_avoids_a_connection_that_the_server_is_closing() {
     let mock = Mock::start("closing", response("200 OK\r\nconnection: close", LEASE)).await;
-    assert!(mock.register.compare_and_swap("a", 200, vec![1]).await.unwrap());
+    assert!(mock.lease_store.compare_and_swap("a", 200, vec![1]).await.unwrap());
 }
 
 #[actix_rt::test]

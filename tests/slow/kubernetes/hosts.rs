@@ -1,4 +1,4 @@
-//! Keyed actors and scheduled jobs on the Kubernetes register.
+//! Keyed actors and scheduled jobs on the Kubernetes lease store.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, Config, PeerMessage};
-use actix_memberlist_services::{Key, Keyed, Register, Services, Term};
+use actix_memberlist_services::{ActorKey, FencingToken, Keyed, LeaseStore, Services};
 use futures_util::future::join_all;
 use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
@@ -76,21 +76,21 @@ async fn scheduled_job_completes_each_occurrence_once_during_rolling_deploys() {
 pub(crate) async fn namespace_for_the_job(name: &'static str) -> Namespace {
     let namespace = Namespace::new(name);
     for name in ["job/tick", "schedule/tick"] {
-        run_command_in(&namespace.register().read(name).await.unwrap_err());
+        run_command_in(&namespace.lease_store().read(name).await.unwrap_err());
     }
     namespace
 }
 
 static RUNNING_ACTORS: AtomicUsize = AtomicUsize::new(0);
 
-struct Account(Term);
+struct Account(FencingToken);
 
 impl Actor for Account {
     type Context = Context<Self>;
 }
 
 impl Account {
-    fn new(term: Term) -> Self {
+    fn new(term: FencingToken) -> Self {
         RUNNING_ACTORS.fetch_add(1, SeqCst);
         Self(term)
     }
@@ -129,8 +129,8 @@ impl Hosts {
             }
             let services = Services::start(&node).await.unwrap();
             let keyed = services
-                .numbered(namespace.register())
-                .keyed("account", async |_: Key, term: Term| Ok(Account::new(term)))
+                .fenced(namespace.lease_store())
+                .keyed("account", async |_: ActorKey, term: FencingToken| Ok(Account::new(term)))
                 .handles::<GetToken>()
                 .start()
                 .unwrap();
@@ -168,7 +168,7 @@ async fn no_fencing_token_repeats_after_the_lease_is_deleted_and_all_hosts_resta
     let namespace = Namespace::new("deleted");
     // Hosts must not create the Lease, even with the permission.
     namespace.allow(&["create", "get", "patch"]);
-    assert!(namespace.register().create("keyed/account").await.unwrap());
+    assert!(namespace.lease_store().create("keyed/account").await.unwrap());
     let hosts = Hosts::start(&namespace).await;
     let before = hosts.tokens().await;
 

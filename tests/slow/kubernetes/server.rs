@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::ignore_poison;
-use actix_memberlist_services::KubernetesRegister;
+use actix_memberlist_services::KubernetesLeaseStore;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -138,8 +138,8 @@ impl<Guard> Namespace<Guard> {
         wait_until("the role applies", || shell(&command, "").is_ok() == is_allowed);
     }
 
-    pub fn register(&self) -> KubernetesRegister {
-        KubernetesRegister::with_server("shop", &url(), &self.credentials).unwrap()
+    pub fn lease_store(&self) -> KubernetesLeaseStore {
+        KubernetesLeaseStore::with_server("shop", &url(), &self.credentials).unwrap()
     }
 
     /// Returns the options that make `accounts` and `scheduled_job` use this namespace.

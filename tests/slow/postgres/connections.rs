@@ -1,46 +1,46 @@
-//! The load that the register puts on a server that it shares with the application.
+//! The load that the lease store puts on a server that it shares with the application.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use actix_memberlist_services::{PostgresRegister, Register};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{interval, sleep, timeout};
 use tokio_postgres::Config;
 
-use super::server::{Server, Session, TIMEOUT, read_error, register, wait_until};
+use super::server::{Server, Session, TIMEOUT, lease_store, read_error, wait_until};
 
 /// The users of three hosts, and the milliseconds after which each host cancels a call.
 const HOSTS: [(&str, u64); 3] = [("hasty", 50), ("short_lease", 500), ("default_lease", 5000)];
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Starts a read and a write for each name every 100 ms, without waiting for the earlier calls.
-async fn call_forever(register: &PostgresRegister, limit: Duration) {
+async fn call_forever(lease_store: &PostgresLeaseStore, limit: Duration) {
     let (mut calls, mut ticks) = (FuturesUnordered::new(), interval(Duration::from_millis(100)));
     loop {
         tokio::select! {
             _ = ticks.tick() => calls.extend(NAMES.map(|name| {
-                timeout(limit, join(register.read(name), register.compare_and_swap(name, 7, vec![])))
+                timeout(limit, join(lease_store.read(name), lease_store.compare_and_swap(name, 7, vec![])))
             })),
             Some(_) = calls.next() => {}
         }
     }
 }
 
-/// Locks the table for five seconds while three hosts call the register through `port`.
+/// Locks the table for five seconds while three hosts call the lease store through `port`.
 async fn assert_bounded_while_locked(server: &Server, port: u16) {
-    assert!(server.register().compare_and_swap("a", 0, vec![1]).await.unwrap());
+    assert!(server.lease_store().compare_and_swap("a", 0, vec![1]).await.unwrap());
     let (locker, observer) = (server.session().await, server.session().await);
     for (user, _) in HOSTS {
         // With this limit, the server also logs a fourth connection that is too brief for the samples.
         locker.sql(&format!("CREATE USER {user} CONNECTION LIMIT 3")).await;
         locker.sql(&format!("GRANT ALL ON memberlist_register TO {user}")).await;
     }
-    let hosts = HOSTS.map(|(user, limit)| (register(user, port), Duration::from_millis(limit)));
-    for (register, _) in &hosts {
-        register.read("a").await.unwrap();
+    let hosts = HOSTS.map(|(user, limit)| (lease_store(user, port), Duration::from_millis(limit)));
+    for (lease_store, _) in &hosts {
+        lease_store.read("a").await.unwrap();
     }
 
     locker.sql("BEGIN; LOCK TABLE memberlist_register").await;
@@ -58,7 +58,7 @@ async fn assert_bounded_while_locked(server: &Server, port: u16) {
         has_waited
     };
     tokio::select! {
-        _ = join_all(hosts.iter().map(|(register, limit)| call_forever(register, *limit))) => unreachable!(),
+        _ = join_all(hosts.iter().map(|(lease_store, limit)| call_forever(lease_store, *limit))) => unreachable!(),
         has_waited = sample => assert_eq!(has_waited, [true; HOSTS.len()]),
     }
     assert_eq!(server.logged("too many connections"), 0);
@@ -68,8 +68,8 @@ async fn assert_bounded_while_locked(server: &Server, port: u16) {
     assert!(error.contains("another session has locked memberlist_register"), "{error}");
 
     locker.sql("ROLLBACK").await;
-    for (register, _) in &hosts {
-        assert_eq!(register.read("a").await.unwrap(), (1, vec![1]));
+    for (lease_store, _) in &hosts {
+        assert_eq!(lease_store.read("a").await.unwrap(), (1, vec![1]));
     }
 }
 
@@ -94,7 +94,7 @@ async fn hosts_share_one_pgbouncer_session_and_leave_its_settings_unchanged() {
     let server = Server::start("pooled", "synchronous_commit = off").await;
     let (_pgbouncer, port) = server.pgbouncer(&["app"], 1).await;
     let url = format!("postgres://app@127.0.0.1:{port}/postgres");
-    let registers = [(); 3].map(|()| PostgresRegister::new(&format!("{url}?pgbouncer=true")).unwrap());
+    let registers = [(); 3].map(|()| PostgresLeaseStore::new(&format!("{url}?pgbouncer=true")).unwrap());
     for number in 0..5 {
         let writes = join_all(registers.iter().map(|to| to.compare_and_swap("a", number, vec![]))).await;
         assert_eq!(writes.into_iter().map(Result::unwrap).filter(|has_won| *has_won).count(), 1);
@@ -112,15 +112,15 @@ async fn hosts_share_one_pgbouncer_session_and_leave_its_settings_unchanged() {
 async fn reads_during_a_read_share_the_next_one_and_see_the_latest_write() {
     const READ: &str = "SELECT coalesce(number";
     let server = Server::start("shared_reads", "log_min_duration_statement = 0").await;
-    let (register, session) = (server.register(), server.session().await);
-    assert!(register.compare_and_swap("a", 0, vec![1]).await.unwrap());
+    let (lease_store, session) = (server.lease_store(), server.session().await);
+    assert!(lease_store.compare_and_swap("a", 0, vec![1]).await.unwrap());
 
     // The first read stays in flight, because its response is not polled.
-    let mut first = pin!(register.read("a"));
+    let mut first = pin!(lease_store.read("a"));
     assert!((&mut first).now_or_never().is_none());
     wait_until("the server has run the first read", async || server.logged(READ) == 1).await;
     session.sql("UPDATE memberlist_register SET number = 2").await;
-    let mut later: Vec<_> = (0..20).map(|_| Box::pin(register.read("a"))).collect();
+    let mut later: Vec<_> = (0..20).map(|_| Box::pin(lease_store.read("a"))).collect();
     assert!(later.iter_mut().all(|read| read.now_or_never().is_none()));
     // The shared read does not depend on the caller that started it.
     drop(later.remove(0));
@@ -138,9 +138,9 @@ async fn reads_during_a_read_share_the_next_one_and_see_the_latest_write() {
 async fn connections_have_an_application_name() {
     let server = Server::start("named", "").await;
     let named = format!("host=127.0.0.1 port={} user=app dbname=postgres application_name=shop", server.port);
-    let registers = [server.register(), PostgresRegister::new(&named).unwrap()];
-    for register in &registers {
-        register.read("a").await.unwrap();
+    let registers = [server.lease_store(), PostgresLeaseStore::new(&named).unwrap()];
+    for lease_store in &registers {
+        lease_store.read("a").await.unwrap();
     }
     let names = "SELECT application_name FROM pg_stat_activity WHERE usename = 'app' ORDER BY 1";
     assert_eq!(server.sql(names).await, "actix-memberlist,shop");

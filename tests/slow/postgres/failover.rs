@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use actix_memberlist_services::{PostgresRegister, Register};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use futures_util::future::join;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,21 +18,23 @@ fn unresponsive_host() -> (TcpListener, u16) {
     (listener, port)
 }
 
-fn two_hosts(first: u16, second: u16, options: &str) -> PostgresRegister {
-    PostgresRegister::new(&format!("postgres://app@127.0.0.1:{first},127.0.0.1:{second}/postgres?{options}"))
-        .unwrap()
+fn two_hosts(first: u16, second: u16, options: &str) -> PostgresLeaseStore {
+    PostgresLeaseStore::new(&format!(
+        "postgres://app@127.0.0.1:{first},127.0.0.1:{second}/postgres?{options}"
+    ))
+    .unwrap()
 }
 
 #[tokio::test]
 #[ignore = "needs tests/postgres, and takes 4 s"]
 async fn unresponsive_first_host_is_skipped_and_the_last_good_host_is_tried_first() {
     let (server, (unresponsive, port)) = (Server::start("second_host", "").await, unresponsive_host());
-    let register = two_hosts(port, server.port, "");
-    timeout(TIMEOUT, register.read("a")).await.unwrap().unwrap();
+    let lease_store = two_hosts(port, server.port, "");
+    timeout(TIMEOUT, lease_store.read("a")).await.unwrap().unwrap();
     unresponsive.accept().unwrap();
 
     server.disconnect_app().await;
-    register.read("a").await.unwrap();
+    lease_store.read("a").await.unwrap();
     assert!(unresponsive.accept().is_err(), "the first host was tried again");
 }
 
@@ -40,17 +42,17 @@ async fn unresponsive_first_host_is_skipped_and_the_last_good_host_is_tried_firs
 #[ignore = "needs tests/postgres"]
 async fn cancelled_call_moves_on_to_the_next_host() {
     let (server, (unresponsive, port)) = (Server::start("impatient", "").await, unresponsive_host());
-    let register = two_hosts(port, server.port, "connect_timeout=600");
+    let lease_store = two_hosts(port, server.port, "connect_timeout=600");
     let mut held = None;
     let reach_first_host = wait_until("the first host is tried", async || {
         held = unresponsive.accept().ok();
         held.is_some()
     });
     tokio::select! {
-        read = register.read("a") => panic!("{read:?}"),
+        read = lease_store.read("a") => panic!("{read:?}"),
         () = reach_first_host => {}
     }
-    timeout(TIMEOUT, register.read("a")).await.unwrap().unwrap();
+    timeout(TIMEOUT, lease_store.read("a")).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -76,31 +78,31 @@ async fn standby_is_used_only_after_its_promotion_and_has_every_acknowledged_wri
     let users = "SELECT count(*) FROM pg_roles WHERE rolname = 'app'";
     wait_until("the standby has the user", async || standby.sql(users).await == "1").await;
 
-    // The option cannot make the register accept a standby.
-    let register = two_hosts(standby.port, primary.port, "target_session_attrs=any");
-    assert!(register.compare_and_swap("a", 0, vec![]).await.unwrap());
+    // The option cannot make the lease store accept a standby.
+    let lease_store = two_hosts(standby.port, primary.port, "target_session_attrs=any");
+    assert!(lease_store.compare_and_swap("a", 0, vec![]).await.unwrap());
     standby.sql("SELECT pg_wal_replay_pause()").await;
     for number in 1..10 {
-        assert!(register.compare_and_swap("a", number, vec![]).await.unwrap());
+        assert!(lease_store.compare_and_swap("a", number, vec![]).await.unwrap());
     }
-    assert_eq!(register.read("a").await.unwrap().0, 10);
+    assert_eq!(lease_store.read("a").await.unwrap().0, 10);
 
     primary.crash();
-    register.read("a").await.unwrap_err();
-    let error = read_error(&register).await;
+    lease_store.read("a").await.unwrap_err();
+    let error = read_error(&lease_store).await;
     assert!(error.contains("database does not allow writes; host 2: error connecting"), "{error}");
-    register.compare_and_swap("a", 10, vec![]).await.unwrap_err();
+    lease_store.compare_and_swap("a", 10, vec![]).await.unwrap_err();
 
     assert_eq!(standby.sql("SELECT pg_wal_replay_resume(); SELECT pg_promote()").await, ",t");
-    assert_eq!(register.read("a").await.unwrap().0, 10);
-    assert!(register.compare_and_swap("a", 10, vec![]).await.unwrap());
+    assert_eq!(lease_store.read("a").await.unwrap().0, 10);
+    assert!(lease_store.compare_and_swap("a", 10, vec![]).await.unwrap());
 }
 
 #[tokio::test]
 #[ignore = "needs tests/postgres"]
 async fn open_connection_is_rejected_when_its_server_becomes_read_only() {
     let server = Server::start("demoted", "").await;
-    let (reader, writer) = (server.register(), server.register());
+    let (reader, writer) = (server.lease_store(), server.lease_store());
     assert!(writer.compare_and_swap("a", 0, vec![]).await.unwrap());
     reader.read("a").await.unwrap();
     server.sql("ALTER SYSTEM SET default_transaction_read_only = on").await;
@@ -126,8 +128,8 @@ async fn open_connection_is_rejected_when_its_server_becomes_read_only() {
 #[ignore = "needs tests/postgres, and takes 11 s"]
 async fn two_hung_connections_time_out_and_do_not_block_other_calls() {
     let server = Server::start("hung", "").await;
-    let register = server.register();
-    let read_both = || join(register.read("a"), register.read("b"));
+    let lease_store = server.lease_store();
+    let read_both = || join(lease_store.read("a"), lease_store.read("b"));
     assert!(matches!(read_both().await, (Ok(_), Ok(_))));
     let backends = server.sql("SELECT pid FROM pg_stat_activity WHERE usename = 'app'").await;
     let backends: Vec<_> = backends.split(',').map(|pid| Pid::from_raw(pid.parse().unwrap())).collect();
@@ -138,7 +140,7 @@ async fn two_hung_connections_time_out_and_do_not_block_other_calls() {
     tokio::select! {
         biased;
         reads = &mut hung => panic!("{reads:?}"),
-        read = register.read("a") => assert_eq!(read.unwrap().0, 0),
+        read = lease_store.read("a") => assert_eq!(read.unwrap().0, 0),
     }
     let (a, b) = timeout(TIMEOUT, hung).await.unwrap();
     backends.iter().for_each(|backend| kill(*backend, Signal::SIGCONT).unwrap());

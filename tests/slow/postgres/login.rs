@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use actix_memberlist_services::{PostgresRegister, Register};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use memberlist_full_tests::certificates::Authority;
 use tokio_postgres::NoTls;
 
@@ -33,8 +33,9 @@ async fn strings_in_the_formats_of_providers_reach_a_server_that_requires_tls() 
         ("Heroku", format!(" postgres://{url}\r\n")),
         ("DigitalOcean", format!("postgresql://{url}?sslmode=require&gssencmode=disable")),
     ] {
-        let register = PostgresRegister::new(&text).unwrap_or_else(|error| panic!("{provider}: {error}"));
-        assert!(register.compare_and_swap(provider, 0, vec![]).await.expect(provider));
+        let lease_store =
+            PostgresLeaseStore::new(&text).unwrap_or_else(|error| panic!("{provider}: {error}"));
+        assert!(lease_store.compare_and_swap(provider, 0, vec![]).await.expect(provider));
     }
 }
 
@@ -44,10 +45,10 @@ async fn own_connector_is_used_instead_of_the_built_in_one() {
     let mut server = tls_server("own_connector", &Authority::new());
     server.launch().await;
     let url = format!("postgres://app@localhost:{}/postgres", server.port);
-    PostgresRegister::with_tls(&url, NoTls).unwrap().read("a").await.unwrap();
-    let register = PostgresRegister::with_tls(&format!("{url}?sslmode=require"), NoTls).unwrap();
-    assert!(read_error(&register).await.contains("no TLS implementation configured"));
-    let error = PostgresRegister::with_tls(&format!("{url}?sslmode=verify-full"), NoTls).unwrap_err();
+    PostgresLeaseStore::with_tls(&url, NoTls).unwrap().read("a").await.unwrap();
+    let lease_store = PostgresLeaseStore::with_tls(&format!("{url}?sslmode=require"), NoTls).unwrap();
+    assert!(read_error(&lease_store).await.contains("no TLS implementation configured"));
+    let error = PostgresLeaseStore::with_tls(&format!("{url}?sslmode=verify-full"), NoTls).unwrap_err();
     assert!(error.to_string().contains("cannot apply `sslmode=verify-full`"), "{error}");
 }
 
@@ -59,7 +60,7 @@ async fn password_function_is_called_for_each_new_connection() {
     server.launch().await;
     let calls = Arc::new(AtomicUsize::new(0));
     let url = format!("postgres://app:overridden@127.0.0.1:{}/postgres", server.port);
-    let register = PostgresRegister::new(&url).unwrap().with_password({
+    let lease_store = PostgresLeaseStore::new(&url).unwrap().with_password({
         let calls = calls.clone();
         move || {
             let call = calls.fetch_add(1, SeqCst) + 1;
@@ -79,24 +80,27 @@ async fn password_function_is_called_for_each_new_connection() {
 
     for token in 1..=2 {
         rotate(&format!("token-{token}")).await;
-        register.read("a").await.unwrap();
-        register.clone().read("a").await.unwrap();
+        lease_store.read("a").await.unwrap();
+        lease_store.clone().read("a").await.unwrap();
         assert_eq!(calls.load(SeqCst), token);
     }
     rotate("token-6").await;
     assert_eq!(
-        read_error(&register).await,
+        read_error(&lease_store).await,
         "PostgreSQL: the password function failed: the token service is down"
     );
-    assert!(read_error(&register).await.contains("panicked"));
-    assert_eq!(read_error(&register).await, r#"PostgreSQL: password authentication failed for user "app""#);
-    register.read("a").await.unwrap();
+    assert!(read_error(&lease_store).await.contains("panicked"));
+    assert_eq!(
+        read_error(&lease_store).await,
+        r#"PostgreSQL: password authentication failed for user "app""#
+    );
+    lease_store.read("a").await.unwrap();
 }
 
-/// Applications share a register between threads, and spawn its calls on multi-threaded runtimes.
+/// Applications share a lease store between threads, and spawn its calls on multi-threaded runtimes.
 #[test]
-fn register_and_its_calls_can_be_sent_to_other_threads() {
+fn lease_store_and_its_calls_can_be_sent_to_other_threads() {
     fn assert_send(_: impl Send) {}
-    let register = PostgresRegister::new("host=127.0.0.1").unwrap();
-    assert_send((&register, register.read("a"), register.compare_and_swap("a", 0, vec![])));
+    let lease_store = PostgresLeaseStore::new("host=127.0.0.1").unwrap();
+    assert_send((&lease_store, lease_store.read("a"), lease_store.compare_and_swap("a", 0, vec![])));
 }

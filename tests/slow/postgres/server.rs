@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use actix_memberlist_services::{PostgresRegister, Register};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use tokio::task::JoinSet;
@@ -44,8 +44,8 @@ pub async fn wait_until(event: &str, mut condition: impl AsyncFnMut() -> bool) {
     timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("timed out waiting until {event}"));
 }
 
-pub async fn read_error(register: &PostgresRegister) -> String {
-    register.read("a").await.unwrap_err().to_string()
+pub async fn read_error(lease_store: &PostgresLeaseStore) -> String {
+    lease_store.read("a").await.unwrap_err().to_string()
 }
 
 /// A server with the superusers `postgres` and `app`. By default it admits everyone without a password.
@@ -172,8 +172,8 @@ impl Server {
         fs::read_to_string(self.path("log")).unwrap().matches(text).count()
     }
 
-    pub fn register(&self) -> PostgresRegister {
-        register("app", self.port)
+    pub fn lease_store(&self) -> PostgresLeaseStore {
+        lease_store("app", self.port)
     }
 
     /// Opens a session of the user `postgres`.
@@ -198,8 +198,8 @@ impl Drop for Server {
     }
 }
 
-pub fn register(user: &str, port: u16) -> PostgresRegister {
-    PostgresRegister::new(&format!("postgres://{user}@127.0.0.1:{port}/postgres")).unwrap()
+pub fn lease_store(user: &str, port: u16) -> PostgresLeaseStore {
+    PostgresLeaseStore::new(&format!("postgres://{user}@127.0.0.1:{port}/postgres")).unwrap()
 }
 
 pub struct Session {

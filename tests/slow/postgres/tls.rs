@@ -1,9 +1,9 @@
-//! The TLS options. Most tests give the same string to the register and to `psql`, which uses libpq.
+//! The TLS options. Most tests give the same string to the lease store and to `psql`, which uses libpq.
 
 use std::fs;
 use std::process::Command;
 
-use actix_memberlist_services::{PostgresRegister, Register};
+use actix_memberlist_services::{LeaseStore, PostgresLeaseStore};
 use memberlist_full_tests::certificates::Authority;
 use rcgen::{DnType, ExtendedKeyUsagePurpose};
 
@@ -47,11 +47,11 @@ fn connection_string(server: &Server, options: &str) -> String {
     format!("{host} port={} dbname=postgres user=app {options}", server.port)
 }
 
-fn register(server: &Server, options: &str) -> PostgresRegister {
-    PostgresRegister::new(&connection_string(server, options)).unwrap()
+fn lease_store(server: &Server, options: &str) -> PostgresLeaseStore {
+    PostgresLeaseStore::new(&connection_string(server, options)).unwrap()
 }
 
-/// Asserts that both the register and libpq have the expected outcome with each set of options.
+/// Asserts that both the lease store and libpq have the expected outcome with each set of options.
 async fn assert_like_libpq(server: &Server, cases: &[(&str, Outcome)]) {
     let outcome = |ssl: &str| match ssl.trim() {
         "t" => Encrypted,
@@ -67,8 +67,8 @@ async fn assert_like_libpq(server: &Server, cases: &[(&str, Outcome)]) {
         let psql = psql.arg("SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()").output().unwrap();
         assert_eq!(outcome(&String::from_utf8_lossy(&psql.stdout)), *expected, "libpq, {options}: {psql:?}");
 
-        let register = PostgresRegister::new(&format!("{text} application_name=case{index}")).unwrap();
-        let read = register.read("a").await;
+        let lease_store = PostgresLeaseStore::new(&format!("{text} application_name=case{index}")).unwrap();
+        let read = lease_store.read("a").await;
         let ssl = format!(
             "SELECT ssl FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE application_name = 'case{index}'"
         );
@@ -185,7 +185,7 @@ async fn expired_certificate_is_refused_even_if_it_is_the_root() {
     server.launch().await;
     for root in ["ca", "server"] {
         let error =
-            read_error(&register(&server, &format!("sslmode=verify-ca sslrootcert=~/{root}.crt"))).await;
+            read_error(&lease_store(&server, &format!("sslmode=verify-ca sslrootcert=~/{root}.crt"))).await;
         assert!(error.to_lowercase().contains("expired"), "{error}");
     }
 }
@@ -207,14 +207,14 @@ async fn files_are_checked_at_startup_and_read_again_for_each_connection() {
         ("sslcert=~/client.crt sslkey='-----BEGIN herring'", "not its contents"),
         ("ssl_max_protocol_version=TLSv1.1", "`ssl_max_protocol_version`"),
     ] {
-        let error = PostgresRegister::new(&connection_string(&server, options)).unwrap_err().to_string();
+        let error = PostgresLeaseStore::new(&connection_string(&server, options)).unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("herring"), "{options}: {error}");
     }
 
-    let register = register(&server, "sslmode=verify-full sslrootcert=~/other.crt");
-    assert!(read_error(&register).await.contains("invalid peer certificate"));
+    let lease_store = lease_store(&server, "sslmode=verify-full sslrootcert=~/other.crt");
+    assert!(read_error(&lease_store).await.contains("invalid peer certificate"));
     server.write("other.crt", &authority.pem());
-    register.read("a").await.unwrap();
+    lease_store.read("a").await.unwrap();
 }
 
 /// The test runs itself as a child process, because the environment selects these roots.
@@ -222,8 +222,8 @@ async fn files_are_checked_at_startup_and_read_again_for_each_connection() {
 #[ignore = "needs tests/postgres"]
 async fn system_roots_and_the_default_root_file_are_used() {
     if let Ok(text) = std::env::var("CHILD_CONNECTION_STRING") {
-        match PostgresRegister::new(&text) {
-            Ok(register) => println!("{:?}", register.read("a").await),
+        match PostgresLeaseStore::new(&text) {
+            Ok(lease_store) => println!("{:?}", lease_store.read("a").await),
             Err(error) => println!("{error}"),
         }
         return;

@@ -1,11 +1,11 @@
 //! Writes under server settings that the application has chosen for its own data.
 
-use actix_memberlist_services::Register;
+use actix_memberlist_services::LeaseStore;
 use futures_util::future::join_all;
 
 use super::server::Server;
 
-/// Returns statements that run `body` when a transaction that has updated the register commits.
+/// Returns statements that run `body` when a transaction that has updated the lease store commits.
 fn at_commit(body: &str) -> String {
     format!(
         "CREATE FUNCTION at_commit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; RETURN NULL; END $$; \
@@ -19,13 +19,13 @@ fn at_commit(body: &str) -> String {
 async fn acknowledged_numbers_survive_crashes_without_synchronous_commit() {
     let mut server = Server::start("crashing", "synchronous_commit = off\nwal_writer_delay = 10s").await;
     for round in 0..3 {
-        let register = server.register();
+        let lease_store = server.lease_store();
         for number in round * 10..(round + 1) * 10 {
-            assert!(register.compare_and_swap("a", number, vec![]).await.unwrap());
+            assert!(lease_store.compare_and_swap("a", number, vec![]).await.unwrap());
         }
         server.crash();
         server.launch().await;
-        assert_eq!(server.register().read("a").await.unwrap().0, (round + 1) * 10);
+        assert_eq!(server.lease_store().read("a").await.unwrap().0, (round + 1) * 10);
     }
 }
 
@@ -33,11 +33,11 @@ async fn acknowledged_numbers_survive_crashes_without_synchronous_commit() {
 #[ignore = "needs tests/postgres"]
 async fn synchronous_commit_is_changed_only_if_it_is_off() {
     let server = Server::start("commit_levels", "").await;
-    assert!(server.register().compare_and_swap("a", 0, vec![]).await.unwrap());
+    assert!(server.lease_store().compare_and_swap("a", 0, vec![]).await.unwrap());
     server.sql(&at_commit("RAISE LOG 'committed with %.', current_setting('synchronous_commit')")).await;
     for ((setting, expected), number) in [("off", "on"), ("remote_apply", "remote_apply")].iter().zip(1..) {
         server.sql(&format!("ALTER USER app SET synchronous_commit = {setting}")).await;
-        assert!(server.register().compare_and_swap("a", number, vec![]).await.unwrap());
+        assert!(server.lease_store().compare_and_swap("a", number, vec![]).await.unwrap());
         assert_eq!(server.logged(&format!("committed with {expected}.")), 1);
     }
 }
@@ -48,7 +48,7 @@ async fn races_have_one_winner_for_each_name_under_strict_isolation() {
     let server = Server::start("isolation", "").await;
     for level in ["repeatable read", "serializable"] {
         server.sql(&format!("ALTER USER app SET default_transaction_isolation = '{level}'")).await;
-        let registers = [(); 4].map(|()| server.register());
+        let registers = [(); 4].map(|()| server.lease_store());
         for number in 0..20 {
             let race = async |name: String| {
                 let writes =
@@ -64,14 +64,14 @@ async fn races_have_one_winner_for_each_name_under_strict_isolation() {
 #[ignore = "needs tests/postgres"]
 async fn serialization_failure_is_a_failed_compare_and_swap() {
     let server = Server::start("serialization", "").await;
-    let register = server.register();
-    assert!(register.compare_and_swap("a", 0, vec![]).await.unwrap());
+    let lease_store = server.lease_store();
+    assert!(lease_store.compare_and_swap("a", 0, vec![]).await.unwrap());
     let failures = "IF NEW.value = 'race' THEN RAISE serialization_failure; ELSE RAISE disk_full; END IF";
     server.sql(&at_commit(failures)).await;
-    assert!(!register.compare_and_swap("a", 1, b"race".into()).await.unwrap());
-    let error = register.compare_and_swap("a", 1, vec![]).await.unwrap_err();
+    assert!(!lease_store.compare_and_swap("a", 1, b"race".into()).await.unwrap());
+    let error = lease_store.compare_and_swap("a", 1, vec![]).await.unwrap_err();
     assert_eq!(error.to_string(), "PostgreSQL: disk_full");
-    assert_eq!(register.read("a").await.unwrap(), (1, vec![]));
+    assert_eq!(lease_store.read("a").await.unwrap(), (1, vec![]));
 }
 
 #[tokio::test]
@@ -81,13 +81,13 @@ async fn names_and_values_are_stored_verbatim() {
     let value: Vec<u8> = (0..=255).collect();
     for setting in ["on", "off"] {
         server.sql(&format!("ALTER USER app SET standard_conforming_strings = {setting}")).await;
-        let register = server.register();
+        let lease_store = server.lease_store();
         for name in ["", "it's", r"a\", r"\'; SELECT 1; --", r"\x41\n", "$1 $$ \"\n", "größe/鍵"] {
-            assert!(register.compare_and_swap(name, 0, value.clone()).await.unwrap());
-            assert_eq!(register.read(name).await.unwrap(), (1, value.clone()));
+            assert!(lease_store.compare_and_swap(name, 0, value.clone()).await.unwrap());
+            assert_eq!(lease_store.read(name).await.unwrap(), (1, value.clone()));
             let stored = "DELETE FROM memberlist_register RETURNING name || length(value)";
             assert_eq!(server.sql(stored).await, format!("{name}256"));
         }
-        assert!(register.read("a\0").await.unwrap_err().to_string().contains("NUL"));
+        assert!(lease_store.read("a\0").await.unwrap_err().to_string().contains("NUL"));
     }
 }

@@ -56,7 +56,7 @@ pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + Unwin
 /// while a.view().get("b").unwrap().state != MemberState::Dead {
 ///     tokio::time::sleep(Duration::from_millis(50)).await;
 /// }
-/// a.faults().mend("b")?;
+/// a.faults().heal("b")?;
 /// assert!(a.ready(Until::Members(2), Duration::from_secs(60)).await?);
 ///
 /// // Drop 10 % of the datagrams from b, and delay the rest.
@@ -183,9 +183,8 @@ impl Faults {
     ///
     /// # Errors
     /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
-    #[doc(alias = "heal")]
-    pub fn mend<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
-        self.with(who)?.mend();
+    pub fn heal<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
+        self.with(who)?.heal();
         Ok(())
     }
 
@@ -279,7 +278,7 @@ impl Faults {
 /// One or both directions of the traffic between a node and a peer.
 ///
 /// Returned by [`Faults::to`], [`Faults::from`] and [`Faults::with`]. A fault remains in effect until it is
-/// overwritten or removed with [`mend`](Self::mend).
+/// overwritten or removed with [`heal`](Self::heal).
 #[derive(Clone, Debug)]
 #[must_use = "selecting a direction does not inject a fault"]
 #[doc(alias = "direction")]
@@ -341,7 +340,7 @@ impl Way {
     ///
     /// If the target is [`Everyone`] and both directions are selected, this method removes all faults. That
     /// includes faults that were set for specific peers.
-    pub fn mend(&self) -> &Self {
+    pub fn heal(&self) -> &Self {
         if self.peer.is_none() && self.ways.len() == 2 {
             self.shared.change(|state| state.clear());
             return self;

@@ -184,7 +184,7 @@ impl MemoryNetwork {
     }
 
     /// Sets the link conditions for traffic from `from` to `to`, in that direction only. Overrides any
-    /// earlier call to `cut` or `mend` for that direction.
+    /// earlier call to `cut` or `heal_link` for that direction.
     pub fn set_link(&self, from: SocketAddr, to: SocketAddr, link: Link) {
         self.with(|state| {
             state.cuts.remove(&(from, to));
@@ -219,8 +219,7 @@ impl MemoryNetwork {
     }
 
     /// Heals the partition from `from` to `to`. Stalled streams resume, and pending dials complete.
-    #[doc(alias = "heal")]
-    pub fn mend(&self, from: SocketAddr, to: SocketAddr) {
+    pub fn heal_link(&self, from: SocketAddr, to: SocketAddr) {
         self.with(|state| {
             state.cuts.insert((from, to), false);
             state.release_one((from, to));
@@ -312,11 +311,10 @@ impl MemoryNetwork {
     }
 
     /// Resumes a process after [`Self::stop`], like `SIGCONT`.
-    #[doc(alias = "continue")]
-    pub fn go_on(&self, addr: SocketAddr) {
+    pub fn continue_process(&self, addr: SocketAddr) {
         self.with(|state| {
             if let Some(bound) = state.endpoints.get(&addr) {
-                state.woken.extend(bound.process.go_on());
+                state.woken.extend(bound.process.resume());
             }
         });
     }
@@ -331,7 +329,7 @@ impl MemoryNetwork {
     /// Resumes a host after [`Self::freeze`].
     pub fn thaw(&self, addr: SocketAddr) {
         self.plug_in(addr);
-        self.go_on(addr);
+        self.continue_process(addr);
     }
 
     /// Blocks all network I/O of the process at `addr`. Unlike with [`Self::stop`], the process's timers keep

@@ -247,7 +247,7 @@ fn cut_drops_datagrams_in_one_direction_only() {
         assert_eq!(received_within(&b, 1000).await, None);
         assert_eq!(network.stats().cut, 1);
 
-        network.mend(host(1), host(2));
+        network.heal_link(host(1), host(2));
         assert_eq!(received_within(&b, 1000).await, None);
         a.try_send(b"again", host(2)).unwrap();
         assert_eq!(received_within(&b, 10).await.unwrap(), b"again");
@@ -290,7 +290,7 @@ fn mend_overrides_a_cut_default_link() {
         let network = MemoryNetwork::new(6);
         let (a, b) = pair(&network, 1).await;
         network.set_default(Link { cut: true, ..steady(1) });
-        network.mend(host(1), host(2));
+        network.heal_link(host(1), host(2));
         a.try_send(b"x", host(2)).unwrap();
         b.try_send(b"x", host(1)).unwrap();
         assert!(received_within(&b, 10).await.is_some());
@@ -555,7 +555,7 @@ fn dials_wait_while_either_direction_is_cut() {
         let b = bind(&network, host(2)).await;
         let (dialled, ()) = tokio::join!(a.dial(host(2)), async {
             tokio::time::sleep(ms(500)).await;
-            network.mend(host(1), host(2));
+            network.heal_link(host(1), host(2));
         });
         dialled.unwrap().write_all(b"x").await.unwrap();
         assert_eq!(accept(&b).await.1.port(), 40_000, "abandoned dials must not open streams");
@@ -573,7 +573,7 @@ fn a_cut_holds_chunks_back_until_it_is_mended() {
         network.partition(&[host(1)], &[host(2)]);
         dialled.write_all(b"held ").await.unwrap();
         assert!(timeout(ms(60_000), accepted.read(&mut [0; 4])).await.is_err());
-        network.mend(host(2), host(1));
+        network.heal_link(host(2), host(1));
         accepted.write_all(b"answer").await.unwrap();
         let mut buf = [0; 6];
         assert!(
@@ -1318,7 +1318,7 @@ fn dial_distinguishes_running_stopped_frozen_and_unbound_hosts() {
         assert!(matches!(ask(&a, host(3)).await, (Ok(20), Some(40))));
         network.stop(host(3));
         assert!(matches!(ask(&a, host(3)).await, (Ok(20), None)));
-        network.go_on(host(3));
+        network.continue_process(host(3));
         network.freeze(host(3));
         assert!(
             matches!(ask(&a, host(3)).await, (Err(error), None) if error.kind() == io::ErrorKind::TimedOut)
@@ -1352,7 +1352,7 @@ fn stopped_process_keeps_datagrams_but_frozen_host_loses_them() {
             if frozen {
                 network.thaw(addr)
             } else {
-                network.go_on(addr)
+                network.continue_process(addr)
             }
             assert_eq!(received_within(&a, 11).await, answers);
             assert_eq!(timer.load(Ordering::Relaxed), 5_050, "the overdue timer fires immediately on resume");

@@ -173,7 +173,7 @@ impl Replica {
         }
         self.0.dns.withdraw(self.addr());
         self.0.tasks.set_paused(true);
-        self.0.clock.network().go_on(self.addr());
+        self.0.clock.network().continue_process(self.addr());
         self.0.node.shutdown().await;
         self.0.tasks.kill();
         // The runtime drops the tasks in its next turn.

@@ -65,8 +65,8 @@ impl TlsFiles {
     pub(crate) fn read(&self) -> Result<Tls, TlsError> {
         let tls = Tls::from_pem_files(&self.name, &self.certificates, &self.key, &self.authorities)?;
         tls.set_use(match self.how {
-            Step::Heard => TlsUse::Heard,
-            Step::Spoken => TlsUse::Spoken,
+            Step::Heard => TlsUse::Allowed,
+            Step::Spoken => TlsUse::Preferred,
             Step::Required => TlsUse::Required,
         });
         Ok(tls)

@@ -148,7 +148,7 @@ impl Sim {
             }
             if let Fault::Crash { .. } | Fault::Usurped | Fault::Leave | Fault::LeaveApart(_) = event.fault {
                 if let Some(foreign_node) = self.hosts[i].foreign_node.take() {
-                    self.network.go_on(self.hosts[i].at);
+                    self.network.continue_process(self.hosts[i].at);
                     foreign_node.shutdown().await;
                 }
                 let down = self.plan.events.iter().any(|other| {

@@ -1,5 +1,5 @@
-//! Fenced placement: the host reads its slots from the register, and takes turns with other hosts to propose
-//! changes.
+//! Fenced placement: the host reads its slots from the lease store, and takes turns with other hosts to
+//! propose changes.
 
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
@@ -14,28 +14,28 @@ use tokio::time::timeout;
 use super::{Host, Source};
 use crate::keyed::clock;
 use crate::keyed::hosts::Hosting;
-use crate::keyed::key::Term;
+use crate::keyed::key::FencingToken;
 use crate::keyed::lease::{CallStart, Lease, PeerView, Renewal};
 use crate::keyed::permit::Basis;
 use crate::keyed::placement::{HostId, Offer, Placement};
-use crate::keyed::row::{Numbering, PlacementRow, RegisterResponse};
+use crate::keyed::row::{Fencing, LeaseStoreResponse, PlacementRow};
 use crate::keyed::slot::Loss;
-use crate::keyed::turns::RegisterCall;
+use crate::keyed::turns::LeaseStoreCall;
 use crate::singleton::join_gate::{JoinGate, refusal};
 
 /// The state of a host in fenced placement.
-pub(super) struct ByRegister {
+pub(super) struct ByLease {
     pub(super) lease: Lease,
     row: PlacementRow,
     next_read: Instant,
-    /// The highest register version that a peer has reported. If a register read returns an older version,
-    /// the host resets this field to 0 and repeats the read.
+    /// The highest lease store version that a peer has reported. If a lease store read returns an older
+    /// version, the host resets this field to 0 and repeats the read.
     peers_number: u64,
     is_proposing: bool,
     /// Whether this host's copy of the placement may be stale. This is the case from a failed write to the
-    /// register until the next read.
+    /// lease store until the next read.
     is_behind: bool,
-    /// The number of actors that this host has started since the register version last changed.
+    /// The number of actors that this host has started since the lease store version last changed.
     starts: u64,
     /// An explanation of why the host has no lease, used in errors and logs.
     pub(super) problem: String,
@@ -46,17 +46,17 @@ pub(super) struct ByRegister {
     join_gate: JoinGate,
 }
 
-impl ByRegister {
-    pub(super) fn new(numbering: Numbering, hosting: Hosting, name: &str, now: Instant) -> Self {
+impl ByLease {
+    pub(super) fn new(fencing: Fencing, hosting: Hosting, name: &str, now: Instant) -> Self {
         Self {
-            lease: Lease::new(numbering.lease, hosting.rule(), now),
-            row: PlacementRow::new(numbering.register, hosting, name),
+            lease: Lease::new(fencing.lease, hosting.rule(), now),
+            row: PlacementRow::new(fencing.lease_store, hosting, name),
             next_read: now,
             peers_number: 0,
             is_proposing: false,
             is_behind: false,
             starts: 0,
-            problem: "the register has not answered yet".into(),
+            problem: "the lease store has not answered yet".into(),
             last_turn: now,
             longest_block: Duration::ZERO,
             join_gate: JoinGate::default(),
@@ -67,8 +67,8 @@ impl ByRegister {
         self.next_read = self.next_read.min(at);
     }
 
-    /// Schedules an immediate read of the register if `number`, the register version reported by a peer, is
-    /// newer than any version this host knows of.
+    /// Schedules an immediate read of the lease store if `number`, the lease store version reported by a
+    /// peer, is newer than any version this host knows of.
     pub(super) fn learn_number(&mut self, number: u64, now: Instant) {
         if number > self.peers_number.max(self.lease.number) {
             self.peers_number = number;
@@ -78,16 +78,16 @@ impl ByRegister {
 
     /// Returns whether peers may still be waiting for this host to release its slots.
     ///
-    /// A host confirms the release by writing to the register. A host that has lost its lease cannot write
+    /// A host confirms the release by writing to the lease store. A host that has lost its lease cannot write
     /// that confirmation, so this method then returns `false`.
     pub(super) fn may_be_awaited(&self, me: &HostId) -> bool {
         self.lease.end.is_some() && self.lease.placement.waits_for(me)
     }
 
     /// Returns the fencing token for the next actor that this host starts.
-    pub(super) fn next_term(&mut self) -> Option<Term> {
+    pub(super) fn next_token(&mut self) -> Option<FencingToken> {
         self.starts += 1;
-        Term::new(self.lease.number, self.starts)
+        FencingToken::new(self.lease.number, self.starts)
     }
 }
 
@@ -110,13 +110,13 @@ impl Host {
     ///
     /// - Ends the lease if it has expired.
     /// - Opens the slots that no other host can still own.
-    /// - Reads or writes the register when that is due.
-    pub(super) fn follow_register(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+    /// - Reads or writes the lease store when that is due.
+    pub(super) fn follow_lease_store(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         self.expire_lease(now, ctx);
-        let Source::Register(by_register) = &mut self.source else { return };
-        let (lease, has_lease) = (by_register.lease.length, by_register.lease.end.is_some());
-        let oldest = by_register.lease.oldest(now);
-        let placement = &by_register.lease.placement;
+        let Source::Lease(by_lease) = &mut self.source else { return };
+        let (lease, has_lease) = (by_lease.lease.length, by_lease.lease.end.is_some());
+        let oldest = by_lease.lease.oldest(now);
+        let placement = &by_lease.lease.placement;
         self.slots.iter_mut().for_each(|slot| slot.forget_released(|period| placement.is_released(period)));
         self.slots.forget_previous_owners(|owner| {
             owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now)
@@ -124,9 +124,7 @@ impl Host {
         // If the cluster refused to let this node join, a running node may have the same name. This host
         // would then treat that node's slots as abandoned.
         let has_joined = match self.settings.hosting {
-            Hosting::Job => {
-                self.leaving.is_some() || by_register.join_gate.is_open(node, &self.settings.name)
-            }
+            Hosting::Job => self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name),
             _ => match refusal(&node.join_state()) {
                 Some(error @ JoinError::Refused(_)) => {
                     self.reporter
@@ -138,12 +136,12 @@ impl Host {
             },
         };
         self.slots.open_ready(true, now);
-        let read = (by_register.next_read <= now).then(|| {
+        let read = (by_lease.next_read <= now).then(|| {
             // Repeat the read at short intervals until one succeeds.
-            by_register.next_read = now + lease / if has_lease { 10 } else { 5 };
-            by_register.row.read()
+            by_lease.next_read = now + lease / if has_lease { 10 } else { 5 };
+            by_lease.row.read()
         });
-        let next = by_register.lease.next_change().into_iter().fold(by_register.next_read, Instant::min);
+        let next = by_lease.lease.next_change().into_iter().fold(by_lease.next_read, Instant::min);
         self.advance_at(next.min(now + lease / 20), ctx);
         if let Some(read) = read {
             self.call(read, false, ctx);
@@ -155,13 +153,13 @@ impl Host {
     }
 
     fn expire_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        let Source::Register(by_register) = &mut self.source else { return };
-        let blocked = now.saturating_duration_since(std::mem::replace(&mut by_register.last_turn, now));
-        by_register.longest_block = by_register.longest_block.max(blocked);
-        if by_register.lease.expire(now) {
-            let blocked = by_register.longest_block;
-            if blocked > by_register.lease.length / 3 {
-                by_register.problem =
+        let Source::Lease(by_lease) = &mut self.source else { return };
+        let blocked = now.saturating_duration_since(std::mem::replace(&mut by_lease.last_turn, now));
+        by_lease.longest_block = by_lease.longest_block.max(blocked);
+        if by_lease.lease.expire(now) {
+            let blocked = by_lease.longest_block;
+            if blocked > by_lease.lease.length / 3 {
+                by_lease.problem =
                     format!("the actors' thread was blocked, or the process was paused, for {blocked:.1?}");
             }
             self.lose_lease(now, ctx);
@@ -169,8 +167,8 @@ impl Host {
     }
 
     fn lose_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        let Source::Register(by_register) = &self.source else { return };
-        let problem = by_register.problem.clone();
+        let Source::Lease(by_lease) = &self.source else { return };
+        let problem = by_lease.problem.clone();
         self.reporter.borrow_mut().stats.lost_leases += 1;
         self.warn("lease lost; stopping fenced actors", &problem);
         self.slots.lose_all(Loss::LostLease, now);
@@ -186,11 +184,11 @@ impl Host {
 
     fn propose(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let awaits_successor = self.awaits_successor(now);
-        let Source::Register(by_register) = &mut self.source else { return };
-        if by_register.is_proposing || by_register.is_behind || awaits_successor {
+        let Source::Lease(by_lease) = &mut self.source else { return };
+        if by_lease.is_proposing || by_lease.is_behind || awaits_successor {
             return;
         }
-        let (me, offers, lease) = (&self.slots.me, &self.hosts.offers, &mut by_register.lease);
+        let (me, offers, lease) = (&self.slots.me, &self.hosts.offers, &mut by_lease.lease);
         let proposal = match &self.leaving {
             Some(leaving) => lease.resignation(me, offers, leaving.is_drained(now), now),
             None => {
@@ -200,26 +198,26 @@ impl Host {
             }
         };
         if let Some(placement) = proposal {
-            by_register.is_proposing = true;
-            let call = by_register.row.propose(by_register.lease.number, placement);
+            by_lease.is_proposing = true;
+            let call = by_lease.row.propose(by_lease.lease.number, placement);
             self.call(call, true, ctx);
         }
     }
 
     fn call(
         &mut self,
-        call: LocalBoxFuture<'static, RegisterResponse>,
+        call: LocalBoxFuture<'static, LeaseStoreResponse>,
         is_proposal: bool,
         ctx: &mut Context<Self>,
     ) {
-        let Source::Register(by_register) = &self.source else { return };
-        let (asked, limit) = (by_register.lease.ask(clock::now()), by_register.lease.length);
-        let in_flight = RegisterCall::begin();
+        let Source::Lease(by_lease) = &self.source else { return };
+        let (asked, limit) = (by_lease.lease.ask(clock::now()), by_lease.lease.length);
+        let in_flight = LeaseStoreCall::begin();
         let answered = async move {
             let _in_flight = in_flight;
             match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
                 Ok(answered) => answered.unwrap_or_else(|panic| Err(panic_error(panic))),
-                Err(_) => Err(format!("the register has not answered within {limit:?}")),
+                Err(_) => Err(format!("the lease store has not answered within {limit:?}")),
             }
         };
         ctx.spawn(answered.into_actor(self).map(move |answered, host, ctx| {
@@ -231,51 +229,51 @@ impl Host {
     fn answered(
         &mut self,
         asked: CallStart,
-        answered: RegisterResponse,
+        answered: LeaseStoreResponse,
         is_proposal: bool,
         ctx: &mut Context<Self>,
     ) {
         let now = clock::now();
         self.expire_lease(now, ctx);
-        let Source::Register(by_register) = &mut self.source else { return };
+        let Source::Lease(by_lease) = &mut self.source else { return };
         if is_proposal {
-            (by_register.is_proposing, by_register.is_behind) = (false, true);
+            (by_lease.is_proposing, by_lease.is_behind) = (false, true);
         }
         let (number, placement) = match answered {
             Ok(Some(found)) => found,
-            Ok(None) => return by_register.read_at(now),
+            Ok(None) => return by_lease.read_at(now),
             Err(why) => {
-                by_register.problem.clone_from(&why);
+                by_lease.problem.clone_from(&why);
                 self.reporter.borrow_mut().stats.register_errors += 1;
-                return self.warn("register call failed", &why);
+                return self.warn("lease store call failed", &why);
             }
         };
-        let lease = &mut by_register.lease;
+        let lease = &mut by_lease.lease;
         let (known, had_lease) = (lease.number, lease.end.is_some());
         let has_changed = !placement.has_hosts_of(&lease.placement);
         match lease.answered(asked, number, placement, now) {
             Renewal::Late => {}
             Renewal::WentBack => {
-                by_register.problem =
-                    format!("the register has lost writes: its number went back from {known} to {number}");
+                by_lease.problem =
+                    format!("the lease store has lost writes: its number went back from {known} to {number}");
                 self.reporter.borrow_mut().stats.register_errors += 1;
-                let problem = by_register.problem.clone();
-                self.warn("the register cannot be used until its number is raised", &problem);
+                let problem = by_lease.problem.clone();
+                self.warn("the lease store cannot be used until its number is raised", &problem);
                 if had_lease {
                     self.lose_lease(now, ctx);
                 }
             }
             Renewal::Granted => {
                 let end = lease.end;
-                by_register.next_read = end.map_or(now, |end| end - lease.length * 2 / 3);
-                // If the read was already in flight when a peer reported a newer register version, the read
-                // may have missed that version, so read again.
-                if by_register.peers_number > number && std::mem::take(&mut by_register.peers_number) > 0 {
-                    by_register.next_read = now;
+                by_lease.next_read = end.map_or(now, |end| end - lease.length * 2 / 3);
+                // If the read was already in flight when a peer reported a newer lease store version, the
+                // read may have missed that version, so read again.
+                if by_lease.peers_number > number && std::mem::take(&mut by_lease.peers_number) > 0 {
+                    by_lease.next_read = now;
                 }
-                (by_register.is_behind, by_register.longest_block) = (false, Duration::ZERO);
-                by_register.starts *= u64::from(number == known);
-                by_register.problem = "the register has not answered in time".into();
+                (by_lease.is_behind, by_lease.longest_block) = (false, Duration::ZERO);
+                by_lease.starts *= u64::from(number == known);
+                by_lease.problem = "the lease store has not answered in time".into();
                 if has_changed {
                     self.slots.apply(number, &lease.placement, false, now);
                 } else {

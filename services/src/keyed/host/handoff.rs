@@ -124,14 +124,14 @@ async fn request_release(
 }
 
 impl Host {
-    /// Returns the latest register version that this host has read, or 0 in best-effort placement.
+    /// Returns the latest lease store version that this host has read, or 0 in best-effort placement.
     fn number(&self) -> u64 {
-        if let Source::Register(by_register) = &self.source { by_register.lease.number } else { 0 }
+        if let Source::Lease(by_lease) = &self.source { by_lease.lease.number } else { 0 }
     }
 
     fn learn_number(&mut self, number: u64) {
-        if let Source::Register(by_register) = &mut self.source {
-            by_register.learn_number(number, clock::now());
+        if let Source::Lease(by_lease) = &mut self.source {
+            by_lease.learn_number(number, clock::now());
         }
     }
 
@@ -250,7 +250,7 @@ impl Host {
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
             let update =
                 HostUpdate { from: self.slots.me.clone(), number: self.number(), unclaimed, acknowledged };
-            // A host that misses the update retries, or reads the register, slightly later.
+            // A host that misses the update retries, or reads the lease store, slightly later.
             let _ = peer_of(node, &host).filter(|_| host != self.slots.me).map(|peer| peer.send(&update));
         }
     }
@@ -270,8 +270,8 @@ impl Handler<Release> for Host {
             leaving.announced = leaving.announced.min(now);
         }
         self.advance(ctx);
-        // If the requester has seen a newer register version than this host, this host might still open the
-        // slots, so it must not release them yet.
+        // If the requester has seen a newer lease store version than this host, this host might still open
+        // the slots, so it must not release them yet.
         let may_release = number <= self.number()
             && !self.permit.presence.is_revoked()
             && (self.held_states() == 0

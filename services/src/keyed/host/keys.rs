@@ -12,7 +12,7 @@ use super::{Host, Source};
 use crate::keyed::activation::{Activation, Ending};
 use crate::keyed::envelope::{Envelope, Load, Queue};
 use crate::keyed::hosts::Hosting;
-use crate::keyed::key::{Key, StopReason};
+use crate::keyed::key::{ActorKey, StopReason};
 use crate::keyed::messages::Refusal;
 use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
@@ -213,21 +213,21 @@ impl Host {
             self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
         let (permit, with_state) = (self.permit.clone(), self.keys.with_state.clone());
         let entry = self.keys.get(slot, key).filter(|entry| may_start && entry.activation.is_none())?;
-        let term = match &mut self.source {
+        let token = match &mut self.source {
             Source::View(_) => None,
-            Source::Register(by_register) => {
-                let Some(term) = by_register.next_term() else {
-                    // All fencing tokens for this register version are used up. More become available with
+            Source::Lease(by_lease) => {
+                let Some(token) = by_lease.next_token() else {
+                    // All fencing tokens for this lease store version are used up. More become available with
                     // the next version.
                     entry.queue.refuse_all(&Refusal::Busy);
                     return None;
                 };
-                Some(term)
+                Some(token)
             }
         };
         let (queue, limits) = (entry.queue.clone(), self.settings.limits);
         let activation =
-            Arc::new(Activation::new(Key::new(key.clone()), term, queue, permit, limits, with_state));
+            Arc::new(Activation::new(ActorKey::new(key.clone()), token, queue, permit, limits, with_state));
         let state = self.slots.at(slot).started(key);
         activation.set_has_state(state.is_some());
         *lock(&activation.state) = state;
@@ -249,8 +249,8 @@ impl Host {
             let mut without_actor = Vec::new();
             for (key, entry) in &self.keys.by_slot[usize::from(slot)] {
                 match (step, &self.source) {
-                    (SlotAction::Stop(StopReason::Lost), Source::Register(by_register)) => {
-                        entry.queue.refuse_all(&Refusal::NoLease(by_register.problem.clone()));
+                    (SlotAction::Stop(StopReason::Lost), Source::Lease(by_lease)) => {
+                        entry.queue.refuse_all(&Refusal::NoLease(by_lease.problem.clone()));
                     }
                     (SlotAction::Stop(StopReason::Moved | StopReason::Lost), _) => {
                         entry.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));

@@ -34,8 +34,8 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The deadlines for the stages of a graceful leave, in chronological order.
 #[derive(Clone, Copy)]
 struct LeaveDeadlines {
-    /// The deadline for this host to remove itself from the host list in the register. If the host is still
-    /// listed at this time, it stops its actors anyway. Used only in fenced placement.
+    /// The deadline for this host to remove itself from the host list in the lease store. If the host is
+    /// still listed at this time, it stops its actors anyway. Used only in fenced placement.
     suspend: Instant,
     stop_actors: Instant,
     find_successor: Instant,
@@ -70,7 +70,7 @@ pub(super) struct Leaving {
     /// The deadlines for the stages of the node's graceful leave, or `None` if the node stays in the cluster
     /// and only stops hosting.
     schedule: Option<LeaveDeadlines>,
-    /// Whether the actors were stopped while the register still listed this host. Used only in fenced
+    /// Whether the actors were stopped while the lease store still listed this host. Used only in fenced
     /// placement.
     is_suspended: bool,
     drained_since: Option<Instant>,
@@ -108,8 +108,8 @@ impl Host {
 
     /// Returns whether this leaving host must wait for a successor to take over its actor states.
     ///
-    /// A new host requests states only from hosts that the register listed within the last lease period. This
-    /// host therefore stays listed while it waits.
+    /// A new host requests states only from hosts that the lease store listed within the last lease period.
+    /// This host therefore stays listed while it waits.
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
         let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
@@ -121,8 +121,8 @@ impl Host {
     fn has_successor(&self) -> bool {
         match &self.source {
             Source::View(_) => !self.hosts.offers.is_empty(),
-            Source::Register(by_register) => {
-                !by_register.lease.placement.without_resigned(&self.hosts.offers, 0).is_empty()
+            Source::Lease(by_lease) => {
+                !by_lease.lease.placement.without_resigned(&self.hosts.offers, 0).is_empty()
             }
         }
     }
@@ -137,7 +137,7 @@ impl Host {
         if is_member && !leaving.is_permanent && has_passed(|schedule| schedule.cancel) {
             return self.cancel_leave(ctx);
         }
-        if matches!(self.source, Source::Register(_))
+        if matches!(self.source, Source::Lease(_))
             && (self.awaits_successor(now) || has_passed(|s| s.suspend))
         {
             self.suspend();
@@ -173,9 +173,7 @@ impl Host {
                 self.advance_at(since + linger, ctx);
                 false
             }
-            (Some(_), Source::Register(by_register)) if is_member => {
-                !by_register.may_be_awaited(&self.slots.me)
-            }
+            (Some(_), Source::Lease(by_lease)) if is_member => !by_lease.may_be_awaited(&self.slots.me),
             (Some(_), _) => true,
         }
     }

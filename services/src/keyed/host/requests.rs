@@ -21,7 +21,7 @@ use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::runner::Runner;
 use crate::keyed::slot::Phase;
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 
 /// The maximum number of requests for which the host delays its response until the actor's result is ready.
@@ -36,7 +36,7 @@ const NO_DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(in crate::keyed) struct RequestType {
     kind: &'static str,
-    pub(super) check: fn(&Inner) -> Result<(), RegisterError>,
+    pub(super) check: fn(&Inner) -> Result<(), ServicesError>,
     pub(super) serve: fn(&Cluster, u64, &Addr<Host>) -> Result<Subscription, Stopped>,
 }
 
@@ -171,10 +171,10 @@ impl Host {
         if self.permit.presence.is_revoked() {
             return Err(Refusal::Elsewhere(None));
         }
-        if let Source::Register(by_register) = &self.source
+        if let Source::Lease(by_lease) = &self.source
             && !self.permit.may_run(now)
         {
-            return Err(Refusal::NoLease(by_register.problem.clone()));
+            return Err(Refusal::NoLease(by_lease.problem.clone()));
         }
         if self.slots.phase(slot) == Phase::Elsewhere {
             return Err(Refusal::Elsewhere(self.slots.owner(slot).cloned()));

@@ -21,7 +21,7 @@ use crate::keyed::actor::Running;
 use crate::keyed::hosts::Hosting;
 use crate::keyed::reporter::Reporter;
 use crate::keyed::stats::{KeyedStats, SharedStats};
-use crate::registry::error::RegisterError;
+use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 
 /// The initial and maximum backoff before a failed host is restarted.
@@ -64,7 +64,7 @@ pub(super) struct HostSetup {
 pub(in crate::keyed) fn start(
     inner: &Arc<Inner>,
     settings: HostSettings,
-) -> Result<HostHandle, RegisterError> {
+) -> Result<HostHandle, ServicesError> {
     settings.check(inner)?;
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let prefix = if settings.hosting == Hosting::Job { "job/" } else { "" };
@@ -99,7 +99,7 @@ async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
                     Ok(()) => return,
                 }
             }
-            Err(RegisterError::Stopped(_)) => return,
+            Err(ServicesError::Stopped(_)) => return,
             Err(error) => error.to_string(),
         };
         let delay = backoff.restart_delay(now() - began);

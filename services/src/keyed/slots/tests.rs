@@ -52,7 +52,7 @@ fn end_with_state(slots: &mut Slots) {
 
 #[test]
 fn slot_is_released_only_after_its_last_actor_has_ended() {
-    for mode in [PlacementMode::ByView, PlacementMode::Numbered] {
+    for mode in [PlacementMode::ByView, PlacementMode::Fenced] {
         let all = placements(&[0, 1]);
         let (mut old, mut new) = (host_at(0, mode, &all, 1), host_at(1, mode, &all, 2));
         old.at(0).started("key");
@@ -69,7 +69,7 @@ fn slot_is_released_only_after_its_last_actor_has_ended() {
 #[test]
 fn owner_that_missed_an_ownership_change_stops_its_actors_and_waits() {
     let all = placements(&[0, 1, 0]);
-    let mut slots = host_at(0, PlacementMode::Numbered, &all, 1);
+    let mut slots = host_at(0, PlacementMode::Fenced, &all, 1);
     slots.take_steps();
     apply(&mut slots, &all, 3);
     assert_eq!(
@@ -82,7 +82,7 @@ fn owner_that_missed_an_ownership_change_stops_its_actors_and_waits() {
 fn new_owner_waits_for_all_previous_owners() {
     let all = placements(&[0, 1, 2]);
     let [mut first, mut second, mut third] =
-        [(0, 1), (1, 3), (2, 3)].map(|(i, at)| host_at(i, PlacementMode::Numbered, &all, at));
+        [(0, 1), (1, 3), (2, 3)].map(|(i, at)| host_at(i, PlacementMode::Fenced, &all, at));
     first.at(0).started("key");
     assert!(ask(&mut third, &mut second));
     assert_eq!(third.phase(0), Phase::Waiting);
@@ -96,7 +96,7 @@ fn new_owner_waits_for_all_previous_owners() {
 fn state_is_dropped_if_a_later_owner_has_not_answered() {
     let all = placements(&[0, 1, 2]);
     let (mut first, mut third) =
-        (host_at(0, PlacementMode::Numbered, &all, 1), host_at(2, PlacementMode::Numbered, &all, 3));
+        (host_at(0, PlacementMode::Fenced, &all, 1), host_at(2, PlacementMode::Fenced, &all, 3));
     first.at(0).started("key");
     apply(&mut first, &all, 3);
     end_with_state(&mut first);

@@ -1,4 +1,4 @@
-//! Maps register names to the names of Kubernetes objects. The mapping is part of the stored format.
+//! Maps lease store names to the names of Kubernetes objects. The mapping is part of the stored format.
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};

@@ -15,7 +15,7 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Client, Config, Error, SimpleQueryMessage, Socket};
 
 use super::options::{Options, Server};
-use crate::lease_store::RegisterFailure;
+use crate::lease_store::LeaseStoreError;
 
 /// The default for `connect_timeout` if there is another host or address to try.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Attempt<'a> = BoxFuture<'a, Result<Connection, String>>;
-type PasswordFn = dyn Fn() -> BoxFuture<'static, Result<String, RegisterFailure>> + Send + Sync;
+type PasswordFn = dyn Fn() -> BoxFuture<'static, Result<String, LeaseStoreError>> + Send + Sync;
 
 /// A connection to the server. The call that uses the connection also drives its I/O, so dropping the call
 /// closes the socket.

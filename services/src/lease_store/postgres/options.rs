@@ -18,7 +18,7 @@ const DELEGATED: &str = "user dbname options application_name channel_binding ss
     tcp_user_timeout keepalives keepalives_idle keepalives_interval keepalives_retries";
 
 /// The options that have no effect. Most configure the pools and caches of other clients, such as Prisma and
-/// pgx. The register also chooses the server itself, and always uses UTF-8.
+/// pgx. The lease store also chooses the server itself, and always uses UTF-8.
 const IGNORED: &str = "pgbouncer connection_limit pool_timeout socket_timeout statement_cache_size \
     pool_max_conns pool_min_conns supa workaround uselibpqcompat \
     target_session_attrs load_balance_hosts client_encoding sslcompression gsslib krbsrvname";
@@ -181,7 +181,7 @@ fn has_word(list: &str, word: &str) -> bool {
 
 fn unsupported(key: &str, may_be_secret: bool) -> String {
     if has_word(KNOWN, key) {
-        return format!("the register does not support the option `{key}`; remove it");
+        return format!("the lease store does not support the option `{key}`; remove it");
     }
     let mut known = [DELEGATED, IGNORED, KNOWN].into_iter().flat_map(|list| list.split(' '));
     let advice = match known.find(|known| strsim::osa_distance(known, key) == 1) {
@@ -191,9 +191,9 @@ fn unsupported(key: &str, may_be_secret: bool) -> String {
     };
     // A key with other characters is a piece of a string in another format, and may hold anything.
     if may_be_secret || !key.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c)) {
-        format!("the register does not support an option whose name may be part of the password; {advice}")
+        format!("the lease store does not support an option whose name may be part of the password; {advice}")
     } else {
-        format!("the register does not support the option `{key}`; {advice}")
+        format!("the lease store does not support the option `{key}`; {advice}")
     }
 }
 

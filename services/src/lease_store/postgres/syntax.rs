@@ -116,7 +116,7 @@ fn split_keywords(mut text: &str) -> Result<Vec<Pair>, String> {
             return Ok(pairs);
         }
         if key.contains("://") {
-            return Err(format!("the register does not support this URL scheme; {FORMATS}"));
+            return Err(format!("the lease store does not support this URL scheme; {FORMATS}"));
         }
         let rest = rest.trim_start().strip_prefix('=').ok_or(FORMATS)?;
         let (value, rest) = take_value(rest.trim_start()).ok_or(FORMATS)?;

@@ -1,5 +1,5 @@
-//! Stores a job's record in a row of the register. The job's lease is in a separate row, so saving the record
-//! does not interfere with the lease.
+//! Stores a job's record in a row of the lease store. The job's lease is in a separate row, so saving the
+//! record does not interfere with the lease.
 
 use std::panic::AssertUnwindSafe;
 
@@ -8,22 +8,22 @@ use futures_util::FutureExt;
 use tokio::time::timeout;
 
 use super::{PREFIX, Version};
-use crate::keyed::Numbering;
-use crate::lease_store::RegisterFailure;
+use crate::keyed::Fencing;
+use crate::lease_store::LeaseStoreError;
 use crate::scheduler::record::Record;
 
 pub(in crate::scheduler) struct RowStore {
-    numbering: Numbering,
+    fencing: Fencing,
     name: String,
 }
 
 impl RowStore {
-    pub(in crate::scheduler) fn new(numbering: Numbering, job: &str) -> Self {
-        Self { numbering, name: format!("{PREFIX}{job}") }
+    pub(in crate::scheduler) fn new(fencing: Fencing, job: &str) -> Self {
+        Self { fencing, name: format!("{PREFIX}{job}") }
     }
 
     pub(super) async fn load(&self) -> Result<(Version, Option<Record>), String> {
-        let (number, value) = self.call(self.numbering.register.read(&self.name)).await?;
+        let (number, value) = self.call(self.fencing.lease_store.read(&self.name)).await?;
         let record = (!value.is_empty()).then(|| serde_json::from_slice(&value)).transpose();
         let record = record.map_err(|error| {
             format!("the row {:?} is not a job's record ({error}): delete the row to start again", self.name)
@@ -32,20 +32,20 @@ impl RowStore {
     }
 
     pub(super) async fn save(&self, Version(number): Version, record: &Record) -> Result<bool, String> {
-        let register = &self.numbering.register;
+        let lease_store = &self.fencing.lease_store;
         let value = serde_json::to_vec(record).map_err(|error| error.to_string())?;
         // An earlier call may have written the value although it returned an error. The fencing token makes
         // the value unique.
-        Ok(self.call(register.compare_and_swap(&self.name, number, value.clone())).await?
-            || self.call(register.read(&self.name)).await?.1 == value)
+        Ok(self.call(lease_store.compare_and_swap(&self.name, number, value.clone())).await?
+            || self.call(lease_store.read(&self.name)).await?.1 == value)
     }
 
-    async fn call<T>(&self, call: impl Future<Output = Result<T, RegisterFailure>>) -> Result<T, String> {
-        let limit = self.numbering.lease;
+    async fn call<T>(&self, call: impl Future<Output = Result<T, LeaseStoreError>>) -> Result<T, String> {
+        let limit = self.fencing.lease;
         match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(result)) => result.map_err(|error| error.to_string()),
             Ok(Err(panic)) => Err(panic_error(panic)),
-            Err(_) => Err(format!("the register has not answered within {limit:?}")),
+            Err(_) => Err(format!("the lease store has not answered within {limit:?}")),
         }
     }
 }

@@ -1,15 +1,15 @@
-//! One node's connection to a register, which can be slow, unavailable, or served by a lagging replica.
+//! One node's connection to a lease store, which can be slow, unavailable, or served by a lagging replica.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix_memberlist_services::{MemoryRegister, Register, RegisterFailure};
+use actix_memberlist_services::{LeaseStore, LeaseStoreError, MemoryLeaseStore};
 use memberlist_tests::ms;
 use tokio::time::sleep;
 
-/// The condition of the connection to the register.
+/// The condition of the connection to the lease store.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Condition {
     Good,
@@ -28,23 +28,23 @@ pub enum Condition {
 type Row = (u64, Vec<u8>);
 
 #[derive(Clone)]
-pub struct FaultyRegister {
-    register: MemoryRegister,
+pub struct FaultyLeaseStore {
+    lease_store: MemoryLeaseStore,
     pub condition: Rc<Cell<Condition>>,
     /// For each name, the first row that was read and the latest version number.
     answers: Rc<RefCell<BTreeMap<String, (Row, u64)>>>,
 }
 
-impl FaultyRegister {
-    pub fn new(register: &MemoryRegister) -> Self {
+impl FaultyLeaseStore {
+    pub fn new(lease_store: &MemoryLeaseStore) -> Self {
         Self {
-            register: register.clone(),
+            lease_store: lease_store.clone(),
             condition: Rc::new(Cell::new(Condition::Good)),
             answers: Rc::default(),
         }
     }
 
-    async fn travel(&self) -> Result<(), RegisterFailure> {
+    async fn travel(&self) -> Result<(), LeaseStoreError> {
         sleep(if let Condition::Slow(time) = self.condition.get() { time } else { ms(1) }).await;
         match self.condition.get() {
             Condition::Refused => Err("connection refused".into()),
@@ -54,8 +54,8 @@ impl FaultyRegister {
     }
 }
 
-impl Register for FaultyRegister {
-    async fn read(&self, name: &str) -> Result<Row, RegisterFailure> {
+impl LeaseStore for FaultyLeaseStore {
+    async fn read(&self, name: &str) -> Result<Row, LeaseStoreError> {
         let known = self.answers.borrow().get(name).cloned();
         self.travel().await?;
         if let Some((first, _)) =
@@ -63,7 +63,7 @@ impl Register for FaultyRegister {
         {
             return Ok(first);
         }
-        let row = self.register.read(name).await?;
+        let row = self.lease_store.read(name).await?;
         self.travel().await?;
         let mut answers = self.answers.borrow_mut();
         answers.entry(name.into()).or_insert((row.clone(), 0)).1 = row.0;
@@ -75,9 +75,9 @@ impl Register for FaultyRegister {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         self.travel().await?;
-        let is_written = self.register.compare_and_swap(name, number, value).await?;
+        let is_written = self.lease_store.compare_and_swap(name, number, value).await?;
         self.travel().await?;
         if self.condition.get() == Condition::OutcomeUnknown {
             Err("connection reset".into())

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist_services::{Register, RegisterFailure};
+use actix_memberlist_services::{LeaseStore, LeaseStoreError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::Raft;
 use crate::state_machine::StateMachine;
 
-/// Timeout for one register operation. The timeout is long enough to outlast a leader election. It is also
+/// Timeout for one lease store operation. The timeout is long enough to outlast a leader election. It is also
 /// shorter than a typical lease, so the lease holder can log why an operation failed before the lease
 /// expires.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,11 +22,11 @@ const MAX_BYTES: u64 = 64 << 20;
 /// its value and this overhead.
 const ROW_OVERHEAD: u64 = 64;
 
-/// A [`Register`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its
+/// A [`LeaseStore`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its
 /// capacity is 64 MiB.
-pub type RaftRegister = Raft<Rows>;
+pub type RaftLeaseStore = Raft<Rows>;
 
-/// The state of a [`RaftRegister`]: a version number and a value for each name.
+/// The state of a [`RaftLeaseStore`]: a version number and a value for each name.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Rows {
     rows: BTreeMap<String, (u64, Bytes)>,
@@ -50,7 +50,7 @@ impl StateMachine for Rows {
 
     type Command = RowChange;
     /// `Some(true)` if the row was changed, `Some(false)` if the version check failed, or `None` if the
-    /// register is full.
+    /// lease store is full.
     type Outcome = Option<bool>;
     type Query = String;
     type Answer = (u64, Bytes);
@@ -79,8 +79,8 @@ impl StateMachine for Rows {
     }
 }
 
-impl Register for RaftRegister {
-    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+impl LeaseStore for RaftLeaseStore {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
         let (number, value) = Raft::read(self, &name.to_owned(), CALL_TIMEOUT).await?;
         Ok((number, value.into()))
     }
@@ -90,26 +90,26 @@ impl Register for RaftRegister {
         name: &str,
         number: u64,
         value: Vec<u8>,
-    ) -> Result<bool, RegisterFailure> {
+    ) -> Result<bool, LeaseStoreError> {
         self.change(RowChange::CompareAndSwap(name.to_owned(), number, value.into())).await
     }
 }
 
-impl RaftRegister {
+impl RaftLeaseStore {
     /// Increases the version of the row `name` to `number`, and clears the row's value. Returns `false` and
     /// changes nothing if the version is already at least `number`.
     ///
-    /// Use this after the register has lost writes, so that it never issues the same fencing token twice. Row
-    /// names have the form `keyed/NAME` or `job/NAME`.
+    /// Use this after the lease store has lost writes, so that it never issues the same fencing token twice.
+    /// Row names have the form `keyed/NAME` or `job/NAME`.
     ///
     /// # Errors
-    /// Fails if [`write`](Self::write) fails or the register is full.
-    pub async fn raise(&self, name: &str, number: u64) -> Result<bool, RegisterFailure> {
+    /// Fails if [`write`](Self::write) fails or the lease store is full.
+    pub async fn raise(&self, name: &str, number: u64) -> Result<bool, LeaseStoreError> {
         self.change(RowChange::Raise(name.to_owned(), number)).await
     }
 
-    async fn change(&self, change: RowChange) -> Result<bool, RegisterFailure> {
+    async fn change(&self, change: RowChange) -> Result<bool, LeaseStoreError> {
         let is_changed = self.write(&change, CALL_TIMEOUT).await?;
-        is_changed.ok_or_else(|| format!("the register is full (max {MAX_BYTES} bytes)").into())
+        is_changed.ok_or_else(|| format!("the lease store is full (max {MAX_BYTES} bytes)").into())
     }
 }

@@ -1,0 +1,16 @@
+//! The items that most applications need: `use actix_memberlist_services::prelude::*;`.
+
+#[cfg(feature = "kubernetes")]
+#[doc(no_inline)]
+pub use crate::KubernetesLeaseStore;
+#[cfg(feature = "postgres")]
+#[doc(no_inline)]
+pub use crate::PostgresLeaseStore;
+#[cfg(feature = "session")]
+#[doc(no_inline)]
+pub use crate::session::{ClusterSessionStore, SessionOptions};
+#[doc(no_inline)]
+pub use crate::{
+    ActorKey, Fenced, FencingToken, JobError, Keyed, KeyedError, LeaseStore, MemoryLeaseStore, Registration,
+    Run, Schedule, ScheduledJob, ServiceEvent, Services, ServicesError, StopReason, Topic, TopicEvent,
+};
