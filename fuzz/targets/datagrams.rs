@@ -7,6 +7,7 @@ use std::sync::{LazyLock, Mutex};
 
 use libfuzzer_sys::fuzz_target;
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::keyring::{EncryptionMode, Key};
 use memberlist_protocol::wire::bundle::{Bundle, Bundler};
 use memberlist_protocol::wire::message::Message;
@@ -49,7 +50,7 @@ fn arrive(packet: &[u8]) {
             codec(true, true, "shop", keys),
         ])
     });
-    let mut nodes = NODES.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut nodes = lock(&NODES);
     for node in nodes.iter_mut() {
         let sealed_only = node.requires_seals();
         let mut packet = packet.to_vec();

@@ -11,6 +11,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::keyring::{EncryptionMode, Key};
 use memberlist_protocol::membership::{MemberState, canonical};
 use memberlist_protocol::wire::hashicorp::encryption::{EncryptionVersion, HashiCorpEncryption};
@@ -56,7 +57,7 @@ fn nodes() -> MutexGuard<'static, [PacketCodec; 6]> {
         let ([a, b, c], [d, e, f]) = (three(""), three("shop"));
         Mutex::new([a, b, c, d, e, f])
     });
-    NODES.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    lock(&NODES)
 }
 
 /// Unwraps a packet, and returns its body and whether it was encrypted.

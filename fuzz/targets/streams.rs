@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use memberlist_protocol::config::Config;
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::keyring::{EncryptionMode, Key};
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::{Member, MemberMap, MemberState, NodeId, View};
@@ -71,7 +72,7 @@ fn head(bytes: &[u8]) {
     }
     let Ok(head) = read else { return };
     assert!(head.len <= bytes.len() && head.label.len() <= MAX_LABEL);
-    let nodes = NODES.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let nodes = lock(&NODES);
     for node in nodes.iter() {
         if let Ok(sealed) = node.admit_stream(head) {
             assert!(matches!(head.label, b"shop" | b"old"));

@@ -1,4 +1,5 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(feature = "register", doc = "[`RaftLeaseStore`]: RaftLeaseStore")]
 #![doc = include_str!("../README.md")]
 #![cfg_attr(
     not(feature = "testing"),

@@ -1,4 +1,4 @@
-# The permissions of `KubernetesRegister`. Apply this file in the application's namespace, and set
+# The permissions of `KubernetesLeaseStore`. Apply this file in the application's namespace, and set
 # `serviceAccountName: memberlist-register` in the application's pods.
 apiVersion: v1
 kind: ServiceAccount

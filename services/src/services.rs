@@ -16,12 +16,13 @@ use crate::registry::service::{Choice, Service};
 use crate::registry::state::{IsConnected, ServeClaim};
 use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
 
-/// The entry point to topics, keyed actors, scheduled jobs, singletons and the registry of named actors. Create it
-/// with [`start`](Self::start). The [crate's task table](crate#tasks) names the method for each task.
+/// The entry point to topics, keyed actors, scheduled jobs, singletons and the registry of named actors.
+/// Create it with [`start`](Self::start). The [crate's task table](crate#tasks) names the method for each
+/// task.
 ///
 /// Every node has a copy of all registry entries, so lookups are local. A node has a single registry, even if
-/// you call `start` several times, and clones refer to the same registry. The registry stops with the node, and
-/// does not keep the node running.
+/// you call `start` several times, and clones refer to the same registry. The registry stops with the node,
+/// and does not keep the node running.
 #[derive(Clone)]
 pub struct Services {
     pub(crate) inner: Arc<Inner>,

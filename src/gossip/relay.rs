@@ -24,7 +24,7 @@ use super::queue::BroadcastOutcome;
 use super::ring::{Ring, Segment, place};
 use super::stream_fallback::StreamFallback;
 use crate::config::Config;
-use crate::internal::SortedMap;
+use crate::internal::{Backoff, SortedMap};
 use crate::membership::{Member, NodeId, View};
 use crate::util::rate_limit::TokenBucket;
 use crate::util::timer_queue::TimerQueue;
@@ -399,7 +399,8 @@ impl<T> Relays<T> {
                 part.to = to.id.clone();
                 self.outbox.to((to.addr, to.id.run())).relays.push((part.seq, part.segment, id.clone()));
             }
-            self.repeats.set(id, context.now + self.ack_timeout * (1 << (again / 3)));
+            let delay = Backoff::new(self.ack_timeout, Duration::MAX).delay_after(again / 3);
+            self.repeats.set(id, context.now + delay);
         }
     }
 

@@ -65,7 +65,7 @@ impl Handler<Task> for Worker {
     }
 }
 
-/// Returns the registers for both placement modes: `None` for best-effort, and a lease store for fenced.
+/// Returns the lease stores for both placement modes: `None` for best-effort, and a lease store for fenced.
 pub fn both_modes() -> [Option<MemoryLeaseStore>; 2] {
     [None, Some(MemoryLeaseStore::default())]
 }

@@ -45,7 +45,7 @@ impl Ledger {
     pub fn start(&mut self, key: &str, node: usize, token: Option<u64>) -> usize {
         let starts = self.starts.entry(key.into()).or_default();
         if let Some(last) = starts.last().filter(|last| token.is_some() && last.token >= token) {
-            self.broken.push(format!("{key} starts on {node} with the term {token:?}, after {last:?}"));
+            self.broken.push(format!("{key} starts on {node} with the token {token:?}, after {last:?}"));
         }
         if let Some(here) = starts.iter().find(|start| start.node == node && start.end.is_none()) {
             self.broken.push(format!("{key} started while {here:?} was still running"));

@@ -69,7 +69,7 @@ impl Storage {
         result.await.expect("the storage task stopped")
     }
 
-    /// Raises the fence to `term`, or by one if `term` is `None`, and reads the row. Returns the fence and
+    /// Raises the fence to `token`, or by one if `token` is `None`, and reads the row. Returns the fence and
     /// the balance, or `None` if a newer actor owns the key.
     pub async fn load(&self, key: &str, token: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
         let (key, bug) = (key.to_owned(), self.bug);

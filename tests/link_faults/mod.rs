@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix::Addr;
+use actix_memberlist::internal::panic_message;
 use actix_memberlist::testing::Strikes;
 use actix_memberlist::{AskError, Cause, Config, MemberState, NotSent, Peer, PeerMessage, SendError};
 use futures_util::FutureExt;
@@ -456,9 +457,7 @@ fn refused(shared_ledger: &SharedLedger, number: usize, error: &SendError) {
 /// Runs a seed, and counts the outcomes. A panic is an error.
 fn run(seed: u64, tell: bool) -> Result<BTreeMap<String, usize>, String> {
     let seed_of = AssertUnwindSafe(|| paused(async { Campaign::begin(seed, tell).await.run().await }));
-    catch_unwind(seed_of).unwrap_or_else(|panic| {
-        Err(panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "panicked".into()))
-    })
+    catch_unwind(seed_of).unwrap_or_else(|panic| Err(panic_message(&*panic)))
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of the PostgreSQL register against a real server, and runs of the `accounts` chaos test.
+//! Tests of the PostgreSQL lease store against a real server, and runs of the `accounts` chaos test.
 //!
 //! ```text
 //! tests/postgres cargo test --workspace --test slow accounts:: -- --include-ignored

@@ -34,7 +34,7 @@ struct Service {
     agents: Agents,
     /// The program of each replica, in the order of their starts. Further replicas run the last program.
     programs: Vec<PathBuf>,
-    /// The options that select the register.
+    /// The options that select the lease store.
     options: Vec<String>,
     /// The numbers of the running replicas, oldest first.
     running: VecDeque<usize>,

@@ -24,7 +24,7 @@ pub enum Ending {
 pub struct RunRecord {
     pub occurrence: SystemTime,
     pub replica: NodeId,
-    /// The fencing token, if the job has a register.
+    /// The fencing token, if the job has a lease store.
     pub token: Option<u64>,
     /// The replica's wall clock at the start.
     pub clock: SystemTime,

@@ -4,8 +4,9 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-use crate::public_types::readiness::ReadinessCheck;
 use memberlist_protocol::internal::lock;
+
+use crate::public_types::readiness::ReadinessCheck;
 
 #[derive(Default)]
 pub(crate) struct ReadinessState {

@@ -1,20 +1,6 @@
 //! The receiving end of a link's connection. It admits the peer, delivers the peer's messages to handlers,
 //! and acknowledges them.
 
-use super::inbound::{AnswerBox, Inbound, InboundConnection, InboundState, to_relative_deadline};
-use crate::handlers::{HandlerTable, Payload};
-use crate::metrics::{DropReason, up};
-use crate::peer_link::buffers::WriteBuffer;
-use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
-use crate::peer_link::{LinkCapacity, LinkNode, large_messages, lending};
-use crate::public_types::{LinkEvent, Sender};
-use crate::runtime::main_user::MainUser;
-use crate::runtime::{Core, now};
-use crate::security::mismatch::refused;
-use crate::send_queues::answers::Answer;
-use crate::send_queues::link::types::ReceivedTypes;
-use crate::streams::limits::{StreamPermit, StreamUse};
-use crate::streams::{FramedStream, StreamError};
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Hello, Lane, Limits, Received, Welcome};
 use memberlist_protocol::membership::{Member, MemberState};
@@ -32,6 +18,21 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+
+use super::inbound::{AnswerBox, Inbound, InboundConnection, InboundState, to_relative_deadline};
+use crate::handlers::{HandlerTable, Payload};
+use crate::metrics::{DropReason, up};
+use crate::peer_link::buffers::WriteBuffer;
+use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
+use crate::peer_link::{LinkCapacity, LinkNode, large_messages, lending};
+use crate::public_types::{LinkEvent, Sender};
+use crate::runtime::main_user::MainUser;
+use crate::runtime::{Core, now};
+use crate::security::mismatch::refused;
+use crate::send_queues::answers::Answer;
+use crate::send_queues::link::types::ReceivedTypes;
+use crate::streams::limits::{StreamPermit, StreamUse};
+use crate::streams::{FramedStream, StreamError};
 
 /// Maximum size of a hello, the first message of the link handshake, in bytes.
 const MAX_HELLO: usize = 1024;

@@ -3,8 +3,9 @@
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::runtime::now;
 use memberlist_protocol::internal::Backoff;
+
+use crate::runtime::now;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 

@@ -114,9 +114,9 @@ pub enum TlsUse {
 #[expect(non_upper_case_globals, reason = "the constants are used like variants")]
 impl TlsUse {
     /// Accepts both TLS and plaintext streams, and dials without TLS.
-    pub const Allowed: Self = Self::Heard;
+    pub const Allowed: Self = const { Self::Heard };
     /// Accepts both TLS and plaintext streams, and dials with TLS.
-    pub const Preferred: Self = Self::Spoken;
+    pub const Preferred: Self = const { Self::Spoken };
 }
 
 /// The identity that this node expects in the certificate of a peer that it dials: either a fixed name or the
@@ -229,9 +229,9 @@ impl Tls {
     /// private key, and the CA certificates. Blocks while reading the files.
     ///
     /// The parser tolerates PEM that is indented, joined into one line, or has a literal `\n` in place of
-    /// each line break. It also accepts DER, and base64-encoded PEM, which is how Kubernetes displays
-    /// secrets. PKCS#7 containers, PKCS#12 containers and encrypted keys are rejected with an error that
-    /// names the format.
+    /// each line break. It also accepts DER, PEM in UTF-16, and base64-encoded PEM, which is how Kubernetes
+    /// displays secrets. PKCS#7 containers, PKCS#12 containers and encrypted keys are rejected with an error
+    /// that names the format.
     ///
     /// # Errors
     /// Returns [`TlsError::Read`], [`TlsError::Pem`] or [`TlsError::Unusable`] if a file cannot be loaded, or

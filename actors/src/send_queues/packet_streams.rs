@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::internal::SortedMap;
+use memberlist_protocol::internal::{Backoff, SortedMap};
 use memberlist_protocol::membership::{Member, NodeId};
 
 mod stream;
@@ -51,8 +51,8 @@ pub(crate) struct PacketStreams {
 struct Watch {
     id: NodeId,
     addr: SocketAddr,
-    /// The delay after the next dial, in probe intervals.
-    backoff: u32,
+    /// The delays between dials. `None` until the first dial, after which the node may redial immediately.
+    backoff: Option<Backoff>,
     next_dial: Instant,
 }
 
@@ -177,10 +177,10 @@ impl PacketStreams {
         let Some(Member { id, addr, .. }) = member else { return self.watch = None };
         let same = self.watch.take().filter(|watch| watch.id == *id && watch.addr == *addr);
         let mut watch =
-            same.unwrap_or_else(|| Watch { id: id.clone(), addr: *addr, backoff: 0, next_dial: now });
+            same.unwrap_or_else(|| Watch { id: id.clone(), addr: *addr, backoff: None, next_dial: now });
         let key = (*addr, Purpose::Watch);
         match self.current.get(&key).map(|stream| (stream.clone(), stream.is_with(id))) {
-            Some((_, true)) => (watch.backoff, watch.next_dial) = (0, now),
+            Some((_, true)) => (watch.backoff, watch.next_dial) = (None, now),
             // The stream leads to an earlier instance at this address.
             Some((stream, false)) if stream.remote().is_some() && now >= watch.next_dial => {
                 self.close(&stream)
@@ -188,8 +188,8 @@ impl PacketStreams {
             _ => {}
         }
         if !self.current.contains_key(&key) && now >= watch.next_dial {
-            watch.next_dial = now + interval * watch.backoff;
-            watch.backoff = (2 * watch.backoff).clamp(1, MAX_WATCH_BACKOFF);
+            watch.next_dial = now + watch.backoff.as_mut().map_or(Duration::ZERO, Backoff::next_delay);
+            watch.backoff.get_or_insert(Backoff::new(interval, interval * MAX_WATCH_BACKOFF));
             self.dial(*addr, Purpose::Watch);
         }
         self.watch = Some(watch);

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::panic::catch;
 use memberlist_protocol::internal::lock;
+
+use super::panic::catch;
 
 type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 

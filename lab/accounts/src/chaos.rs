@@ -30,7 +30,7 @@ enum Fault {
     Freeze,
     /// A partition from all peers.
     Cut,
-    /// A partition from all peers and from the register.
+    /// A partition from all peers and from the lease store.
     CutWithLeaseStore,
 }
 
@@ -176,9 +176,9 @@ async fn inject_fault(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Resu
         }
         Fault::Cut | Fault::CutWithLeaseStore => {
             let has_server = run.options.postgres.is_some() || run.options.kubernetes.is_some();
-            let register = matches!(fault, Fault::CutWithLeaseStore) && has_server;
-            run.tell(if register { "cut_with_register" } else { "cut" }, Some(node));
-            node.process.cut(Cut { all_nodes: true, register, ..Cut::NONE })?;
+            let lease_store = matches!(fault, Fault::CutWithLeaseStore) && has_server;
+            run.tell(if lease_store { "cut_with_register" } else { "cut" }, Some(node));
+            node.process.cut(Cut { all_nodes: true, lease_store, ..Cut::NONE })?;
             sleep(length).await;
             node.process.cut(Cut::NONE)?;
             run.tell("heal", Some(node));

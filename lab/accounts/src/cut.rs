@@ -1,4 +1,4 @@
-//! Simulates partitions by wrapping this process's network and register. Datagrams are dropped and streams
+//! Simulates partitions by wrapping this process's network and lease store. Datagrams are dropped and streams
 //! stall, as with an unplugged cable. Storage always stays reachable.
 
 use std::future::poll_fn;
@@ -21,14 +21,14 @@ pub(crate) struct Cut {
     /// Individual peers to block. Each peer must also block this node, because an accepted stream does not
     /// identify its sender.
     pub(crate) nodes: Vec<SocketAddr>,
-    pub(crate) register: bool,
+    pub(crate) lease_store: bool,
     /// The delay added to this process's storage requests, in milliseconds.
     pub(crate) storage_delay_ms: u64,
 }
 
 impl Cut {
     pub(crate) const NONE: Self =
-        Self { all_nodes: false, nodes: Vec::new(), register: false, storage_delay_ms: 0 };
+        Self { all_nodes: false, nodes: Vec::new(), lease_store: false, storage_delay_ms: 0 };
 
     fn blocks(&self, node: SocketAddr) -> bool {
         self.all_nodes || self.nodes.contains(&node)
@@ -142,16 +142,16 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A register that obeys the current partition. Names are prefixed with the run's name, so that runs can
+/// A lease store that obeys the current partition. Names are prefixed with the run's name, so that runs can
 /// share a server.
-pub(crate) struct RunRegister<R> {
+pub(crate) struct RunLeaseStore<R> {
     pub(crate) run: String,
     pub(crate) shared: R,
 }
 
-impl<R: LeaseStore> LeaseStore for RunRegister<R> {
+impl<R: LeaseStore> LeaseStore for RunLeaseStore<R> {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
-        poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
+        poll_fn(|cx| poll_open(cx, |cut| cut.lease_store)).await;
         self.shared.read(&format!("{}/{name}", self.run)).await
     }
 
@@ -161,7 +161,7 @@ impl<R: LeaseStore> LeaseStore for RunRegister<R> {
         number: u64,
         value: Vec<u8>,
     ) -> Result<bool, LeaseStoreError> {
-        poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
+        poll_fn(|cx| poll_open(cx, |cut| cut.lease_store)).await;
         self.shared.compare_and_swap(&format!("{}/{name}", self.run), number, value).await
     }
 }

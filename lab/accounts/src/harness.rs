@@ -22,7 +22,7 @@ use crate::{Error, chaos};
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// How long all deposits must succeed for the cluster to count as settled. Longer than the one second that a
-/// view must be stable before the register follows it.
+/// view must be stable before the lease store follows it.
 const STABLE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Timeout for the cluster to settle.
@@ -57,7 +57,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Error> {
     }
     if let Some(kubernetes) = &options.kubernetes {
         let lease = format!("{name}/keyed/account");
-        kubernetes.register()?.create(&lease).await.map_err(|error| error as Error)?;
+        kubernetes.lease_store()?.create(&lease).await.map_err(|error| error as Error)?;
     }
     let notes = Notes::default();
     let (_storage, addr) = Process::start(&Role::Storage, notes.clone()).await?;

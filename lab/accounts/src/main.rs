@@ -15,7 +15,7 @@
 //! The program starts its own child processes: the nodes, and a storage process that keeps the balances in
 //! SQLite. At the end it prints a summary, whose fields are documented in `summary.rs`. The program fails if
 //! a deposit was lost or counted twice, or if storage accepted a stale write. A run with PostgreSQL leaves
-//! one row in the register's table, and a run with Kubernetes leaves one Lease.
+//! one row in the lease store's table, and a run with Kubernetes leaves one Lease.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -106,12 +106,12 @@ impl Handler<Deposit> for Account {
     }
 }
 
-/// Hosts accounts on this node, with fenced placement if there is a register and best-effort placement
+/// Hosts accounts on this node, with fenced placement if there is a lease store and best-effort placement
 /// otherwise.
-fn host(services: &Services, storage: Storage, register: Option<impl LeaseStore>) -> Result<Keyed, Error> {
-    let accounts = match register {
-        Some(register) => services
-            .fenced(register)
+fn host(services: &Services, storage: Storage, lease_store: Option<impl LeaseStore>) -> Result<Keyed, Error> {
+    let accounts = match lease_store {
+        Some(lease_store) => services
+            .fenced(lease_store)
             .keyed("account", async move |key: ActorKey, term: FencingToken| {
                 Account::load(&storage, key, Some(term)).await
             })

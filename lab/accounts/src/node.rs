@@ -13,7 +13,7 @@ use actix_memberlist_services::{KubernetesLeaseStore, MemoryLeaseStore, Postgres
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::cut::{Cuttable, RunRegister};
+use crate::cut::{Cuttable, RunLeaseStore};
 use crate::notes::Asker;
 use crate::process::Report;
 use crate::storage::Storage;
@@ -43,17 +43,18 @@ pub(crate) struct Settings {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Authority {
     View,
-    /// A PostgreSQL register, with its connection string.
+    /// A PostgreSQL lease store, with its connection string.
     Postgres(String),
     Kubernetes(Kubernetes),
-    /// A Raft register with these voters. The node runs a voter or a spare that stores its state in `file`.
+    /// A Raft lease store with these voters. The node runs a voter or a spare that stores its state in
+    /// `file`.
     Raft {
         voters: Vec<String>,
         file: PathBuf,
     },
 }
 
-/// The API server of a Kubernetes register.
+/// The API server of a Kubernetes lease store.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Kubernetes {
     pub(crate) url: String,
@@ -61,7 +62,7 @@ pub(crate) struct Kubernetes {
 }
 
 impl Kubernetes {
-    pub(crate) fn register(&self) -> std::io::Result<KubernetesLeaseStore> {
+    pub(crate) fn lease_store(&self) -> std::io::Result<KubernetesLeaseStore> {
         KubernetesLeaseStore::with_server("chaos", &self.url, &self.credentials)
     }
 }
@@ -83,17 +84,17 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let (keyed, _voter) = match authority {
         Authority::View => (crate::host(&services, storage, None::<MemoryLeaseStore>)?, None),
         Authority::Postgres(url) => {
-            let register = RunRegister { run, shared: PostgresLeaseStore::new(&url)? };
-            (crate::host(&services, storage, Some(register))?, None)
+            let lease_store = RunLeaseStore { run, shared: PostgresLeaseStore::new(&url)? };
+            (crate::host(&services, storage, Some(lease_store))?, None)
         }
         Authority::Kubernetes(kubernetes) => {
-            let register = RunRegister { run, shared: kubernetes.register()? };
-            (crate::host(&services, storage, Some(register))?, None)
+            let lease_store = RunLeaseStore { run, shared: kubernetes.lease_store()? };
+            (crate::host(&services, storage, Some(lease_store))?, None)
         }
         Authority::Raft { voters, file } => {
-            let register = RaftLeaseStore::new(&node, voters);
-            let voter = register.voter(file).start().await?;
-            (crate::host(&services, storage, Some(register))?, Some(voter))
+            let lease_store = RaftLeaseStore::new(&node, voters);
+            let voter = lease_store.voter(file).start().await?;
+            (crate::host(&services, storage, Some(lease_store))?, Some(voter))
         }
     };
     Report::Listening(node.view().local().addr).send();

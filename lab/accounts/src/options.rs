@@ -34,10 +34,10 @@ pub(crate) enum Changes {
 pub(crate) struct Options {
     pub(crate) nodes: u32,
     pub(crate) seconds: u32,
-    /// The connection string, if the register is in PostgreSQL.
+    /// The connection string, if the lease store is in PostgreSQL.
     pub(crate) postgres: Option<String>,
     pub(crate) kubernetes: Option<Kubernetes>,
-    /// Whether the register is a Raft group of three nodes.
+    /// Whether the lease store is a Raft group of three nodes.
     pub(crate) raft: bool,
     pub(crate) changes: Changes,
     pub(crate) seed: u64,

@@ -29,7 +29,7 @@ const TABLES: &str = "
     CREATE TABLE log (account TEXT, node INTEGER, actor INTEGER, fence INTEGER, deposit INTEGER, taken INTEGER);";
 /// The load for fenced placement: stores the actor's term as the fencing token. Returns no row if a newer
 /// actor owns the account.
-const LOAD_NUMBERED: &str = "
+const LOAD_FENCED: &str = "
     INSERT INTO accounts (id, fence) VALUES (?1, ?2)
     ON CONFLICT (id) DO UPDATE SET fence = ?2 WHERE fence <= ?2 RETURNING fence, balance";
 /// The load for best-effort placement: increments the fencing token, so the actor that loaded last owns the
@@ -177,7 +177,7 @@ fn apply(database: &mut Connection, node: u32, actor: i64, operation: Operation)
         Operation::Load { account, term } => {
             let columns = |row: &rusqlite::Row| <(i64, i64)>::try_from(row);
             let loaded = match term {
-                Some(term) => transaction.query_row(LOAD_NUMBERED, params![account, term], columns),
+                Some(term) => transaction.query_row(LOAD_FENCED, params![account, term], columns),
                 None => transaction.query_row(LOAD_BY_VIEW, params![account], columns),
             };
             let loaded = loaded.optional()?;

@@ -1,5 +1,5 @@
 //! The Raft voters for `--register raft`. Three of the nodes that host accounts are voters, so faults affect
-//! the register too. The remaining nodes run spares.
+//! the lease store too. The remaining nodes run spares.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A run's Raft group. The directory with the voters' files is removed on drop.
 pub(crate) struct Voters {
-    register: RaftLeaseStore,
+    lease_store: RaftLeaseStore,
     names: RefCell<Vec<String>>,
     dir: PathBuf,
 }
@@ -27,10 +27,10 @@ impl Voters {
     pub(crate) fn new(member: &Cluster, run: &str) -> Self {
         let names: Vec<_> = (1..=3).map(|number| format!("node-{number}")).collect();
         let dir = std::env::temp_dir().join(run);
-        Self { register: RaftLeaseStore::new(member, &names), names: RefCell::new(names), dir }
+        Self { lease_store: RaftLeaseStore::new(member, &names), names: RefCell::new(names), dir }
     }
 
-    /// Returns the register settings for starting the named node.
+    /// Returns the lease store settings for starting the named node.
     pub(crate) fn authority(&self, node: &str) -> Authority {
         Authority::Raft { voters: self.names.borrow().clone(), file: self.dir.join(node) }
     }
@@ -42,7 +42,7 @@ impl Voters {
     /// Replaces voters that are not among `nodes`, as an operator would, and waits until all three voters are
     /// healthy.
     pub(crate) async fn keep_among(&self, run: &Run, nodes: &[Node]) -> Result<(), Error> {
-        let (voters, began) = (self.register.voters(), Instant::now());
+        let (voters, began) = (self.lease_store.voters(), Instant::now());
         loop {
             let status = voters.status(Duration::from_secs(1)).await;
             let current: Vec<_> = status.voters.iter().filter(|voter| voter.lag.is_some()).collect();

@@ -21,12 +21,13 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use memberlist_tests::{addr, paused};
+
 use super::forged_packets::Forger;
 use super::invariants::{Broken, EventLog, Observations, Rule, broken, ensure};
 use super::middleboxes::{self, Topology};
 use super::network_faults::{NetworkFaults, calm};
 use super::schedule::{Event, Fault, draw};
-use memberlist_tests::{addr, paused};
 
 mod apply_faults;
 mod calm_checks;

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use super::types::{LogId, Membership, Vote};
 use actix_memberlist::internal::lock;
+
+use super::types::{LogId, Membership, Vote};
 
 /// The last entry that each follower has acknowledged to this voter, keyed by voter id.
 #[derive(Default)]

@@ -76,7 +76,8 @@ pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) state_types: Rc<StateTypes>,
 }
 
-/// Decodes a message of type `M`, and passes it to the actor's handler. This is the [`Begin`] function for `M`.
+/// Decodes a message of type `M`, and passes it to the actor's handler. This is the [`Begin`] function for
+/// `M`.
 pub(super) fn begin<A, M>(
     actor: &mut A,
     ctx: &mut Context<A>,

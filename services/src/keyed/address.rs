@@ -89,7 +89,7 @@ impl fmt::Debug for KeyedActor {
 impl Services {
     /// Returns a handle for sending requests to the keyed actors of `name`, without hosting any on this node.
     ///
-    /// The handle does not need access to the lease store (the compare-and-swap store), even if the hosts use
+    /// The handle does not need access to the lease store, even if the hosts use
     /// fenced placement.
     pub fn keys(&self, name: &str) -> Keyed {
         Keyed::new(&self.inner, name.into(), None)

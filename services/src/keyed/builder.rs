@@ -180,7 +180,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         }
     }
 
-    /// Adds a message type that the actors accept. The type's `KIND` must be at most 46 bytes long.
+    /// Adds a message type that the actors accept. The type's `KIND` must be at most 46 bytes long, which is
+    /// checked at compile time.
     pub fn handles<M: PeerMessage>(mut self) -> Self
     where
         A: Handler<M>,
@@ -208,8 +209,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// By default an actor has three seconds. While a caller is still waiting for a result, that default is
     /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
-    /// lease in fenced placement. The other keys in the actor's slot keep their states, but wait until the
-    /// actor has stopped.
+    /// lease in fenced placement. The other keys in the actor's slot (its shard of keys) keep their states,
+    /// but wait until the actor has stopped.
     #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.limits.stop_within = Some(limit.min(MAX_DURATION));
@@ -225,8 +226,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// would misread. Wrap the state in [`Json`](actix_memberlist::Json) so that a later release can add
     /// fields, and use [`migrate_from`](Self::migrate_from) for other changes.
     ///
-    /// No state survives a crash, a panic, a lost lease or the idle timeout, and the states of one slot are
-    /// limited to 4 MiB in total. Keep data that must not be lost in durable storage.
+    /// No state survives a crash, a panic, a lost lease or the idle timeout, and the states of one slot (a
+    /// shard of keys) are limited to 4 MiB in total. Keep data that must not be lost in durable storage.
     #[doc(alias = "handoff")]
     pub fn hand_over<S: PeerMessage>(
         mut self,

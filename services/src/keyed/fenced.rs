@@ -65,10 +65,10 @@ impl Fenced {
     ///
     /// The default is five seconds, and the value is clamped to between half a second and one day.
     ///
-    /// All actors stop if the lease store is unavailable for more than half of the lease. After a node
-    /// crashes, its keys are unavailable for one lease duration. If the hosts have different leases, the
-    /// longest applies. The outage is three times as long if most hosts have crashed and none restarts under
-    /// the same name.
+    /// A lease is renewed when a third of it has passed, so an outage of the lease store for more than half
+    /// of the lease can stop all actors. After a node crashes, its keys are unavailable for one lease
+    /// duration. If the hosts have different leases, the longest applies. The outage is three times as long
+    /// if most hosts have crashed and none restarts under the same name.
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
         let lease = lease.clamp(MIN_LEASE, MAX_LEASE);

@@ -87,9 +87,10 @@ pub enum StopReason {
 
 /// The fencing token of a [fenced](crate::Fenced) actor or job.
 ///
-/// Each later actor for the same key has a higher token, regardless of the node on which it runs. Your
-/// storage should keep the highest token that it has seen *for each key*, and reject writes with any other
-/// token. A token fits in an `i64` (`BIGINT` in SQL).
+/// Each later actor for the same key, and each later owner of the same job, has a higher token, regardless of
+/// the node on which it runs. Store one token *for each key*. Raise the stored token when an actor starts,
+/// and then reject writes whose token differs from the stored token. A token fits in an `i64` (`BIGINT` in
+/// SQL).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "i64")]
 #[doc(alias = "Term")]

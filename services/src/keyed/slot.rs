@@ -296,7 +296,7 @@ impl SlotState {
         }
     }
 
-    /// Stops waiting for each previous owner that has released all its slots, according to the lease_store.
+    /// Stops waiting for each previous owner that has released all its slots, according to the lease store.
     /// Used only in fenced placement.
     pub(super) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
         for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {

@@ -90,7 +90,8 @@ impl StateTypes {
     }
 
     fn decode(&self, state: &HandedState) -> Result<(TypeId, AnyState), String> {
-        // Several types may share a KIND. Unless the description identifies one, the writer is probably an older release.
+        // Several types may share a KIND. Unless the description identifies one, the writer is probably an
+        // older release.
         let all = self.migrations.iter().map(|step| &step.from).chain(&self.current);
         let of_kind = all.filter(|known| known.described.kind() == &*state.kind);
         let is_identical = |known: &&StateType| known.described.description() == state.description;

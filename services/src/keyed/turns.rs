@@ -50,8 +50,8 @@ pub(super) fn record_poll(began: Instant) {
     }
 }
 
-/// Returns whether the handlers on this thread have recently been so quick that a host may run them in its own
-/// task.
+/// Returns whether the handlers on this thread have recently been so quick that a host may run them in its
+/// own task.
 pub(super) fn are_handlers_quick() -> bool {
     let period = AFTER_SLOW_POLL.get().filter(|(start, end)| (*start..*end).contains(&now()));
     AFTER_SLOW_POLL.set(period);

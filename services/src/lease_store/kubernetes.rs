@@ -27,7 +27,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a compare-and-swap is attempted while other programs edit the Lease, such as its labels.
 const MAX_ATTEMPTS: usize = 3;
 
-/// A [`LeaseStore`] backed by the Kubernetes API, with one Lease object per name.
+/// A [`LeaseStore`] backed by the Kubernetes API, with one Lease object per name. Requires the feature
+/// `kubernetes`.
 ///
 /// Hosts never create a Lease. While the Lease of a name is missing, calls fail with an error that contains
 /// the `kubectl` command to create it, and no actor of that name runs. A new Lease starts at a version number

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use super::{LeaseStore, LeaseStoreError};
 use actix_memberlist::internal::lock;
+
+use super::{LeaseStore, LeaseStoreError};
 
 /// The version number and value stored under a name.
 type Row = (u64, Vec<u8>);
 
-/// An in-memory [`LeaseStore`] for tests whose nodes run in one process. Clones share the same data.
+/// An in-memory [`LeaseStore`] for tests whose nodes run in one process. Create it with
+/// `MemoryLeaseStore::default()`. Clones share the same data.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLeaseStore(Arc<Mutex<BTreeMap<String, Row>>>);
 

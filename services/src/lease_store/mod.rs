@@ -18,10 +18,13 @@ pub use self::postgres::PostgresLeaseStore;
 /// secrets.
 pub type LeaseStoreError = Box<dyn Error + Send + Sync>;
 
-/// A compare-and-swap store that records which nodes host the keyed actors of each name. See
-/// [`Services::fenced`](crate::Services::fenced).
+/// A compare-and-swap store for [fencing](crate::Services::fenced). It records which nodes run each group of
+/// keyed actors and each job, and the progress of fenced scheduled jobs.
 ///
-/// For each name, the lease store stores a value and a version number. The value takes about 30 bytes per
+/// The names in the store are `keyed/NAME` for keyed actors, `job/NAME` for the owner of a job, and
+/// `schedule/NAME` for the progress of a scheduled job.
+///
+/// For each name, the store holds a value and a version number. The value takes about 30 bytes per
 /// host. The version number increases by one with each write.
 ///
 /// Both methods must be linearizable. A read must return the last successful write, so it must not be served

@@ -26,7 +26,8 @@ use super::{LeaseStore, LeaseStoreError};
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
                       (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)";
 
-/// A [`LeaseStore`] backed by PostgreSQL, with one row per name in the table `memberlist_register`.
+/// A [`LeaseStore`] backed by PostgreSQL, with one row per name in the table `memberlist_register`. Requires
+/// the feature `postgres`.
 ///
 /// The lease store connects on the first call, and reconnects after a broken connection or a cancelled call.
 /// Clones share their connections: two at most, and a third while a connection is unresponsive. Each call is
@@ -44,8 +45,8 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
 /// CREATE TABLE memberlist_register (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)
 /// ```
 ///
-/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/lease-stores.md) lists the
-/// connection options and the timeouts.
+/// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/lease-stores.md) lists
+/// the connection options and the timeouts.
 #[derive(Clone)]
 pub struct PostgresLeaseStore {
     pool: Arc<Pool>,

@@ -221,8 +221,8 @@ impl EndedClaims {
     /// Updates the ended claims when a new claim appears.
     ///
     /// The same node may have just ended a claim of this name with a lower priority number. In that case the
-    /// claim was only [renumbered](crate::registry::inner::Inner::renumber_claims), so the record of its end is
-    /// dropped.
+    /// claim was only [renumbered](crate::registry::inner::Inner::renumber_claims), so the record of its end
+    /// is dropped.
     pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
         if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
             self.0.remove(key);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::entry::Entry;
 use actix_memberlist::internal::{LogLimiter, now};
+
+use super::entry::Entry;
 
 /// The length of the rate-limiting window for log lines about stopped actors. The limit is needed because an
 /// application may start an actor per user.

@@ -92,7 +92,8 @@ impl<S> fmt::Debug for ScheduleBuilder<S> {
 }
 
 impl Services {
-    /// Schedules a job that runs once for each occurrence, on one of the replicas that make this call.
+    /// Schedules a job. Each occurrence runs on one of the replicas that make this call. A new job waits for
+    /// its next occurrence.
     ///
     /// This is the usual way to run periodic work on one node. For continuous work, use
     /// [`while_claimed`](Services::while_claimed).
@@ -175,7 +176,8 @@ impl<S> ScheduleBuilder<S> {
     }
 
     /// Sets when the job is reported as overdue. The job is overdue if it has not succeeded within
-    /// `allowance` after an occurrence is due. This only affects metrics, alerts and `doctor`.
+    /// `allowance` after an occurrence is due. This only affects metrics, alerts and the CLI command
+    /// `memberlist doctor`.
     ///
     /// The default is the sum of two durations:
     ///
@@ -196,8 +198,9 @@ impl ScheduleBuilder<Services> {
         self
     }
 
-    /// Sets the options of the shared map that stores the job's progress record. Tests in virtual time use this
-    /// with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire.
+    /// Sets the options of the shared map that stores the job's progress record. Tests in virtual time use
+    /// this with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire. A
+    /// [`progress_file`](Self::progress_file) replaces any file in these options.
     pub fn progress_options(mut self, options: MapOptions) -> Self {
         self.progress_options = Some(options);
         self
@@ -207,7 +210,8 @@ impl ScheduleBuilder<Services> {
     /// `spawn_blocking`.
     ///
     /// With a [progress file](Self::progress_file) or [options](Self::progress_options), this opens the job's
-    /// record, and waits up to ten seconds for the node to join the cluster. Otherwise it returns immediately.
+    /// record, and waits up to ten seconds for the node to join the cluster. Otherwise it returns
+    /// immediately.
     ///
     /// # Errors
     /// Returns a [`JobError`] in these cases:

@@ -1,9 +1,10 @@
 //! Decides the next step of a scheduled job, based on the job's progress record and the current time.
 
+use std::time::Duration;
+
 use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::schedule::Schedule;
 use super::time::{MINUTE, Millis, SECOND, millis};
-use std::time::Duration;
 
 use actix_memberlist::internal::Backoff;
 

@@ -161,7 +161,8 @@ impl Schedule {
         }
     }
 
-    /// Counts the occurrences in `(after, until]`. For a cron expression, a count above 10,000 is an estimate.
+    /// Counts the occurrences in `(after, until]`. For a cron expression, a count above 10,000 is an
+    /// estimate.
     pub(crate) fn count(&self, after: u64, until: u64) -> u64 {
         let until = until.min(END_OF_CALENDAR);
         match &self.0 {
@@ -170,7 +171,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the `n`-th latest occurrence in `(after, until]`, where 1 is the latest. The cost grows with `n`.
+    /// Returns the `n`-th latest occurrence in `(after, until]`, where 1 is the latest. The cost grows with
+    /// `n`.
     pub(crate) fn nth_latest(&self, after: u64, until: u64, n: u32) -> Option<u64> {
         if n == 0 {
             return None;

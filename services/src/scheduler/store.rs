@@ -59,7 +59,7 @@ impl Store {
 
     /// Saves a job record that supersedes the stored record. The call can safely be retried after an error.
     ///
-    /// If the store is a lease store, returns `false` if another replica has written the record since
+    /// With a lease store, returns `false` if another replica has written the record since
     /// `version` was read.
     pub(super) async fn save(&self, version: Version, record: &Record) -> Result<bool, String> {
         match self {

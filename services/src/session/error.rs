@@ -7,8 +7,8 @@ use actix_memberlist::{MissingReason, NodeId, ShareError};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). The methods of `SessionStore` return it inside
-/// an `anyhow::Error`. It never contains a session's key or state.
+/// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). The methods of `SessionStore` return
+/// it inside an `anyhow::Error`. It never contains a session's key or state.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {

@@ -19,7 +19,8 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::services::Services;
 
-/// A placeholder message KIND for jobs. Every entry in the registry needs a KIND, but a job handles no messages.
+/// A placeholder message KIND for jobs. Every entry in the registry needs a KIND, but a job handles no
+/// messages.
 pub(crate) const JOB: &str = "services.job/1";
 
 /// The initial and maximum backoff after a job has panicked. The node waits this long before it tries to

@@ -1,4 +1,5 @@
-//! Cluster singletons (leader election): an actor or a job that runs on the one node that has claimed its name.
+//! Cluster singletons (leader election): an actor or a job that runs on the one node that has claimed its
+//! name.
 //!
 //! The registry decides which of two claims wins. The fenced variant of a job is a keyed actor with a single
 //! key; see `keyed::fenced_singleton`.

@@ -188,7 +188,8 @@ impl SequenceState {
 }
 
 impl<M: PeerMessage + Sync> Hub<M> {
-    /// Passes a message to all subscribers. Returns whether they all keep up on the thread that opened the hub.
+    /// Passes a message to all subscribers. Returns whether they all keep up on the thread that opened the
+    /// hub.
     fn fan_out(&mut self, m: FromPeer<Publication<M>>) -> bool {
         let (at, first) = match &m.msg {
             Publication::Message(at, _) | Publication::Piece { at, .. } => (*at, None),

@@ -38,8 +38,8 @@ pub(super) struct PublisherState {
     /// The nodes whose subscribers expect a different message KIND than this publisher sends. Each node is
     /// paired with the KIND that it expects.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
-    /// Limits the warnings about a KIND mismatch across all topics. The field becomes `None` once a mismatch has
-    /// been logged for this topic, so that it is logged only once.
+    /// Limits the warnings about a KIND mismatch across all topics. The field becomes `None` once a mismatch
+    /// has been logged for this topic, so that it is logged only once.
     warnings: Option<Arc<LogLimiter>>,
     send: SendEncoded,
 }
@@ -232,8 +232,8 @@ impl Publisher {
         lock(&self.0)
     }
 
-    /// Applies a registry event for a hub. `may_be_behind` indicates that messages may have been published since
-    /// the hub opened. Returns whether anything must be sent to the hub.
+    /// Applies a registry event for a hub. `may_be_behind` indicates that messages may have been published
+    /// since the hub opened. Returns whether anything must be sent to the hub.
     pub(super) fn apply(&self, event: &Event, may_be_behind: bool) -> bool {
         let mut state = self.lock();
         let first = state.number + 1;

@@ -22,7 +22,7 @@ struct Bank {
     replicas: Replicas,
     /// The balance that each account must have.
     balance: u64,
-    /// The latest fencing tokens of the accounts and of the job. The tokens are `None` without a register.
+    /// The latest fencing tokens of the accounts and of the job. The tokens are `None` without a lease store.
     account_terms: Vec<Option<u64>>,
     job_term: Option<u64>,
 }
@@ -119,7 +119,8 @@ fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters(rele
 
 fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened(release: &'static str) {
     let mut bank = Bank::start(Replicas::with_voters(release));
-    // Moving actors raises the register's version above the value that a new, empty register would reach.
+    // Moving actors raises the lease store's version above the value that a new, empty lease store would
+    // reach.
     bank.replace(0, Version::Released);
     let (last_terms, last_job_term) = (bank.account_terms.clone(), bank.job_term);
     for number in REPLICAS {

@@ -15,8 +15,9 @@
 use std::io;
 use std::time::Duration;
 
-use super::state::{Delivery, MemoryState, Pair};
 use memberlist_protocol::internal::Backoff;
+
+use super::state::{Delivery, MemoryState, Pair};
 
 /// The payload of a TCP segment over Ethernet, in bytes.
 const SEGMENT: usize = 1448;

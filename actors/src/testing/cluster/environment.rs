@@ -7,10 +7,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use memberlist_protocol::internal::lock;
+
 use crate::network::memory::MemoryNetwork;
 use crate::network::{Binding, Network};
 use crate::{DEFAULT_PORT, Resolver, Resolving};
-use memberlist_protocol::internal::lock;
 
 /// The host name that every test node uses as its seed. Only the simulated [`Dns`] can resolve it.
 pub(super) const SERVICE_NAME: &str = "replicas.test";

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
+use memberlist_tests::addr;
+
 use super::{SEEDS, Sim, spawn};
 use crate::simulator::invariants::Broken;
 use crate::simulator::schedule::{Event, Fault};
-use memberlist_tests::addr;
 
 impl Sim {
     /// Returns whether node `i` is the last join address that has not left. Nodes without seeds do not

@@ -67,7 +67,8 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
     type Result = Admission;
 
     fn handle(&mut self, request: Request<Deliver<M>>, ctx: &mut Context<Self>) -> Self::Result {
-        // Only the handler enters the span. The start of the actor and the host's own work are not part of the trace.
+        // Only the handler enters the span. The start of the actor and the host's own work are not part of
+        // the trace.
         let span = Some(request.span()).filter(|span| !span.is_disabled()).map(Box::new);
         let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
         let deadline = deadline.unwrap_or_else(|| now() + NO_DEADLINE);

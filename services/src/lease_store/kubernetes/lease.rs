@@ -1,8 +1,8 @@
 //! How a Lease object stores a version number and a value.
 //!
-//! A Lease's number starts at 100 times its creation time in Unix seconds, and grows by at most 50 per second.
-//! A Lease that replaces a deleted Lease therefore starts above all earlier numbers, although no record of
-//! the earlier numbers is left.
+//! A Lease's number starts at 100 times its creation time in Unix seconds, and grows by at most 50 per
+//! second. A Lease that replaces a deleted Lease therefore starts above all earlier numbers, although no
+//! record of the earlier numbers is left.
 
 use std::time::Duration;
 

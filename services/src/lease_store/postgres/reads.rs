@@ -33,7 +33,8 @@ struct NewestRead {
 }
 
 impl Reads {
-    /// Returns the unsent read of `name`. If there is none, returns a new read that calls `start` in its turn.
+    /// Returns the unsent read of `name`. If there is none, returns a new read that calls `start` in its
+    /// turn.
     pub(super) fn join_or_start(
         &self,
         name: &str,

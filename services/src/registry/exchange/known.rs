@@ -132,8 +132,8 @@ impl Inner {
             Err(error) if error == NO_HANDLER => {}
             answer => return answer,
         }
-        // Older releases have no handler for `HasChanges`. They do handle `Pull`, and the response shows which
-        // version they have.
+        // Older releases have no handler for `HasChanges`. They do handle `Pull`, and the response shows
+        // which version they have.
         let own = self.read().id.clone();
         let before =
             NodeVersion { name: own.name().into(), run: own.run(), version: number - 1, covered: None };
