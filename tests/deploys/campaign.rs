@@ -105,17 +105,22 @@ impl Scenario {
         // Actors get 60 % of the grace period. Requests still begin until the peers know of the leave.
         let time = deploy.grace_period * 6 / 10 - ms(300);
         let slowest = if let Load::Slow(slowest) = self.load { slowest } else { Duration::ZERO };
-        let stops_all_first = deploy.order != DeployOrder::StartFirst && deploy.batch_size >= self.replicas;
         [
             (self.has_crash, "a crash"),
             (!self.are_types_compatible(deploy), "incompatible types"),
-            (stops_all_first, "no successor"),
+            (stops_all_first(deploy, self.replicas), "no successor"),
             (slowest > time, "a request outlasts the grace period"),
             (self.hosting_delay > time + deploy.ready_delay, "the successor hosts too late"),
         ]
         .into_iter()
         .find_map(|(applies, why)| applies.then_some(why))
     }
+}
+
+/// Returns whether the deploy stops all of `replicas` replicas before it starts a successor.
+pub(super) fn stops_all_first(deploy: &Deploy, replicas: usize) -> bool {
+    let replaced = if deploy.rollback_halfway { replicas.div_ceil(2) } else { replicas };
+    deploy.order != DeployOrder::StartFirst && deploy.batch_size.min(replaced) == replicas
 }
 
 /// Sends requests through the replicas that are ready, as a load balancer does, while `is_on`.

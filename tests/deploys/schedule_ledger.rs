@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
-use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
+use actix_memberlist::testing::{Deploy, TestCluster};
 use actix_memberlist::{Cluster, LeaveReport, NodeId};
 use actix_memberlist_services::{FencingToken, MemoryLeaseStore, Run, Schedule, Services};
 use memberlist_tests::campaign::{Story, spawn};
@@ -14,6 +14,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
+
+use super::campaign::stops_all_first;
 
 const NAME: &str = "invoices";
 
@@ -55,7 +57,7 @@ impl Plan {
     fn excuse(&self, deploy: &Deploy, replicas: usize) -> Option<&'static str> {
         // The last holder of a shared map waits for at least an eighth of the grace period.
         let time = deploy.ready_delay + deploy.grace_period / 8 - ms(50);
-        if deploy.order != DeployOrder::StartFirst && deploy.batch_size >= replicas {
+        if stops_all_first(deploy, replicas) {
             Some(NO_SUCCESSOR)
         } else {
             (!self.has_lease_store && self.scheduling_delay > time)

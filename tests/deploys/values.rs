@@ -19,6 +19,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
+use super::campaign::stops_all_first;
 use super::value_ledger::{CopyRecord, Loss, Required, ValueLedger};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -86,7 +87,7 @@ impl Plan {
     pub fn excuse(&self, deploy: &Deploy, replicas: usize) -> Option<&'static str> {
         // The last holder waits for at least an eighth of the grace period, and an opening takes some round trips.
         let time = deploy.ready_delay + deploy.grace_period / 8 - ms(50);
-        if deploy.order != DeployOrder::StartFirst && deploy.batch_size >= replicas {
+        if stops_all_first(deploy, replicas) {
             Some("no successor")
         } else {
             (self.opening_delay > time).then_some("the successor opens too late")

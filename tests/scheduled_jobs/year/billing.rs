@@ -83,10 +83,13 @@ impl Billing {
         }
     }
 
-    /// Returns the free disk that was mounted last, so that the replicas have their latest files after an outage.
+    /// Returns the replica's own disk after a restart in place. A new replica gets the free disk that was mounted
+    /// last, so that the replicas have their latest files after an outage.
     fn mount_disk(&self, node: &Cluster) -> MemoryStore {
         let mut disks = self.disks.borrow_mut();
-        let free = disks.iter().rposition(|(user, _)| !user.is_running());
+        let is_own = |user: &Cluster| user.view().local().name() == node.view().local().name();
+        let own = disks.iter().position(|(user, _)| is_own(user));
+        let free = own.or_else(|| disks.iter().rposition(|(user, _)| !user.is_running()));
         let disk = free.map_or_else(MemoryStore::new, |position| disks.remove(position).1);
         disks.push((node.clone(), disk.clone()));
         disk
