@@ -222,13 +222,15 @@ impl SlotState {
     /// Stops waiting for the slot's previous owners. Drops the slot's saved actor states if another host may
     /// have had newer states.
     fn end_wait(&mut self, mode: PlacementMode) {
+        let for_all = std::mem::take(&mut self.min_generation);
         let for_copies = std::mem::take(&mut self.min_copy_generation);
-        let min_generation =
-            std::mem::take(&mut self.min_generation).max(if self.has_custody() { 0 } else { for_copies });
+        let min_generation = if self.has_custody() { for_all } else { for_all.max(for_copies) };
         if self.generation < min_generation && !(mode == PlacementMode::ByView && self.has_custody()) {
             self.drop_states(Loss::Conflict);
             if mode == PlacementMode::Fenced {
-                self.generation = min_generation;
+                // The limit for copies must not raise the generation. The original states may still be on
+                // their way, and would then look outdated to this host and to the slot's next owner.
+                self.generation = self.generation.max(for_all);
             }
         }
         self.awaiting = Awaiting::PreviousOwners;
@@ -314,7 +316,7 @@ impl SlotState {
     }
 
     /// Handles a previous owner's release of the slot in fenced placement.
-    pub(super) fn receive_numbered(&mut self, from: &HostId, handoff: HandoffState) {
+    pub(super) fn receive_fenced(&mut self, from: &HostId, handoff: HandoffState) {
         self.previous_owners.retain(|owner| owner.period.host != *from);
         let is_later = (handoff.generation, handoff.is_fresh) >= (self.generation, self.has_custody());
         if self.phase == Phase::Waiting && is_later {
@@ -371,12 +373,21 @@ impl SlotState {
     ///
     /// If this host ignored the handoff, the previous owner would redirect the next owner to this host. By
     /// then, this host may have left.
-    pub(super) fn forwards(&self, mode: PlacementMode, handoff: &HandoffState) -> bool {
-        let is_latest = mode == PlacementMode::ByView || handoff.generation >= self.generation;
-        self.phase == Phase::Elsewhere && handoff.is_fresh && is_latest && !self.is_responsible()
+    pub(super) fn forwards(&self, handoff: &HandoffState) -> bool {
+        self.phase == Phase::Elsewhere && handoff.is_fresh && !self.is_responsible()
     }
 
-    pub(super) fn adopt(&mut self, handoff: HandoffState) {
+    /// Takes over a late handoff. Outdated states are counted as lost here, because their sender stops being
+    /// responsible for them.
+    pub(super) fn receive_late(&mut self, mode: PlacementMode, handoff: HandoffState) {
+        if mode == PlacementMode::ByView || handoff.generation >= self.generation {
+            self.adopt(handoff);
+        } else if handoff.is_fresh {
+            self.lose(Loss::Conflict, handoff.states.len());
+        }
+    }
+
+    fn adopt(&mut self, handoff: HandoffState) {
         self.drop_states(Loss::Conflict);
         self.state_bytes = handoff.states.iter().map(|(key, state)| state.size(key)).sum();
         self.generation = self.generation.max(handoff.generation);

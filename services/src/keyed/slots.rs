@@ -168,15 +168,15 @@ impl Slots {
     ) -> bool {
         let Some(state) = self.all.get_mut(usize::from(slot)) else { return false };
         let is_awaited = state.wait == wait && state.phase != Phase::Elsewhere;
-        if !is_awaited && !state.forwards(self.mode, &handoff) {
+        if !is_awaited && !state.forwards(&handoff) {
             return false;
         }
         state.deduplicate(by, &mut handoff);
         filter(&mut handoff);
         if !is_awaited {
-            state.adopt(handoff);
+            state.receive_late(self.mode, handoff);
         } else if self.mode == PlacementMode::Fenced {
-            state.receive_numbered(by, handoff);
+            state.receive_fenced(by, handoff);
         } else if state.receive_by_view(by, handoff, given_to.filter(|next| *next != self.me), now) {
             self.steps.push((slot, SlotAction::Stop(StopReason::Replaced)));
         }

@@ -106,6 +106,43 @@ fn state_is_dropped_if_a_later_owner_has_not_answered() {
     assert!(third.phase(0) == Phase::Open && third.at(0).started("key").is_none());
 }
 
+/// The slot moves from host 0 to hosts 1, 2 and 3. Host 2 stops waiting for host 1 with `skip`, and receives
+/// the state from host 0 only after the slot has moved on. Returns hosts 2 and 3.
+fn hand_off_late(skip: impl Fn(&mut SlotState)) -> (Slots, Slots) {
+    let all = placements(&[0, 1, 2, 3]);
+    let [mut first, mut third, mut fourth] =
+        [(0, 1), (2, 3), (3, 4)].map(|(i, at)| host_at(i, PlacementMode::Fenced, &all, at));
+    first.at(0).started("key");
+    apply(&mut first, &all, 3);
+    end_with_state(&mut first);
+    skip(third.at(0));
+    let wait = third.wanted()[&first.me][&0];
+    let late = first.release(&third.me, &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
+    apply(&mut third, &all, 4);
+    assert!(third.released(&first.me, late, wait, |_| {}, Instant::now()));
+
+    apply(&mut first, &all, 4);
+    skip(fourth.at(0));
+    assert!(ask(&mut fourth, &mut first) && ask(&mut fourth, &mut third));
+    assert!(fourth.phase(0) == Phase::Open && first.is_drained());
+    (third, fourth)
+}
+
+#[test]
+fn late_state_is_forwarded_past_an_owner_that_has_left_without_it() {
+    let (_, mut fourth) = hand_off_late(|slot| slot.forget_released(|period| period.host == host(1)));
+    assert!(fourth.at(0).started("key").is_some());
+}
+
+#[test]
+fn late_state_is_counted_as_lost_if_a_later_owner_has_not_answered() {
+    let (mut third, mut fourth) = hand_off_late(|slot| {
+        slot.forget_previous_owners(PlacementMode::Fenced, |owner| owner.period.host == host(1));
+    });
+    assert!(fourth.at(0).started("key").is_none());
+    assert_eq!((&third.at(0).losses[..], &fourth.at(0).losses[..]), (&[(Loss::Conflict, 1)][..], &[][..]));
+}
+
 #[test]
 fn slot_holds_4_mib_of_states_and_drops_the_largest() {
     let mut slots = host_at(0, PlacementMode::ByView, &placements(&[0]), 1);
