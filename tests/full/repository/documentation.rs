@@ -339,8 +339,15 @@ fn names_settings_and_metrics_in_the_manual_exist() {
     let sources = sources(&["src", "actors/src", "admin/src", "raft/src", "services/src"]);
     let names = declared(&sources);
     // These types belong to other libraries.
-    let foreign =
-        ["HttpServer", "Delegate", "EventDelegate", "AliveDelegate", "MergeDelegate", "ConflictDelegate"];
+    let foreign = [
+        "HttpServer",
+        "MailboxError",
+        "Delegate",
+        "EventDelegate",
+        "AliveDelegate",
+        "MergeDelegate",
+        "ConflictDelegate",
+    ];
     let mut count = 0;
     for (page, text) in manual() {
         for word in quoted(&prose(&text)) {
