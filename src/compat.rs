@@ -49,6 +49,7 @@ macro_rules! old_names {
     ); };
     (membership::member) => { hidden!(crate::membership::tags::Sparse as Rare); };
     (membership::table) => { hidden!(ForceLeaveError as NotForced, UpdateDropReason as Ignored); };
+    (membership::tags) => { hidden!(Sparse as Rare); };
     (membership::view) => { hidden!(crate::membership::MemberMap as Roster); };
     (restart) => { hidden!(
         PanicHistory as Record, RestartDecision as Verdict, RestartEscalation as Ladder

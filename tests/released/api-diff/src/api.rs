@@ -1,6 +1,6 @@
 //! Extracts the public items of a crate from the JSON output of rustdoc.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -20,11 +20,25 @@ const IGNORED_KEYS: [&str; 9] = [
     "variants",
 ];
 
-pub(crate) fn public_items(json: &Value) -> Api {
-    let mut crate_ = Crate { json, exported: BTreeSet::new(), api: Api::new() };
-    let root = crate_.item(&json["root"]);
-    let mut exports = Vec::new();
-    crate_.find_exports(name(root), root, &mut exports);
+/// The current names of renamed items, by crate and released name.
+pub(crate) type Renames = BTreeMap<(String, String), String>;
+
+/// Finds the items that have a new name, and are still exported under their released path.
+pub(crate) fn renames(released: &Value, current: &Value) -> Renames {
+    let none = Renames::new();
+    let (released, current) = (Crate::new(released, &none), Crate::new(current, &none));
+    let current: BTreeMap<_, _> = current.exports().into_iter().collect();
+    let renamed = released.exports().into_iter().filter_map(|(path, old)| {
+        let new = current.get(&path).filter(|new| name(new) != name(old) && kind(new).0 == kind(old).0)?;
+        Some(((released.name().to_owned(), name(old).to_owned()), name(new).to_owned()))
+    });
+    renamed.collect()
+}
+
+/// Lists the public items. Signatures use the current names of the types in `renames`.
+pub(crate) fn public_items(json: &Value, renames: &Renames) -> Api {
+    let mut crate_ = Crate::new(json, renames);
+    let exports = crate_.exports();
     crate_.exported = exports.iter().filter_map(|(_, item)| item["id"].as_u64()).collect();
     for (path, item) in exports {
         crate_.add(&path, item, "");
@@ -55,12 +69,28 @@ fn fields(details: &Value) -> &[Value] {
 
 struct Crate<'a> {
     json: &'a Value,
+    renames: &'a Renames,
     /// The ids of the items that users can name.
     exported: BTreeSet<u64>,
     api: Api,
 }
 
 impl<'a> Crate<'a> {
+    fn new(json: &'a Value, renames: &'a Renames) -> Self {
+        Self { json, renames, exported: BTreeSet::new(), api: Api::new() }
+    }
+
+    fn name(&self) -> &'a str {
+        name(self.item(&self.json["root"]))
+    }
+
+    /// Returns the items that users can name, with their paths.
+    fn exports(&self) -> Vec<(String, &'a Value)> {
+        let mut exports = Vec::new();
+        self.find_exports(self.name(), self.item(&self.json["root"]), &mut exports);
+        exports
+    }
+
     /// Returns the item with this id, or null if the item belongs to another crate.
     fn item(&self, id: &Value) -> &'a Value {
         let item = &self.json["index"][id.to_string()];
@@ -149,9 +179,13 @@ impl<'a> Crate<'a> {
     /// Returns the full path of a foreign type, and the name of one of ours, which may move between modules.
     fn type_name(&self, id: &Value) -> String {
         let path = list(&self.json["paths"][id.to_string()]["path"]);
+        let current_name = |crate_name: &str, name: &str| {
+            let key = (crate_name.to_owned(), name.to_owned());
+            self.renames.get(&key).cloned().unwrap_or(key.1)
+        };
         match &path.iter().filter_map(Value::as_str).collect::<Vec<_>>()[..] {
-            [] => name(self.item(id)).to_owned(),
-            [crate_name, .., last] if crate_name.contains("memberlist") => (*last).to_owned(),
+            [] => current_name(self.name(), name(self.item(id))),
+            [crate_name, .., last] if crate_name.contains("memberlist") => current_name(crate_name, last),
             foreign => foreign.join("::"),
         }
     }
@@ -175,6 +209,8 @@ impl<'a> Crate<'a> {
                     arguments => format!("{name}<{arguments}>"),
                 }
             }
+            // The name of an `impl Trait` parameter is its source text, which its bounds already cover.
+            Value::Object(_) if value["kind"]["type"]["is_synthetic"] == true => self.render(&value["kind"]),
             Value::Object(object) => {
                 let entries = object.iter().filter(|(key, _)| !IGNORED_KEYS.contains(&key.as_str()));
                 let parts = entries.map(|(key, value)| {

@@ -6,25 +6,46 @@
 //!
 //! The JSON files are the output of rustdoc, with private and hidden items. This program checks what
 //! cargo-semver-checks does not: the types of parameters, results and fields, bounds, trait implementations,
-//! re-exports from other crates, and hidden items.
+//! re-exports from other crates, and hidden items. A type may be renamed if its released name stays an alias.
+//! The other JSON files in the same two directories show which types the sibling crates have renamed.
 
 use std::error::Error;
 use std::fs;
+use std::path::Path;
 use std::process::ExitCode;
 
 mod api;
 
-use api::Api;
+use api::{Api, Renames};
+use serde_json::Value;
 
-fn read(path: &str) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))
+fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn read_api(path: &str) -> Result<Api, Box<dyn Error>> {
-    let json = serde_json::from_str(&read(path)?).map_err(|error| format!("{path}: {error}"))?;
-    let api = api::public_items(&json);
+fn read_json(path: &Path) -> Result<Value, String> {
+    serde_json::from_str(&read(path)?).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Collects the renames of all crates whose descriptions are beside the two files.
+fn read_renames(released: &Path, current: &Path) -> Result<Renames, Box<dyn Error>> {
+    let mut renames = Renames::new();
+    for file in fs::read_dir(released.with_file_name("."))? {
+        let file = file?;
+        renames.extend(api::renames(
+            &read_json(&file.path())?,
+            &read_json(&current.with_file_name(file.file_name()))?,
+        ));
+    }
+    Ok(renames)
+}
+
+fn read_api(path: &Path, renames: &Renames) -> Result<Api, Box<dyn Error>> {
+    let api = api::public_items(&read_json(path)?, renames);
     if api.len() < 2 {
-        return Err(format!("{path} has no public items; has the format of rustdoc changed?").into());
+        return Err(
+            format!("{} has no public items; has the format of rustdoc changed?", path.display()).into()
+        );
     }
     Ok(api)
 }
@@ -40,7 +61,9 @@ fn compare() -> Result<bool, Box<dyn Error>> {
     let [released, current, accepted_file] = &arguments[..] else {
         return Err("usage: memberlist-api-diff RELEASED.json CURRENT.json ACCEPTED.txt".into());
     };
-    let (released, current, accepted) = (read_api(released)?, read_api(current)?, read(accepted_file)?);
+    let (released, current) = (Path::new(released), Path::new(current));
+    let released = read_api(released, &read_renames(released, current)?)?;
+    let (current, accepted) = (read_api(current, &Renames::new())?, read(Path::new(accepted_file))?);
     let broken: Vec<_> =
         released.difference(&current).filter(|(path, _)| !is_accepted(path, &accepted)).collect();
     for (path, signature) in &broken {
