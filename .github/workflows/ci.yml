@@ -49,7 +49,7 @@ jobs:
           - api fuzz packages
           - msrv
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     # .ci/require installs Debian's packages, and the network namespaces need root. The compiler has a fixed version,
     # because each new one brings new lints, and cargo-semver-checks must understand its rustdoc output.
     container:
