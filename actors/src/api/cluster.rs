@@ -558,12 +558,13 @@ impl Cluster {
         if let Some(thread) = thread {
             // Joining a thread blocks, so do it on a separate thread.
             let (sender, ended) = oneshot::channel();
-            let waits = std::thread::Builder::new().spawn(move || {
-                let _ = thread.join();
-                let _ = sender.send(());
-            });
-            if waits.is_ok() {
-                let _ = ended.await;
+            let waits = std::thread::Builder::new().spawn(move || _ = sender.send(thread.join().is_ok()));
+            let view = self.view();
+            let node = view.local().name();
+            if let Err(error) = waits {
+                tracing::warn!(node, %error, "cannot wait for the node's thread to end");
+            } else if ended.await == Ok(false) {
+                tracing::error!(node, "the node's thread ended with a panic");
             }
         }
     }
