@@ -12,7 +12,7 @@ pub(crate) mod member_states;
 pub(crate) mod node;
 pub(crate) mod peer;
 pub(crate) mod pump;
-mod readiness;
+pub(crate) mod readiness;
 pub(crate) mod recipient;
 pub(crate) mod registration;
 pub(crate) mod requests;

@@ -7,4 +7,6 @@ pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
 };
 
-pub use crate::runtime::clock::now;
+pub use crate::api::readiness::{eligibility, readiness};
+pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
+pub use crate::runtime::clock::{is_paused, now};

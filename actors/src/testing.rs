@@ -6,7 +6,9 @@
 
 mod cluster;
 
-pub use self::cluster::{Deploy, DeployOrder, Replica, StartupFault, TaskSet, TestCluster};
+pub use self::cluster::{
+    Deploy, DeployOrder, FailedDeploy, ReleaseFault, Replica, StartupFault, TaskSet, TestCluster,
+};
 #[doc(no_inline)]
 pub use crate::network::{faulty, memory};
 pub use crate::test_hooks::fail_points::testing::{Pair, Strikes};

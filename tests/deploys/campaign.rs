@@ -37,10 +37,10 @@ const SEEDS: u64 = match (cfg!(debug_assertions), cfg!(feature = "full")) {
 };
 
 /// Enough keys that some slow carts share their slot with idle ones.
-const KEYS: usize = 200;
+pub(super) const KEYS: usize = 200;
 
 #[derive(Clone, Copy, Debug)]
-enum Load {
+pub(super) enum Load {
     Idle,
     Steady,
     /// Every other request takes this long.
@@ -124,7 +124,7 @@ pub(super) fn stops_all_first(deploy: &Deploy, replicas: usize) -> bool {
 }
 
 /// Sends requests through the replicas that are ready, as a load balancer does, while `is_on`.
-async fn send_traffic(cluster: TestCluster, shop: Rc<Shop>, load: Load, is_on: Rc<Cell<bool>>) {
+pub(super) async fn send_traffic(cluster: TestCluster, shop: Rc<Shop>, load: Load, is_on: Rc<Cell<bool>>) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(cluster.seed());
     while is_on.get() {
         let work = match load {

@@ -17,6 +17,8 @@ pub struct Ledger {
     pub carts: Vec<CartRecord>,
     pub running_jobs: u32,
     pub job_starts: u32,
+    /// The keys of the carts that the last comparison did not find.
+    pub lost_keys: Vec<String>,
     pub failed_requests: Vec<String>,
     pub violations: Vec<String>,
 }
@@ -24,10 +26,10 @@ pub struct Ledger {
 impl Ledger {
     /// Compares the carts that exist at the end, by number, with the record. Returns the number of lost carts.
     pub fn compare(&mut self, survivors: &BTreeMap<u64, Vec<u64>>, now: SystemTime) -> u64 {
-        let mut lost = 0;
+        self.lost_keys.clear();
         for (number, CartRecord { key, items, alarm_due, alarms }) in (0..).zip(&self.carts) {
             let Some(actual) = survivors.get(&number) else {
-                lost += 1;
+                self.lost_keys.push(key.clone());
                 continue;
             };
             for item in items.iter().filter(|item| actual.iter().filter(|other| other == item).count() != 1) {
@@ -37,6 +39,6 @@ impl Ledger {
                 self.violations.push(format!("the timer of {key} fired {alarms} times"));
             }
         }
-        lost
+        self.lost_keys.len() as u64
     }
 }

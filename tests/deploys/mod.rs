@@ -1,5 +1,6 @@
 //! Keyed actors, jobs and shared values during deploys, on `TestCluster`.
 
+mod bad_releases;
 mod campaign;
 mod harness;
 mod jobs;
@@ -10,6 +11,7 @@ mod moves;
 #[cfg(feature = "full")]
 mod readiness;
 mod schedule_ledger;
+mod service;
 mod shop;
 #[cfg(feature = "full")]
 mod shutdown;

@@ -22,6 +22,7 @@ use crate::api::fanout::Select;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
 use crate::api::peer::Peer;
+use crate::api::readiness;
 use crate::api::requests::LeaveReport;
 use crate::metrics::Metrics;
 use crate::public_types::errors::ConfigError;
@@ -201,24 +202,20 @@ impl Cluster {
     /// - The node has [joined](JoinState::is_ready).
     /// - Every [check](Self::add_readiness_check) has passed.
     /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
+    ///
+    /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over.
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
-        let (state, join_state) = (&self.node().readiness, self.join_state());
-        if !self.is_running() {
-            Readiness::Stopped
-        } else if state.is_ending() {
-            Readiness::ShuttingDown
-        } else if !join_state.is_ready() {
-            Readiness::NotJoined(join_state)
-        } else {
-            let pending = state.run_checks();
-            if pending.is_empty() { Readiness::Ready } else { Readiness::Waiting(pending) }
-        }
+        self.node().readiness.end_startup();
+        readiness::readiness(self)
     }
 
     /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready". Typical checks
     /// wait until a shared map is synced, keyed actors have received their keys, or a Raft voter has caught
     /// up.
+    ///
+    /// Until the check has passed, the replica gets keyed actors and jobs only if no other replica can take
+    /// them.
     ///
     /// A check that has passed once is not run again. Otherwise a fault that affects all replicas, such as a
     /// lost quorum, would remove every replica from the load balancer.

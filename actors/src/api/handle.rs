@@ -44,6 +44,9 @@ pub(crate) struct HandleNode {
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     pub(super) readiness: ReadinessState,
+    /// Set if the node belongs to a `TestCluster`.
+    #[cfg(feature = "testing")]
+    pub(crate) simulated_signals: std::sync::OnceLock<super::shutdown::simulated::SimulatedSignals>,
     /// Whether the node runs on a dedicated thread.
     pub(super) own_thread: bool,
     /// Signals the node to stop.
@@ -80,6 +83,8 @@ impl HandleNode {
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             readiness: ReadinessState::default(),
+            #[cfg(feature = "testing")]
+            simulated_signals: std::sync::OnceLock::new(),
             own_thread,
             stop: Notify::new(),
             done: Latest::new(false),

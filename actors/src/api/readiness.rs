@@ -1,17 +1,37 @@
-//! The state from which `Cluster::readiness` determines whether the node is ready.
+//! Decides whether a replica is ready for requests, and whether it is eligible for keys and jobs.
 
-use std::sync::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
-use memberlist_protocol::internal::lock;
+use memberlist_protocol::internal::{lock, panic_error};
+use tokio::time::sleep;
 
-use crate::public_types::readiness::ReadinessCheck;
+use crate::api::cluster::{Cluster, WeakCluster};
+use crate::api::handle::HandleNode;
+use crate::public_types::readiness::{DRAIN_TAG, Eligibility, Readiness, ReadinessCheck};
+use crate::runtime::{clock, thread};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The delay before a check is polled again after it has panicked. Each panic prints a message.
+const PANIC_BACKOFF: Duration = Duration::from_secs(10);
+
+/// What the readiness probe waits for until `GracefulShutdown::run` begins.
+const STARTUP: &str = "the end of the startup";
 
 #[derive(Default)]
 pub(crate) struct ReadinessState {
     pending: Mutex<Vec<ReadinessCheck>>,
-    is_shutting_down: AtomicBool,
+    /// Whether a task is polling the pending checks.
+    is_polling: Arc<AtomicBool>,
+    /// Whether the application has a `GracefulShutdown`, which reveals when the startup is over.
+    reports_startup: AtomicBool,
+    is_startup_over: AtomicBool,
+    /// Set when the shutdown begins, to the number of actor states that the node had lost until then.
+    lost_before_shutdown: OnceLock<u64>,
     /// The number of leave operations in progress. Completed leaves are not counted, because the node may
     /// join again.
     leaves: AtomicUsize,
@@ -31,11 +51,12 @@ impl ReadinessState {
         lock(&self.pending).push(check);
     }
 
-    /// Runs the pending readiness checks, removes the checks that pass, and returns the descriptions of the
-    /// checks that fail.
-    pub(super) fn run_checks(&self) -> Vec<String> {
+    /// Runs the pending checks whose `needs_work` has the given value. Removes the checks that pass, and
+    /// returns the descriptions of the checks that fail.
+    fn run_checks(&self, needs_work: bool) -> Vec<String> {
         // The checks call application code, so run them without holding the lock.
-        let checks = lock(&self.pending).clone();
+        let mut checks = lock(&self.pending).clone();
+        checks.retain(|check| check.needs_work == needs_work);
         let (passed, failed): (Vec<_>, Vec<_>) = checks.into_iter().partition(ReadinessCheck::passes);
         if !passed.is_empty() {
             lock(&self.pending).retain(|check| !passed.iter().any(|passed| passed.is(check)));
@@ -43,8 +64,28 @@ impl ReadinessState {
         failed.iter().map(|check| check.description().to_owned()).collect()
     }
 
-    pub(super) fn begin_shutdown(&self) {
-        self.is_shutting_down.store(true, Relaxed);
+    /// Returns the descriptions of everything that a replica that has joined still waits for.
+    fn awaited(&self) -> Vec<String> {
+        let mut awaited = self.run_checks(false);
+        awaited.extend(self.is_starting().then(|| STARTUP.to_owned()));
+        // While the replica is ineligible, a check that needs work would pass without the work.
+        if awaited.is_empty() { self.run_checks(true) } else { awaited }
+    }
+
+    pub(super) fn expect_end_of_startup(&self) {
+        self.reports_startup.store(true, Relaxed);
+    }
+
+    pub(super) fn end_startup(&self) {
+        self.is_startup_over.store(true, Relaxed);
+    }
+
+    fn is_starting(&self) -> bool {
+        self.reports_startup.load(Relaxed) && !self.is_startup_over.load(Relaxed)
+    }
+
+    pub(super) fn lost_before_shutdown(&self) -> Option<u64> {
+        self.lost_before_shutdown.get().copied()
     }
 
     pub(super) fn begin_leave(&self) -> LeaveInProgress<'_> {
@@ -52,7 +93,100 @@ impl ReadinessState {
         LeaveInProgress(&self.leaves)
     }
 
-    pub(super) fn is_ending(&self) -> bool {
-        self.is_shutting_down.load(Relaxed) || self.leaves.load(Relaxed) > 0
+    fn is_ending(&self) -> bool {
+        self.lost_before_shutdown.get().is_some() || self.leaves.load(Relaxed) > 0
+    }
+}
+
+impl HandleNode {
+    /// Ends the node's readiness and its eligibility for good.
+    pub(super) fn begin_shutdown(&self) {
+        self.readiness.lost_before_shutdown.get_or_init(|| self.counters.keyed.lost_and_held_states().0);
+    }
+}
+
+/// Returns the same as [`Cluster::readiness`], but does not end the application's startup.
+pub fn readiness(node: &Cluster) -> Readiness {
+    let (state, join_state) = (&node.node().readiness, node.join_state());
+    if !node.is_running() {
+        Readiness::Stopped
+    } else if state.is_ending() {
+        Readiness::ShuttingDown
+    } else if !join_state.is_ready() {
+        Readiness::NotJoined(join_state)
+    } else {
+        let awaited = state.awaited();
+        if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
+    }
+}
+
+/// Returns whether the node should get keys and jobs. This runs no application code, so any thread may call
+/// it. If readiness checks are pending, they are polled in the background from now on.
+pub fn eligibility(node: &Cluster) -> Eligibility {
+    let state = &node.node().readiness;
+    // The order matters: a replica that was never ready must not rise in rank when its shutdown begins.
+    if !node.join_state().is_ready() {
+        Eligibility::Joining
+    } else if lock(&state.pending).iter().any(|check| !check.needs_work) {
+        start_polling(node);
+        Eligibility::Starting
+    } else if state.is_starting() {
+        Eligibility::Starting
+    } else if state.is_ending() {
+        Eligibility::Stopping
+    } else if node.with_view(|view| view.local().tags().contains_key(DRAIN_TAG)) {
+        Eligibility::Drained
+    } else {
+        // A `GracefulShutdown` that is created later must not move the replica's work away and back again.
+        state.end_startup();
+        Eligibility::Eligible
+    }
+}
+
+/// Polls the pending checks, because the application may have no readiness probe.
+struct Poller {
+    node: WeakCluster,
+    is_polling: Arc<AtomicBool>,
+}
+
+impl Drop for Poller {
+    fn drop(&mut self) {
+        self.is_polling.store(false, Relaxed);
+    }
+}
+
+/// Starts a [`Poller`], unless one is running. If the poller fails, the next call replaces it.
+fn start_polling(node: &Cluster) {
+    let is_polling = &node.node().readiness.is_polling;
+    if is_polling.swap(true, Relaxed) {
+        return;
+    }
+    let poller = Poller { node: node.downgrade(), is_polling: is_polling.clone() };
+    // A check must not stall the node's thread. However, another thread would not share a paused clock.
+    if clock::is_paused() {
+        let _stopped = node.spawn(poller.run());
+    } else if let Err(error) = thread::start("readiness", || poller.run()) {
+        tracing::error!(node = node.view().local().name(), %error, "cannot start a thread for the readiness checks");
+    }
+}
+
+impl Poller {
+    async fn run(self) {
+        while let Some(delay) = self.poll() {
+            sleep(delay).await;
+        }
+    }
+
+    /// Runs the checks once. Returns the delay until the next poll, or `None` if no further poll is needed.
+    fn poll(&self) -> Option<Duration> {
+        let node = self.node.upgrade().filter(Cluster::is_running)?;
+        match catch_unwind(AssertUnwindSafe(|| node.node().readiness.run_checks(false))) {
+            Ok(failed) => (!failed.is_empty()).then_some(POLL_INTERVAL),
+            Err(panic) => {
+                let error = panic_error(panic);
+                tracing::error!(node = node.view().local().name(), error, "a readiness check panicked");
+                Some(PANIC_BACKOFF)
+            }
+        }
     }
 }

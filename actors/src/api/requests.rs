@@ -38,8 +38,8 @@ pub struct LeaveReport {
     pub drained: u64,
     /// The number of queued messages that were abandoned.
     pub discarded: u64,
-    /// The number of keyed actors whose state was lost while the node was leaving. The node logs the reason
-    /// for the loss. A state is lost in these cases:
+    /// The number of keyed actors whose state was lost while the node was shutting down or leaving. The node
+    /// logs the reason for the loss. A state is lost in these cases:
     ///
     /// - No node can take over the actor.
     /// - The timeout expires.
@@ -187,7 +187,9 @@ impl HandleNode {
         let node = self.clone();
         let leave = async move {
             let end = after(within);
-            let (lost_before, _) = node.counters.keyed.lost_and_held_states();
+            // In a shutdown, the handoff has begun before the leave.
+            let lost_before = node.readiness.lost_before_shutdown();
+            let lost_before = lost_before.unwrap_or_else(|| node.counters.keyed.lost_and_held_states().0);
             node.notify_before_leave(within / 4 * 3).await;
             let (_refused, lost_maps) =
                 node.replicas.hand_over(end.saturating_duration_since(now()) / 2).await;

@@ -15,6 +15,9 @@ use crate::api::signals::{Signal, Signals};
 use crate::public_types::Stopped;
 use crate::runtime::{Latest, now, thread};
 
+#[cfg(feature = "testing")]
+pub(crate) mod simulated;
+
 /// The default time limit for a graceful shutdown. Kubernetes and most other platforms kill a process 30 s
 /// after SIGTERM, so this default leaves a margin of 5 s.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(25);
@@ -35,12 +38,13 @@ const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 /// Shuts a service down without failing client requests or losing state during a rolling deploy. It works
 /// with any server that accepts a future as its shutdown signal, such as actix-web and axum.
 ///
-/// 1. [`Cluster::readiness`] reports "shutting down".
+/// 1. [`Cluster::readiness`] reports "shutting down". Keyed actors and jobs begin to move to the replicas
+///    that stay.
 /// 2. The server keeps serving for the [drain delay](Self::drain_delay), so that the load balancer can remove
 ///    the replica.
 /// 3. The server stops. Open requests get up to half of the remaining time.
-/// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and keyed actors and
-///    shared maps are handed off.
+/// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and shared maps
+///    and any remaining keyed actors are handed off.
 ///
 /// One [deadline](Self::deadline) covers all steps. The library never exits the process, so the deadline does
 /// not limit any code that your application runs before or after [`run`](Self::run). In particular, tokio
@@ -62,6 +66,13 @@ const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 /// ```
 ///
 /// Clones control the same shutdown, and keep the node running.
+///
+/// # Startup
+///
+/// Create the `GracefulShutdown` right after the node. The replica then counts as starting until
+/// [`run`](Self::run) begins, or until the application calls [`Cluster::readiness`]. A starting replica gets
+/// keyed actors and jobs only if no other replica can take them, so a release that fails during its startup
+/// loses nothing.
 #[derive(Clone)]
 #[must_use = "a GracefulShutdown does nothing until `run` is called"]
 #[doc(alias = "SIGTERM", alias = "drain")]
@@ -80,6 +91,8 @@ struct Progress {
     began: Option<Instant>,
     is_hurried: bool,
     should_stop_serving: bool,
+    #[cfg(feature = "testing")]
+    run: simulated::Run,
 }
 
 /// The error of a [`GracefulShutdown`].
@@ -122,6 +135,11 @@ impl GracefulShutdown {
     /// Returns [`ShutdownError::Signals`] if the signal handlers cannot be installed.
     pub fn on_signal(node: &Cluster) -> Result<Self, ShutdownError> {
         let shutdown = Self::manual(node);
+        #[cfg(feature = "testing")]
+        if let Some(signals) = node.node().simulated_signals.get() {
+            signals.listen(&shutdown.progress);
+            return Ok(shutdown);
+        }
         let (node, progress) = (node.downgrade(), shutdown.progress.clone());
         let ((report, listening), (keep_running, dropped)) = (mpsc::channel(), oneshot::channel());
         // A dedicated thread receives signals even while the application blocks or has no runtime.
@@ -143,6 +161,7 @@ impl GracefulShutdown {
 
     /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
     pub fn manual(node: &Cluster) -> Self {
+        node.node().readiness.expect_end_of_startup();
         Self {
             node: node.clone(),
             progress: Arc::new(Latest::new(Progress::default())),
@@ -198,12 +217,17 @@ impl GracefulShutdown {
         &self,
         server: impl IntoFuture<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
+        self.node.node().readiness.end_startup();
+        #[cfg(feature = "testing")]
+        self.progress.modify(|progress| progress.run = simulated::Run::InProgress);
         let served = self.serve(pin!(server.into_future())).await;
-        let report = self.leave().await;
-        self.node.shutdown().await;
         let requests_abandoned = served.is_none();
+        let report = self.leave().await.map(|report| LeaveReport { requests_abandoned, ..report });
+        self.node.shutdown().await;
+        #[cfg(feature = "testing")]
+        self.progress.modify(|progress| progress.run = simulated::Run::Ended(report.clone().ok()));
         served.transpose().map_err(ShutdownError::Server)?;
-        report.map(|report| LeaveReport { requests_abandoned, ..report }).map_err(|_| ShutdownError::Stopped)
+        report.map_err(|_| ShutdownError::Stopped)
     }
 
     /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
@@ -273,7 +297,7 @@ impl GracefulShutdown {
 
 /// Begins the shutdown if necessary, and returns the time at which it began.
 fn begin(node: &Cluster, progress: &Latest<Progress>) -> Instant {
-    node.node().readiness.begin_shutdown();
+    node.node().begin_shutdown();
     node.node().replicas.begin_shutdown();
     let (mut began, mut is_first) = (now(), false);
     progress.modify(|progress| {

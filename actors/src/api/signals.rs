@@ -148,7 +148,7 @@ impl Cluster {
             signalled = signalled => signalled.map_err(io::Error::other)??,
             _ = closing.until(|closing| *closing) => return Err(io::Error::other(Stopped)),
         }
-        self.node().readiness.begin_shutdown();
+        self.node().begin_shutdown();
         let deadline = after(within);
         let requests_abandoned = tokio::select! {
             biased;

@@ -43,6 +43,8 @@ struct AttemptsState {
     /// - The node had no seed to contact.
     found: bool,
     was_joined: bool,
+    /// Whether the node is alone because all of its peers have left. No peer can then have declared it dead.
+    have_all_left: bool,
     /// The time at which the node began to search for the peers that it knew before a restart. `None` if the
     /// node knew no peers.
     looks_for_last_run: Option<Instant>,
@@ -124,6 +126,9 @@ impl Attempts {
                 // Clear the join errors, because they would be misleading if the node became isolated later.
                 inner.failed.clear();
                 inner.was_joined = true;
+                if std::mem::take(&mut inner.have_all_left) {
+                    core.contact.forget();
+                }
                 // Reset the last-contact time, so that the time spent joining is not reported as a loss of
                 // contact.
                 core.record_contact(view.alive_count());
@@ -137,6 +142,7 @@ impl Attempts {
         // Warn only on the transition from `Joined`, not when an isolated node's errors change.
         let is_left_alone =
             matches!(state, JoinState::Alone { .. }) && inner.reported == Some(JoinState::Joined);
+        inner.have_all_left |= is_left_alone && view.count(MemberState::Dead) == 0;
         let searches = inner.searches;
         inner.reported = Some(state);
         drop(inner);

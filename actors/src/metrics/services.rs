@@ -62,12 +62,14 @@ pub struct ScheduleMetrics {
     /// The number of failed runs, by reason: `error`, `panic` or `lost`. A run is `lost` if it ended without
     /// a result, as in a crash.
     pub failures: BTreeMap<&'static str, u64>,
-    /// The number of scheduled occurrences that were skipped or abandoned, by reason: `downtime`, `overrun`
-    /// or `failures`.
+    /// The number of scheduled occurrences that were skipped or abandoned, by reason: `downtime`, `overrun`,
+    /// `failures` or `crashes`.
     pub skipped: BTreeMap<&'static str, u64>,
     /// True while the job's replicated record has a timestamp that is more than an hour ahead of this node's
     /// clock.
     pub is_record_ahead: bool,
+    /// True if the processes of the job's last two runs have died during those runs.
+    pub is_crashing: bool,
 }
 
 #[derive(Debug, Default)]

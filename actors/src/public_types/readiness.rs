@@ -6,6 +6,26 @@ use std::sync::Arc;
 
 use crate::public_types::join_state::JoinState;
 
+/// The tag that marks a node as drained, which means that it should get no work.
+pub const DRAIN_TAG: &str = "drain";
+
+/// Whether a replica should get keys and jobs, and if not, why not. The variants are ordered from the best
+/// place for work to the worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Eligibility {
+    /// The replica should get work.
+    #[default]
+    Eligible,
+    /// The node has the [`DRAIN_TAG`].
+    Drained,
+    /// A shutdown or a leave has begun.
+    Stopping,
+    /// The application's startup is not over, or a readiness check has not passed.
+    Starting,
+    /// The node has not joined its cluster, is unreachable, or has left.
+    Joining,
+}
+
 /// The result of a readiness probe; see [`Cluster::readiness`](crate::Cluster::readiness).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -14,8 +34,8 @@ pub enum Readiness {
     Ready,
     /// The node has not joined its cluster, is unreachable, or has left.
     NotJoined(JoinState),
-    /// Some [readiness checks](ReadinessCheck) have not passed yet. Contains the descriptions of those
-    /// checks.
+    /// Some [readiness checks](ReadinessCheck) have not passed yet, or the application's startup is not over.
+    /// Contains a description of each.
     Waiting(Vec<String>),
     /// A graceful shutdown or a leave has begun.
     ShuttingDown,
@@ -56,16 +76,25 @@ impl fmt::Display for Readiness {
 pub struct ReadinessCheck {
     description: Arc<str>,
     condition: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Whether the check waits for work that only an eligible replica gets.
+    pub(crate) needs_work: bool,
+}
+
+/// Marks a check as one that waits for the replica's share of the work. Eligibility does not wait for such a
+/// check, and the check runs only after the startup has ended and all other checks have passed.
+pub fn needing_work(check: ReadinessCheck) -> ReadinessCheck {
+    ReadinessCheck { needs_work: true, ..check }
 }
 
 impl ReadinessCheck {
     /// Creates a readiness check. In the output of a readiness probe, `description` appears after the words
     /// "waiting for", as in "waiting for the database".
     ///
-    /// Each probe calls `condition` until it returns true, so the closure must not block. The node owns the
-    /// check, so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
+    /// Each probe calls `condition` until it returns true, so the closure must not block. If the replica has
+    /// keyed actors or jobs, a background thread also calls it ten times a second. The node owns the check,
+    /// so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { description: description.into().into(), condition: Arc::new(condition) }
+        Self { description: description.into().into(), condition: Arc::new(condition), needs_work: false }
     }
 
     /// Returns whether the condition is true now.

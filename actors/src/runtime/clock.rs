@@ -8,6 +8,13 @@ pub fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
+/// Returns whether a test has paused the clock of the current runtime, which tokio does not report.
+pub fn is_paused() -> bool {
+    let before = now();
+    std::thread::sleep(Duration::from_micros(10));
+    now() == before
+}
+
 /// Returns the instant that is `time` from now. The duration is capped at 30 years to avoid overflow.
 pub(crate) fn after(time: Duration) -> Instant {
     const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);

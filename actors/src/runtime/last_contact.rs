@@ -47,6 +47,11 @@ impl ContactClock {
         silent
     }
 
+    /// Forgets the last contact, so that the time until the next contact does not count as an outage.
+    pub(crate) fn forget(&self) {
+        *lock(&self.last) = Default::default();
+    }
+
     /// Records that a ping reached this node at its advertised address.
     pub(crate) fn probed(&self) {
         self.probed.store(true, Relaxed);

@@ -1,6 +1,7 @@
 //! A cluster of an application's replicas, for tests in virtual time.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
@@ -15,15 +16,18 @@ use self::environment::{Dns, Identity, WallClock};
 use self::replica::Application;
 use crate::network::Network;
 use crate::network::memory::{Link, MemoryNetwork};
+use crate::public_types::readiness::DRAIN_TAG;
 use crate::runtime::tasks::join_all;
 use crate::{Cluster, ClusterBuilder, LeaveReport};
 
 mod deploy;
 mod environment;
+mod failed_deploy;
 mod replica;
 mod tasks;
 
 pub use self::deploy::{Deploy, DeployOrder, StartupFault};
+pub use self::failed_deploy::{FailedDeploy, ReleaseFault};
 pub use self::replica::Replica;
 pub use self::tasks::TaskSet;
 
@@ -213,11 +217,8 @@ impl TestCluster {
     ) -> Vec<Replica> {
         let mut replicas = Vec::new();
         for (identity, application) in new {
-            self.0.dns.publish(identity.addr);
-            let (node, clock) = self.start_node(&identity, fault).await;
-            replicas.push(Replica::start(identity, node, clock, self.0.dns.clone(), application));
+            replicas.push(self.launch(identity, application, fault).await);
         }
-        self.0.replicas.borrow_mut().extend(replicas.iter().cloned());
         let end_dial_fault = async {
             if fault == Some(StartupFault::Dial) {
                 sleep(DIAL_FAULT_DURATION).await;
@@ -229,6 +230,20 @@ impl TestCluster {
         };
         tokio::join!(end_dial_fault, join_all(replicas.iter().map(Replica::wait_until_ready)));
         replicas
+    }
+
+    /// Starts the node of a new replica. The caller must run the application's startup.
+    async fn launch(
+        &self,
+        identity: Identity,
+        application: Application,
+        fault: Option<StartupFault>,
+    ) -> Replica {
+        self.0.dns.publish(identity.addr);
+        let (node, clock) = self.start_node(&identity, fault).await;
+        let replica = Replica::start(identity, node, clock, self.0.dns.clone(), application);
+        self.0.replicas.borrow_mut().push(replica.clone());
+        replica
     }
 
     async fn start_node(&self, identity: &Identity, fault: Option<StartupFault>) -> (Cluster, WallClock) {
@@ -285,10 +300,24 @@ impl TestCluster {
         self.replica(number).app()
     }
 
-    /// Stops a replica gracefully, like `SIGTERM`. The node is given up to `grace_period` to leave the
-    /// cluster, and then the process exits.
+    /// Stops a replica gracefully, like `SIGTERM`. The process is killed if it has not exited after
+    /// `grace_period`.
+    ///
+    /// If the application is running a [`GracefulShutdown::on_signal`](crate::GracefulShutdown::on_signal),
+    /// that shutdown begins. Otherwise the node leaves the cluster.
     pub async fn terminate(&self, number: usize, grace_period: Duration) -> LeaveReport {
         self.replica(number).terminate(grace_period).await
+    }
+
+    /// Marks a replica as drained, like `memberlist drain`. Its keyed actors and jobs then move to other
+    /// replicas.
+    ///
+    /// # Panics
+    /// Panics if the node cannot change its tags.
+    pub async fn drain(&self, number: usize) {
+        let (node, mut tags) = (self.node(number), BTreeMap::from([(DRAIN_TAG.into(), "true".into())]));
+        tags.extend(node.view().local().tags().iter().map(|(name, value)| (name.clone(), value.clone())));
+        node.set_tags(tags).await.unwrap_or_else(|error| panic!("cannot drain replica {number}: {error}"));
     }
 
     /// Stops a replica without leaving the cluster, like a crash.

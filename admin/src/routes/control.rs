@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::time::Duration;
 
+use actix_memberlist::internal::DRAIN_TAG;
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, block};
 use serde::Deserialize;
@@ -14,9 +15,6 @@ use super::{Answer, answer};
 use crate::absent;
 use crate::refused::Refused;
 use crate::state::AdminState;
-
-/// The tag that marks a node as drained, meaning that it should receive no new work.
-pub(super) const DRAIN: &str = "drain";
 
 /// Maximum time to spend notifying peers that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,9 +90,9 @@ pub(super) struct Drained {
 pub(super) async fn drain(admin: Data<AdminState>, asked: Json<Drained>) -> Answer {
     let mut tags = own_tags(&admin);
     if asked.on {
-        tags.insert(DRAIN.to_owned(), "true".to_owned());
+        tags.insert(DRAIN_TAG.to_owned(), "true".to_owned());
     } else {
-        tags.remove(DRAIN);
+        tags.remove(DRAIN_TAG);
     }
     let (command, effect) = match asked.on {
         true => ("drain", "the node is drained"),

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use actix_memberlist::internal::{DRAIN_TAG, readiness};
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use serde_json::json;
@@ -9,7 +10,6 @@ use serde_json::json;
 use super::{Answer, answer};
 use crate::access::Access;
 use crate::doctor::local;
-use crate::routes::control::DRAIN;
 use crate::state::AdminState;
 
 /// The liveness probe, which succeeds while the node's actors are running.
@@ -27,8 +27,8 @@ pub(super) async fn readyz(
     access: Data<Access>,
     request: HttpRequest,
 ) -> HttpResponse {
-    let (readiness, view) = (admin.node.readiness(), admin.node.view());
-    let is_drained = view.local().tags().contains_key(DRAIN);
+    let (readiness, view) = (readiness(&admin.node), admin.node.view());
+    let is_drained = view.local().tags().contains_key(DRAIN_TAG);
     let is_ready = readiness.is_ready() && !is_drained;
     let mut response = if is_ready { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
     // The details name seeds and keys, so only authorized clients receive them.
@@ -67,7 +67,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
     let object = json!({
         "addr": local.addr,
         "state": local.state,
-        "ready": node.readiness().is_ready(),
+        "ready": readiness(node).is_ready(),
         "join": node.join_state().to_string(),
         "probation": crate::doctor::own_probation(node),
         "members": view.alive_count(),

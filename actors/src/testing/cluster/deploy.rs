@@ -119,7 +119,7 @@ impl TestCluster {
 
     /// Replaces replicas according to `plan`, and returns the new replicas. Each entry of `plan` holds an old
     /// replica, and the application to run on its replacement.
-    async fn replace(
+    pub(super) async fn replace(
         &self,
         deploy: &Deploy,
         plan: &[(Replica, Application)],

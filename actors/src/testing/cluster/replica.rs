@@ -2,6 +2,7 @@
 
 use std::any::{Any, type_name};
 use std::cell::{Cell, OnceCell};
+use std::convert::Infallible;
 use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -12,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::environment::{Dns, Identity, WallClock};
 use super::tasks::TaskSet;
+use crate::api::shutdown::simulated;
 use crate::{Cluster, LeaveReport};
 
 /// How long a replica may take to become ready before the test fails instead of hanging. The timeout is
@@ -23,14 +25,21 @@ const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// The value that the application's startup function returned, and the name of that value's type.
 type Output = (Box<dyn Any>, &'static str);
 
-/// A type-erased application: the async function that a replica runs on its node.
-pub(super) type Application = Rc<dyn Fn(Cluster) -> Pin<Box<dyn Future<Output = Output>>>>;
+/// A type-erased application: the async function that a replica runs on its node. The result is `None` if the
+/// startup has failed.
+pub(super) type Application = Rc<dyn Fn(Cluster) -> Pin<Box<dyn Future<Output = Option<Output>>>>>;
 
 pub(super) fn erase<T: 'static>(app: impl AsyncFn(Cluster) -> T + 'static) -> Application {
+    erase_fallible(async move |node| Ok::<_, Infallible>(app(node).await))
+}
+
+pub(super) fn erase_fallible<T: 'static, E>(
+    app: impl AsyncFn(Cluster) -> Result<T, E> + 'static,
+) -> Application {
     let app = Rc::new(app);
     Rc::new(move |node| {
         let app = app.clone();
-        Box::pin(async move { (Box::new(app(node).await) as Box<dyn Any>, type_name::<T>()) })
+        Box::pin(async move { Some((Box::new(app(node).await.ok()?) as Box<dyn Any>, type_name::<T>())) })
     })
 }
 
@@ -65,6 +74,7 @@ impl Replica {
         dns: Dns,
         application: Application,
     ) -> Self {
+        node.node().simulated_signals.get_or_init(Default::default);
         let (tasks, output, is_ending, has_ended) =
             (TaskSet::start(), OnceCell::new(), Cell::new(false), Cell::new(false));
         Self(Rc::new(ReplicaProcess {
@@ -80,15 +90,20 @@ impl Replica {
         }))
     }
 
+    /// Runs the application's startup. Returns `false` if the startup fails, panics or is killed.
+    pub(super) async fn run_startup(&self) -> bool {
+        let ReplicaProcess { node, application, tasks, output, .. } = &*self.0;
+        tasks.run(application(node.clone())).await.flatten().is_some_and(|result| output.set(result).is_ok())
+    }
+
     /// Runs the application's startup, and waits until the node is ready.
     pub(super) async fn wait_until_ready(&self) {
-        let ReplicaProcess { identity: Identity { name, .. }, node, application, tasks, output, .. } =
-            &*self.0;
-        match timeout(STARTUP_TIMEOUT, tasks.run(application(node.clone()))).await {
-            Ok(Some(result)) => drop(output.set(result)),
+        let ReplicaProcess { identity: Identity { name, .. }, node, .. } = &*self.0;
+        match timeout(STARTUP_TIMEOUT, self.run_startup()).await {
+            Ok(true) => {}
             // The test has killed the replica during its startup.
-            Ok(None) if self.0.is_ending.get() => return,
-            Ok(None) => panic!("the application panicked during the startup of {name}"),
+            Ok(false) if self.0.is_ending.get() => return,
+            Ok(false) => panic!("the application panicked during the startup of {name}"),
             Err(_) => panic!(
                 "the application of {name} has not returned after {STARTUP_TIMEOUT:?}: spawn endless loops as tasks"
             ),
@@ -157,12 +172,16 @@ impl Replica {
 
     pub(super) async fn terminate(&self, grace_period: Duration) -> LeaveReport {
         self.0.is_ending.set(true);
+        let stop = async {
+            match simulated::terminate(&self.0.node).await {
+                Some(report) => Some(report),
+                None => self.0.node.leave(grace_period).await.ok(),
+            }
+        };
         // A paused process cannot notice its own deadline, so the platform kills it.
-        let report =
-            timeout(grace_period.saturating_add(Duration::from_millis(1)), self.0.node.leave(grace_period))
-                .await;
+        let report = timeout(grace_period.saturating_add(Duration::from_millis(1)), stop).await;
         self.kill().await;
-        report.ok().and_then(Result::ok).unwrap_or(LeaveReport::new(false))
+        report.ok().flatten().unwrap_or(LeaveReport::new(false))
     }
 
     pub(super) async fn kill(&self) {

@@ -1,0 +1,136 @@
+//! A simulated rollout of a bad release, which stalls after its first replica and is then rolled back.
+
+use std::future::pending;
+use std::time::Duration;
+
+use memberlist_protocol::internal::Backoff;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::replica::{self, Application, Replica};
+use super::{Deploy, DeployOrder, TestCluster};
+use crate::network::memory::Link;
+use crate::runtime::after;
+use crate::{Cluster, LeaveReport};
+
+/// The initial and maximum delay before the platform restarts a process that has exited.
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+
+/// Options for [`TestCluster::failed_deploy`]. Start from `FailedDeploy::default()` and set the fields that
+/// you need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailedDeploy {
+    /// A fault that is injected into the new replica, in addition to the faults of the release itself.
+    /// Default: none.
+    pub fault: Option<ReleaseFault>,
+    /// The time from the start of the new replica until the rollback. Default: 60 s.
+    pub duration: Duration,
+    /// Whether the new replica keeps its name and address when it is restarted, as a container in a
+    /// Kubernetes pod does. Default: true.
+    pub keeps_name: bool,
+    /// Whether the oldest replica is terminated and replaced after half of the duration. The replacement
+    /// runs the old release. Default: false.
+    pub evicts_old_replica: bool,
+    /// How long a terminated replica may take to stop before it is killed. Default: 30 s.
+    pub grace_period: Duration,
+}
+
+impl Default for FailedDeploy {
+    fn default() -> Self {
+        Self {
+            fault: None,
+            duration: Duration::from_secs(60),
+            keeps_name: true,
+            evicts_old_replica: false,
+            grace_period: Deploy::default().grace_period,
+        }
+    }
+}
+
+/// A fault of the new replica in a [`FailedDeploy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReleaseFault {
+    /// The process crashes this long after each startup.
+    CrashesAfter(Duration),
+    /// The application's thread is blocked for good, this long after the startup.
+    BlocksAfter(Duration),
+    /// All traffic to and from the replica has this round-trip time.
+    Slow(Duration),
+}
+
+impl TestCluster {
+    /// Starts one replica of a bad release beside the running replicas, and later rolls the release back by
+    /// terminating that replica. Returns the `LeaveReport` of each replica that was terminated.
+    ///
+    /// The new replica need not become ready. If `app` returns an error or panics, the process exits without
+    /// leaving the cluster. A process that has exited is restarted after one second, and that delay doubles
+    /// with each restart. [`Replica::app`] returns the `Ok` value of `app`.
+    ///
+    /// # Panics
+    /// Panics if a node cannot start, or if the replacement of an evicted replica does not become ready.
+    pub async fn failed_deploy<T: 'static, E>(
+        &self,
+        deploy: &FailedDeploy,
+        app: impl AsyncFn(Cluster) -> Result<T, E> + 'static,
+    ) -> Vec<LeaveReport> {
+        self.failed_deploy_erased(deploy, replica::erase_fallible(app)).await
+    }
+
+    async fn failed_deploy_erased(&self, deploy: &FailedDeploy, app: Application) -> Vec<LeaveReport> {
+        let mut reports = Vec::new();
+        let evicted = self.replicas().into_iter().next().filter(|_| deploy.evicts_old_replica);
+        let eviction = async {
+            let Some(old) = evicted else { return };
+            sleep(deploy.duration / 2).await;
+            let (order, grace_period) = (DeployOrder::StopFirst, deploy.grace_period);
+            let replacement = Deploy { order, grace_period, ..Deploy::default() };
+            self.replace(&replacement, &[(old.clone(), old.application())], &mut reports).await;
+        };
+        let (rollback, ()) = tokio::join!(biased; self.run_bad_release(deploy, app), eviction);
+        reports.extend(rollback);
+        reports
+    }
+
+    /// Keeps one replica of the release running until the rollback. Returns `None` if the rollback finds the
+    /// process between two restarts.
+    async fn run_bad_release(&self, deploy: &FailedDeploy, app: Application) -> Option<LeaveReport> {
+        let rollback = Instant::from_std(after(deploy.duration));
+        let mut identity = self.0.dns.new_identity("replica");
+        let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
+        loop {
+            if let Some(ReleaseFault::Slow(round_trip)) = deploy.fault {
+                let link = Link { latency: round_trip / 2..round_trip / 2, ..Link::default() };
+                self.0.network.set_outward(identity.addr, Some(link.clone()));
+                self.0.network.set_inward(identity.addr, Some(link));
+            }
+            let replica = self.launch(identity.clone(), app.clone(), None).await;
+            if timeout_at(rollback, run_until_exit(&replica, deploy.fault)).await.is_err() {
+                return Some(replica.terminate(deploy.grace_period).await);
+            }
+            replica.kill().await;
+            let restart = Instant::now() + backoff.next_delay();
+            sleep_until(restart.min(rollback)).await;
+            if rollback <= restart {
+                return None;
+            }
+            if !deploy.keeps_name {
+                identity = self.0.dns.new_identity("replica");
+            }
+        }
+    }
+}
+
+async fn run_until_exit(replica: &Replica, fault: Option<ReleaseFault>) {
+    if !replica.run_startup().await {
+        return;
+    }
+    match fault {
+        Some(ReleaseFault::CrashesAfter(time)) => sleep(time).await,
+        Some(ReleaseFault::BlocksAfter(time)) => {
+            sleep(time).await;
+            replica.block(Duration::MAX).await;
+        }
+        Some(ReleaseFault::Slow(_)) | None => pending().await,
+    }
+}
