@@ -207,7 +207,7 @@ impl Cluster {
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
         self.node().readiness.end_startup();
-        readiness::readiness(self)
+        readiness::readiness(self, false)
     }
 
     /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready". Typical checks

@@ -65,9 +65,9 @@ impl ReadinessState {
     }
 
     /// Returns the descriptions of everything that a replica that has joined still waits for.
-    fn awaited(&self) -> Vec<String> {
+    fn awaited(&self, awaits_startup: bool) -> Vec<String> {
         let mut awaited = self.run_checks(false);
-        awaited.extend(self.is_starting().then(|| STARTUP.to_owned()));
+        awaited.extend((awaits_startup && self.is_starting()).then(|| STARTUP.to_owned()));
         // While the replica is ineligible, a check that needs work would pass without the work.
         if awaited.is_empty() { self.run_checks(true) } else { awaited }
     }
@@ -105,8 +105,9 @@ impl HandleNode {
     }
 }
 
-/// Returns the same as [`Cluster::readiness`], but does not end the application's startup.
-pub fn readiness(node: &Cluster) -> Readiness {
+/// Returns the same as [`Cluster::readiness`], but does not end the application's startup. If
+/// `awaits_startup` is set, the replica is not ready until that startup is over.
+pub fn readiness(node: &Cluster, awaits_startup: bool) -> Readiness {
     let (state, join_state) = (&node.node().readiness, node.join_state());
     if !node.is_running() {
         Readiness::Stopped
@@ -115,7 +116,7 @@ pub fn readiness(node: &Cluster) -> Readiness {
     } else if !join_state.is_ready() {
         Readiness::NotJoined(join_state)
     } else {
-        let awaited = state.awaited();
+        let awaited = state.awaited(awaits_startup);
         if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
     }
 }

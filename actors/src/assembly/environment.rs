@@ -36,9 +36,9 @@ const HOSTNAME: &str = "HOSTNAME";
 const PREFIX: &str = "MEMBERLIST_";
 
 /// The `MEMBERLIST_` environment variables that are read outside this module, listed without their prefix.
-/// The variables hold the CLI's connection settings and the random seed for tests. They cause no "unknown
+/// The variables hold the settings of the admin server and the CLI, and the random seed for tests. They cause no "unknown
 /// variable" warning.
-const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
+const OTHER_SUFFIXES: [&str; 7] = ["HTTP", "NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
 
 /// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes. The limit matters if the
 /// configured path points to a device or to a large unrelated file.
@@ -69,7 +69,7 @@ impl ClusterBuilder {
     ///
     /// A name, label or path is rejected if it is enclosed in quotes, or has leading or trailing whitespace.
     /// Unknown variables that start with `MEMBERLIST_` are logged as warnings. That includes the agent's
-    /// variables for its settings file, log level and HTTP address, which do not apply to an application.
+    /// variables for its settings file and log level, which do not apply to an application.
     ///
     /// ```no_run
     /// use actix_memberlist::ClusterBuilder;
