@@ -25,6 +25,7 @@
 mod start;
 
 mod compat;
+mod eligibility;
 mod keyed;
 mod lease_store;
 pub mod prelude;

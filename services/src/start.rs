@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
+use crate::eligibility::NodeEligibility;
 use crate::keyed::Answers;
 use crate::registry::exchange;
 use crate::registry::extension::Extensions;
@@ -61,6 +62,7 @@ impl Services {
             Box::new(NodeTopics::default()),
             Box::new(NodeJobs::default()),
             Box::new(Answers::default()),
+            Box::new(NodeEligibility::default()),
         ]));
         let inner = Arc::new(Inner::new(node, max_bytes, extensions));
         exchange::start(&inner)?;

@@ -61,6 +61,10 @@ async fn twin(world: &World) -> Cluster {
     world.renamed(1, "n000").seeds(seed(0)).start().await.unwrap()
 }
 
+fn lines_about_the_job(log: &Log, words: &str) -> usize {
+    log.with(words).iter().filter(|line| line.fields.contains("sweep")).count()
+}
+
 #[test]
 fn job_waits_while_its_node_is_refused() {
     for is_fenced in [false, true] {
@@ -70,7 +74,7 @@ fn job_waits_while_its_node_is_refused() {
             let _twin = shop.app(Release::Plain)(twin(&world).await).await;
             sleep(secs(60)).await;
             assert_eq!(shop.ledger.borrow().job_starts, 1);
-            assert_eq!(log.with("because the cluster refuses this node").len(), 1);
+            assert_eq!(lines_about_the_job(&log, "because the cluster refuses this node"), 1);
         });
     }
 }
@@ -85,7 +89,7 @@ fn job_starts_with_a_warning_if_the_seeds_stay_unreachable_and_stops_when_they_r
         sleep(secs(14)).await;
         assert_eq!(running(), 0);
         sleep(secs(2)).await;
-        assert_eq!((running(), log.with("although no seed is reachable").len()), (1, 1));
+        assert_eq!((running(), lines_about_the_job(&log, "although no seed is reachable")), (1, 1));
 
         world.network.set_outward(addr(1), None);
         sleep(secs(20)).await;

@@ -2,6 +2,10 @@
 
 mod bad_releases;
 mod campaign;
+#[cfg(feature = "full")]
+mod conflicts;
+#[cfg(feature = "full")]
+mod eligibility;
 mod harness;
 mod jobs;
 mod ledger;

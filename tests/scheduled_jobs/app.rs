@@ -42,11 +42,15 @@ pub struct App {
     pub lease_store: Option<FaultyLeaseStore>,
     pub schedule: RefCell<Schedule>,
     pub retries: Cell<Option<u32>>,
+    pub crash_retries: Cell<Option<u32>>,
     pub catch_up: Cell<Option<u32>>,
+    pub catch_up_within: Cell<Option<Duration>>,
     pub work: Cell<Duration>,
     /// The number of upcoming runs that will return an error. `panics` is the number that will panic.
     pub errors: Cell<u32>,
     pub panics: Cell<u32>,
+    /// The names of the replicas on which every run returns an error.
+    pub broken: RefCell<Vec<String>>,
     pub obeys_stop: Cell<bool>,
     pub attempts: RefCell<Vec<Attempt>>,
 }
@@ -64,7 +68,10 @@ pub fn in_mode(has_lease_store: bool, schedule: Schedule, test: impl AsyncFnOnce
         lease_store: has_lease_store.then(|| FaultyLeaseStore::new(&MemoryLeaseStore::default())),
         schedule: RefCell::new(schedule),
         retries: Cell::default(),
+        crash_retries: Cell::default(),
         catch_up: Cell::default(),
+        catch_up_within: Cell::default(),
+        broken: RefCell::default(),
         work: Cell::new(secs(1)),
         errors: Cell::default(),
         panics: Cell::default(),
@@ -115,6 +122,12 @@ impl App {
         if let Some(retries) = self.retries.get() {
             builder = builder.retries(retries);
         }
+        if let Some(retries) = self.crash_retries.get() {
+            builder = builder.crash_retries(retries);
+        }
+        if let Some(age) = self.catch_up_within.get() {
+            builder = builder.catch_up_within(age);
+        }
         match self.catch_up.get() {
             Some(occurrences) => builder.catch_up(occurrences),
             None => builder,
@@ -146,7 +159,9 @@ impl App {
         if take_one(&self.panics) {
             resume_unwind(Box::new("the job has a bug"));
         }
-        if take_one(&self.errors) {
+        if take_one(&self.errors)
+            || self.broken.borrow().iter().any(|name| name == node.view().local().name())
+        {
             return Err("the database is down");
         }
         self.attempts.borrow_mut()[index].is_complete = true;

@@ -149,7 +149,8 @@ fn crashed_run_is_retried_after_a_boot_with_a_clock_far_behind() {
         app.schedule_on(cluster.node(0)).await.detach();
         sleep(secs(40)).await;
         cluster.set_clock(0, cluster.now());
-        sleep(MINUTE).await;
+        // After a crash, the only replica waits for a minute.
+        sleep(MINUTE * 2).await;
         assert_eq!(app.history(origin), [(86_400, true), (172_800, false), (172_800, true)]);
         assert_eq!(app.attempts()[2].previous_success, Some(origin + DAY));
     });

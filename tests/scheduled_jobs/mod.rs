@@ -1,6 +1,7 @@
 //! Scheduled jobs, with and without a lease store.
 
 mod app;
+mod bad_replicas;
 mod clocks;
 mod recipes;
 mod runs;

@@ -57,24 +57,6 @@ fn successor_repeats_an_interrupted_run_even_without_retries() {
 }
 
 #[test]
-fn job_that_crashes_each_replica_is_retried_only_up_to_the_limit() {
-    in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
-        let origin = midnight(&cluster);
-        app.work.set(HOUR / 2);
-        app.retries.set(Some(1));
-        cluster.start(5, app.release()).await;
-        skip_to(&cluster, origin + HOUR).await;
-        for _ in 0..2 {
-            sleep(secs(30)).await;
-            cluster.kill(app.runner(&cluster)).await;
-        }
-        sleep(MINUTE).await;
-        assert_eq!(app.history(origin), [(3600, false), (3600, false)]);
-        assert_eq!((failures(&cluster), skipped(&cluster)), (vec![("lost", 2)], vec![("failures", 1)]));
-    });
-}
-
-#[test]
 fn downtime_is_followed_by_the_configured_number_of_catch_up_runs() {
     for (catch_up, hours) in [(None, vec![1, 5]), (Some(0), vec![1]), (Some(3), vec![1, 3, 4, 5])] {
         in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LogLimiter, lock};
+use actix_memberlist::internal::{Eligibility, LogLimiter, eligibility, lock, needing_work};
 use actix_memberlist::{
     AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, ReadinessCheck, SendError, to_bytes,
 };
@@ -140,15 +140,22 @@ impl Keyed {
 }
 
 /// Creates a readiness check for keyed actors. If this node hosts the actors, the check passes once the node
-/// has taken over its share of the keys. If the handle came from [`Services::keys`], the check passes as soon
-/// as any host is known.
+/// has taken over its share of the keys. An ineligible replica has no share, so the check then passes as soon
+/// as the node could host keys. If the handle came from [`Services::keys`], the check passes as soon as any
+/// host is known.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
-        let keyed = keyed.clone();
-        Self::new(format!("the keyed actors {:?}", &*keyed.route.name), move || match keyed.stats() {
-            Some(stats) => stats.is_ready,
-            None => keyed.route.owner(0).is_some(),
-        })
+        let (route, description) =
+            (keyed.route.clone(), format!("the keyed actors {:?}", &*keyed.route.name));
+        let Some(host) = keyed.host.clone() else {
+            return Self::new(description, move || route.owner(0).is_some());
+        };
+        needing_work(Self::new(description, move || {
+            let stats = host.stats();
+            // The statistics may date from before the replica became eligible.
+            let is_eligible = |node: Cluster| eligibility(&node) == Eligibility::Eligible;
+            stats.is_ready && !(stats.is_standing_by && route.inner.node.upgrade().is_some_and(is_eligible))
+        }))
     }
 }
 

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
+use actix_memberlist::internal::is_paused;
 use actix_memberlist::{MessageType, PeerMessage, to_bytes};
 use bytes::Bytes;
 
 use super::activation::Limits;
 use super::actor::{ActorHooks, Begin, HandOver, Start, begin};
 use super::address::Keyed;
-use super::clock::{self, MAX_DURATION};
+use super::clock::MAX_DURATION;
 use super::host::{self, HostSettings, OnLeave, RequestType};
 use super::hosts::Hosting;
 use super::key::ActorKey;
@@ -129,7 +130,7 @@ impl Services {
         build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
     ) -> Result<Keyed, ServicesError> {
         let builder = build(self);
-        if clock::is_paused() {
+        if is_paused() {
             return builder.start();
         }
         // Requests refer to these handlers by index, so all threads must use the same list.
@@ -281,6 +282,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
 
     /// Starts hosting this node's share of the keys. The actors run on the current arbiter; see
     /// [`Services::keyed_on_threads`] for an alternative.
+    ///
+    /// With best-effort placement, the node gets no keys before it has joined, or for 15 s if its seeds are
+    /// unreachable. While the replica is starting, drained or shutting down, it has keys only if no replica
+    /// in a better state can take them.
     ///
     /// Hosting continues until the node leaves or you call [`Keyed::stop_hosting`]. Dropping the returned
     /// handle does not stop it.

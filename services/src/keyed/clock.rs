@@ -18,13 +18,6 @@ pub(super) fn from_monotonic(now: Instant) -> Instant {
     now + suspended()
 }
 
-/// Returns whether a test has paused the clock of the current runtime, which tokio does not report.
-pub(super) fn is_paused() -> bool {
-    let before = internal::now();
-    std::thread::sleep(Duration::from_micros(10));
-    internal::now() == before
-}
-
 /// Returns how long the machine has been suspended since boot, which `Instant` excludes on Linux.
 #[cfg(target_os = "linux")]
 fn suspended() -> Duration {

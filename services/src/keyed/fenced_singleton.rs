@@ -8,17 +8,18 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use actix_memberlist::Stopped;
+use actix_memberlist::{NodeId, Stopped};
 use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, Limits};
 use super::clock::{self, MAX_DURATION};
 use super::fenced::Fenced;
 use super::host::{self, HostHandle, HostSettings, OnLeave};
-use super::hosts::Hosting;
+use super::hosts::{Hosting, Hosts};
 use super::key::FencingToken;
 use super::runner::Runner;
 use crate::registry::error::ServicesError;
+use crate::registry::state::State;
 use crate::singleton::job::JobRuns;
 
 /// A period during which this node owns the job.
@@ -57,6 +58,11 @@ impl FencedCandidate {
             })),
         };
         Ok(Self { host: host::start(&fenced.inner, settings)?, turns })
+    }
+
+    /// Returns the other nodes that run the job `name`, or offer to run it.
+    pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
+        Hosts::read(state, name, &[Hosting::Job]).competitors(&state.id)
     }
 
     /// Waits until this node owns the job, and then runs `job`. Returns `None` if the node loses ownership
@@ -102,7 +108,7 @@ impl Fenced {
     ///
     /// The job stays on its node until the node leaves, dies or loses its lease, and is then dropped at its
     /// next `await`. If the job's thread hangs for the duration of a lease, the job moves to another node.
-    /// Panics, joins and leaves are handled as in `Services::while_claimed`.
+    /// Panics, joins, leaves and ineligible replicas are handled as in `Services::while_claimed`.
     ///
     /// A job of the same name that runs without the lease store is independent of this job, and is not
     /// excluded.

@@ -15,20 +15,22 @@ use actix_memberlist::{Cluster, MemberState, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
 
+use self::announcement::Entries;
 pub(super) use self::announcement::Presence;
-use self::announcement::{Entries, HUNG_TIMEOUT_BY_VIEW, watchdog};
 use self::by_lease::ByLease;
 use self::by_view::ByView;
 use self::handoff::Handoffs;
 use self::keys::Keys;
 use self::leaving::Leaving;
+use self::partitions::{Partitions, Split};
 pub(super) use self::requests::RequestType;
 use self::resume::Resuming;
 use self::supervisor::HostSetup;
 pub(super) use self::supervisor::{HostHandle, start};
+use self::watchdog::{HUNG_TIMEOUT_BY_VIEW, watchdog};
 use super::activation::Limits;
 use super::clock;
-use super::hosts::{Hosting, Hosts, offer_record};
+use super::hosts::{Hosting, Hosts};
 use super::key::StopReason;
 use super::permit::{Basis, Permit};
 use super::placement::HostId;
@@ -39,6 +41,7 @@ use super::slot::{Loss, Phase, PlacementMode};
 use super::slots::Slots;
 use super::state_types::StateTypes;
 use super::stats::KeyedStats;
+use crate::eligibility::Standing;
 use crate::registry::entry::check_name;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
@@ -50,9 +53,13 @@ mod by_view;
 mod handoff;
 mod keys;
 mod leaving;
+mod offer;
+mod partitions;
 mod requests;
 mod resume;
+mod successors;
 mod supervisor;
+mod watchdog;
 
 /// The maximum time between two calls of [`Host::advance`].
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -113,6 +120,8 @@ pub(super) struct Host {
     hosts: Hosts,
     /// Signals that the registry has changed, so the cached list in `hosts` must be reloaded.
     hosts_changed: watch::Receiver<()>,
+    standing: Standing,
+    partitions: Partitions,
     source: Source,
     permit: Arc<Permit>,
     slots: Slots,
@@ -181,6 +190,8 @@ impl Host {
             reporter: reporter.clone(),
             hosts: Hosts::default(),
             hosts_changed,
+            standing: Standing::Eligible,
+            partitions: Partitions::default(),
             source,
             permit: Arc::new(Permit { basis, presence, leave_deadline: AtomicCell::new(None) }),
             slots: Slots::new(me, mode, rule),
@@ -211,10 +222,15 @@ impl Host {
         let Some(node) = node else { return ctx.stop() };
         if self.settings.runner.check_threads() {
             self.permit.presence.heartbeat();
+            // Peers may have used placements that this host has not seen.
+            if self.permit.presence.take_skipped() {
+                self.permit.doubt();
+            }
         }
         let now = clock::now();
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
+            self.update_standing();
             self.follow_view(&node, now, ctx);
             self.follow_lease_store(&node, now, ctx);
         }
@@ -240,7 +256,7 @@ impl Host {
 
     /// Returns whether this host is included in the placement and has finished taking over all of its slots
     /// from their previous owners.
-    fn is_ready(&self) -> bool {
+    fn has_its_slots(&self) -> bool {
         let me = &self.slots.me;
         let is_placed = match &self.source {
             Source::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
@@ -269,7 +285,8 @@ impl Host {
     /// Reports the actor states that were lost since the last call, and updates the host's statistics and
     /// metrics.
     fn publish(&mut self) {
-        let (states, is_ready) = (self.held_states(), self.is_ready());
+        let (states, is_standing_by) = (self.held_states(), self.is_standing_by());
+        let is_ready = is_standing_by || self.has_its_slots();
         let mut reporter = self.reporter.borrow_mut();
         for slot in self.slots.iter_mut().filter(|slot| !slot.losses.is_empty()) {
             let details = || {
@@ -288,6 +305,7 @@ impl Host {
             requests: self.keys.load.requests.load(),
             states,
             is_ready,
+            is_standing_by,
             overdue_requests: reporter.stats.overdue_requests + overdue,
             ..reporter.stats
         };
@@ -343,26 +361,6 @@ impl Host {
         is_member
     }
 
-    /// Publishes this host's offer, the registry entry that announces that the host is ready to own slots.
-    /// Withdraws the offer if `lease` is `None` or the host is leaving.
-    fn set_offer(&mut self, lease: Option<Duration>) {
-        let (lease, presence) = (lease.filter(|_| self.leaving.is_none()), self.permit.presence.clone());
-        let mut guard = presence.entries();
-        let Some(entries) = guard.as_mut().filter(|entries| entries.offer.is_some() != lease.is_some())
-        else {
-            return;
-        };
-        let offer = lease.map(|lease| offer_record(&self.settings.name, &self.slots.me, lease));
-        let enter =
-            |record| Registration::enter(&self.inner, record, Arc::new(|| true), None, |_, _| Ok(None));
-        let entered = offer.map(enter).transpose().map(|offer| entries.offer = offer);
-        drop(guard);
-        if let Err(error) = entered {
-            self.warn("this node cannot offer to host keyed actors", &error);
-        }
-        self.read_hosts();
-    }
-
     fn read_hosts(&mut self) {
         let HostSettings { name, hosting, .. } = &*self.settings;
         self.hosts_changed.mark_unchanged();
@@ -377,13 +375,12 @@ impl Host {
                 // The entry of a starting host appears before its offer. But if this host is new itself, a
                 // host without an offer may also be a leaving host that still holds states.
                 let is_new_host = by_view.is_new(clock::now()) || self.hosts.all.len() <= 1;
-                let has_offer = |host: &HostId| hosts.offers.iter().any(|offer| offer.host == *host);
                 let unknown = hosts
                     .all
                     .iter()
                     .filter(|host| **host != self.slots.me && self.hosts.all.binary_search(host).is_err());
                 let unknown: Vec<_> =
-                    unknown.filter(|host| is_new_host || has_offer(host)).cloned().collect();
+                    unknown.filter(|host| is_new_host || hosts.has_offer(host)).cloned().collect();
                 if !unknown.is_empty() {
                     // An established host must not stall its slots for an unknown host that it cannot reach.
                     self.slots.reconsider_unused(&unknown, !by_view.is_new(clock::now()), clock::now());
@@ -401,7 +398,7 @@ impl Host {
 
     /// Logs and counts the hosts whose nodes have died or restarted. Such a host has lost its actor states,
     /// but cannot report that loss itself.
-    fn report_lost_hosts(&self, before: &Hosts) {
+    fn report_lost_hosts(&mut self, before: &Hosts) {
         let Some(node) = self.inner.node.upgrade().filter(|_| self.settings.state_types.has_state()) else {
             return;
         };
@@ -411,6 +408,7 @@ impl Host {
             let has_crashed =
                 view.get(id.name()).is_none_or(|member| member.id != id || member.state == MemberState::Dead);
             if has_crashed && id.name() != view.local().name() {
+                self.partitions.lost(id.clone(), Split::of(&node, &before.offers), clock::now());
                 self.reporter.borrow_mut().stats.lost_hosts += 1;
                 self.warn("a host of keyed actors failed, so its keys start without their states", &id);
             }
@@ -456,6 +454,7 @@ impl Drop for Host {
             requests: 0,
             states: 0,
             is_ready: false,
+            is_standing_by: false,
             ..reporter.stats
         };
         reporter.publish();

@@ -1,13 +1,13 @@
 //! The registry entries that describe the hosts of a named group of keyed actors.
 //!
 //! A host has one entry for as long as it runs. While it is ready to own slots, it has a second entry, called
-//! its offer. A host that is leaving or cannot read the lease store withdraws its offer, but still responds
-//! to requests.
+//! its offer. A host that is leaving, is [outranked](crate::eligibility) or cannot read the lease store
+//! withdraws its offer, but still responds to requests.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, Peer};
+use actix_memberlist::{Cluster, NodeId, Peer};
 
 use super::placement::{HostId, MAX_LEASE, Offer, Rule};
 use crate::registry::entry::{Entry, HOST, OFFER, Record, Role};
@@ -109,5 +109,14 @@ impl Hosts {
         offers.sort();
         offers.dedup_by(|a, b| a.host == b.host);
         Self { all, offers }
+    }
+
+    pub(super) fn has_offer(&self, host: &HostId) -> bool {
+        self.offers.binary_search_by(|offer| offer.host.cmp(host)).is_ok()
+    }
+
+    /// Returns the nodes other than `own` that offer to own slots.
+    pub(super) fn competitors(&self, own: &NodeId) -> Vec<NodeId> {
+        self.offers.iter().map(|offer| offer.host.node()).filter(|node| node != own).collect()
     }
 }

@@ -220,15 +220,21 @@ impl Lease {
     /// Returns the next placement that a leaving host should write to the lease store, if any. The first
     /// write removes the host from the placement's host list. Once `is_drained` is true, a second write
     /// records that the host has released its slots.
+    ///
+    /// The `unresponsive` hosts are removed too, unless they are the majority. In that case, this host may be
+    /// the one that is cut off.
     pub(super) fn resignation(
         &mut self,
         me: &HostId,
         offers: &[Offer],
+        unresponsive: &[HostId],
         is_drained: bool,
         now: Instant,
     ) -> Option<Placement> {
         let is_listed = self.placement.lists(me);
-        let others = |offer: &&Offer| offer.host != *me;
+        let silent = self.placement.listed().filter(|offer| unresponsive.contains(&offer.host)).count();
+        let skipped = if silent * 2 <= self.placement.listed().count() { unresponsive } else { &[] };
+        let others = |offer: &&Offer| offer.host != *me && !skipped.contains(&offer.host);
         let mut stay: Vec<_> = self.placement.listed().filter(others).cloned().collect();
         // The other listed hosts may all be leaving too.
         if !stay.iter().any(|listed| offers.contains(listed)) {
@@ -244,6 +250,8 @@ impl Lease {
         }
         let mut next = self.next(&stay, now);
         next.resign(me, !is_listed && is_drained);
+        // Peers still see the offers of these hosts, and would otherwise list them again within a second.
+        skipped.iter().for_each(|host| next.resign(host, false));
         Some(next)
     }
 

@@ -46,6 +46,14 @@ impl Permit {
             }
     }
 
+    /// Lets no request begin until all other hosts have confirmed that this host owns its slots. Has no effect
+    /// in fenced placement.
+    pub(super) fn doubt(&self) {
+        if let Basis::View { was_out_of_touch, .. } = &self.basis {
+            was_out_of_touch.store(true);
+        }
+    }
+
     /// Returns whether new actors may be started, and whether running actors may begin new requests.
     pub(super) fn may_begin(&self) -> bool {
         let Basis::View { services, was_out_of_touch, .. } = &self.basis else {

@@ -20,8 +20,10 @@ use super::key::StopReason;
 use super::messages::{HandedState, HandoffState, Released};
 use super::placement::{HostId, OwnershipPeriod, Slot};
 
+mod conflict;
 mod loss;
 
+pub(super) use self::conflict::Winner;
 pub(super) use self::loss::Loss;
 
 /// The maximum total size of the saved actor states in one slot, in bytes. The same limit applies to one
@@ -30,7 +32,7 @@ pub(super) const MAX_SLOT_STATES: usize = 4 << 20;
 
 /// How long a host keeps the actor states of a slot that has moved away, so that the slot's next owner can
 /// fetch them.
-const STATE_RETENTION: Duration = Duration::from_secs(30);
+pub(super) const STATE_RETENTION: Duration = Duration::from_secs(30);
 
 /// How long a slot's new owner waits for a possible previous owner that might never respond. Used only in
 /// best-effort placement, and only in two cases:
@@ -61,6 +63,10 @@ pub(super) enum SlotAction {
     /// Keep the actors, but do not let them begin requests.
     Pause,
     Stop(StopReason),
+    /// Stop the actors whose keys have a saved state, because that state has won a conflict.
+    ReplaceActors,
+    /// Drop the saved states whose keys have an actor, because that actor has won a conflict.
+    KeepActors,
 }
 
 /// A previous owner of a slot. Such a host may still be running actors in the slot, or may still hold their
@@ -189,7 +195,7 @@ impl SlotState {
     }
 
     /// Pauses the slot until all other hosts have confirmed that they do not own it. The slot's actors are
-    /// kept, unless another host turns out to have used the slot. Used only in best-effort placement.
+    /// kept, unless another host turns out to have used their keys. Used only in best-effort placement.
     pub(super) fn pause(&mut self) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
@@ -329,15 +335,16 @@ impl SlotState {
     /// Handles a previous owner's release of the slot in best-effort placement. `given_to` is the host to
     /// which that owner has already handed the slot, if any.
     ///
-    /// Returns `true` if this host and the previous owner have used the slot concurrently, in which case the
-    /// local actors must stop.
+    /// If both hosts have used the slot concurrently, returns the action that completes the resolution of that
+    /// conflict. Without a `winner`, the previous owner's keys are unknown, so all local actors must stop.
     pub(super) fn receive_by_view(
         &mut self,
         from: &HostId,
-        mut handoff: HandoffState,
+        handoff: HandoffState,
         given_to: Option<HostId>,
+        winner: Option<Winner>,
         now: Instant,
-    ) -> bool {
+    ) -> Option<SlotAction> {
         self.previous_owners.retain(|owner| owner.period.host != *from);
         let (is_open, hint) = (self.phase == Phase::Open, (from.clone(), handoff.generation));
         // That host may have answered before it received the slot, so it is asked again.
@@ -347,15 +354,13 @@ impl SlotState {
         }
         let has_used = self.running > 0 || self.is_used && (is_open || self.has_custody());
         if handoff.is_fresh && handoff.is_used {
-            // The other host's states are known to be newer only if this host was paused. Otherwise both sets
-            // are dropped.
-            if has_used && is_open {
-                self.lose(Loss::Conflict, std::mem::take(&mut handoff.states).len());
+            (self.phase, self.awaiting) = (Phase::Waiting, Awaiting::Nobody);
+            if let Some(winner) = winner.filter(|_| has_used) {
+                return Some(self.merge(handoff, winner.is_sender(is_open)));
             }
             self.adopt(handoff);
-            (self.phase, self.awaiting, self.is_draining) =
-                (Phase::Waiting, Awaiting::Nobody, self.running > 0);
-            return has_used;
+            self.is_draining = self.running > 0;
+            return has_used.then_some(SlotAction::Stop(StopReason::Replaced));
         }
         if !is_open {
             if handoff.is_fresh {
@@ -365,7 +370,7 @@ impl SlotState {
                 self.adopt(handoff);
             }
         }
-        false
+        None
     }
 
     /// Returns whether this host should accept a late handoff for a slot that it no longer owns. This host

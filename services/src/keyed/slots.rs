@@ -7,7 +7,7 @@ use std::time::Instant;
 use super::key::StopReason;
 use super::messages::{HandoffState, Released};
 use super::placement::{HostId, Placement, Rule, Slot};
-use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState};
+use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState, Winner};
 
 /// One host's state for all slots (shards) of a group of keyed actors.
 pub(super) struct Slots {
@@ -157,13 +157,15 @@ impl Slots {
     /// acknowledged.
     ///
     /// `wait` is the value that the slot's `wait` counter had when the release was requested. `filter`
-    /// removes the actor states that this host cannot decode.
+    /// removes the actor states that this host cannot decode. `winner` decides conflicts, and is `None` if the
+    /// actors have no state to hand off.
     pub(super) fn released(
         &mut self,
         by: &HostId,
         Released { slot, mut handoff, given_to }: Released,
         wait: u64,
         filter: impl FnOnce(&mut HandoffState),
+        winner: Option<Winner>,
         now: Instant,
     ) -> bool {
         let Some(state) = self.all.get_mut(usize::from(slot)) else { return false };
@@ -177,8 +179,10 @@ impl Slots {
             state.receive_late(self.mode, handoff);
         } else if self.mode == PlacementMode::Fenced {
             state.receive_fenced(by, handoff);
-        } else if state.receive_by_view(by, handoff, given_to.filter(|next| *next != self.me), now) {
-            self.steps.push((slot, SlotAction::Stop(StopReason::Replaced)));
+        } else {
+            let given_to = given_to.filter(|next| *next != self.me);
+            self.steps
+                .extend(state.receive_by_view(by, handoff, given_to, winner, now).map(|step| (slot, step)));
         }
         true
     }

@@ -49,7 +49,11 @@ pub struct KeyedStats {
     /// The number of times that this host was restarted because it panicked or its thread hung.
     pub restarts: u64,
     /// Whether this node is included in the placement and has finished taking over all slots assigned to it.
+    /// Also true while the node [is standing by](Self::is_standing_by).
     pub is_ready: bool,
+    /// Whether this node could host keys, but leaves them to its peers because it is starting, drained or
+    /// shutting down.
+    pub is_standing_by: bool,
 }
 
 /// The statistics that a host last published, which handles on any thread can read.

@@ -14,11 +14,13 @@ use super::run::{JobResult, Run};
 use super::schedule::{Schedule, ScheduleError};
 use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
 use super::task::{self, MAX_JOBS, ScheduledJob};
+use super::time::{Millis, millis};
 use crate::keyed::{Fenced, FencingToken};
 use crate::registry::entry::check_name;
 use crate::services::Services;
 
-const DEFAULT_POLICY: Policy = Policy { retries: 10, catch_up: 1 };
+const DEFAULT_POLICY: Policy =
+    Policy { retries: 10, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX };
 
 /// The maximum value of `catch_up`. It limits how many occurrences the scheduler examines each time it plans
 /// the next step.
@@ -153,13 +155,22 @@ impl<S> ScheduleBuilder<S> {
     }
 
     /// Sets the maximum number of retries for an occurrence after an error, a panic or a crash. The default
-    /// is 10.
+    /// is 10. Crashes have a [lower limit](Self::crash_retries) as well.
     ///
     /// The first retry is delayed by one second, or by a tenth of the schedule's period if that is shorter.
     /// The delay then doubles with each retry, up to five minutes. Retries end when the next occurrence is
-    /// due.
+    /// due. After two consecutive failures on one replica, another replica takes over the job.
     pub fn retries(mut self, retries: u32) -> Self {
         self.settings.policy.retries = retries;
+        self
+    }
+
+    /// Sets how often an occurrence is repeated after its process has died during a run. The default is 1,
+    /// because the job may have caused the crash, for example by running out of memory.
+    ///
+    /// After such a crash, no run starts until a second replica is ready, or for one minute.
+    pub fn crash_retries(mut self, retries: u32) -> Self {
+        self.settings.policy.crash_retries = retries;
         self
     }
 
@@ -172,6 +183,16 @@ impl<S> ScheduleBuilder<S> {
     #[doc(alias = "misfire", alias = "backfill")]
     pub fn catch_up(mut self, occurrences: u32) -> Self {
         self.settings.policy.catch_up = occurrences.min(MAX_CATCH_UP);
+        self
+    }
+
+    /// Limits [catch-up](Self::catch_up) to the occurrences that were due within `age`. Older missed
+    /// occurrences are skipped. By default there is no limit.
+    ///
+    /// Set this for a job that must not run far too late, such as a monthly job that a release puts back after
+    /// some weeks.
+    pub fn catch_up_within(mut self, age: Duration) -> Self {
+        self.settings.policy.catch_up_within = millis(age);
         self
     }
 

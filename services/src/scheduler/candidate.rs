@@ -3,10 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::NodeId;
+use actix_memberlist::internal::Eligibility;
+
+use crate::eligibility::{self, Standing};
 use crate::keyed::{self, Fenced, FencingToken, OnLeave};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
+use crate::registry::state::State;
 use crate::services::Services;
+use crate::singleton::standby;
 
 pub(super) enum Mode {
     /// The job runs on the replica that has claimed its name in the registry.
@@ -21,6 +27,29 @@ impl Mode {
             Self::Claim(services) => &services.inner,
             Self::Lease(fenced) => &fenced.inner,
         }
+    }
+
+    /// Returns the other nodes that run the job `name`, or wait to run it.
+    pub(super) fn competitors(&self, state: &State, name: &str) -> Vec<NodeId> {
+        match self {
+            Self::Claim(_) => standby::competitors(state, name),
+            Self::Lease(_) => keyed::FencedCandidate::competitors(state, name),
+        }
+    }
+
+    pub(super) fn has_eligible_competitor(&self, name: &str) -> bool {
+        let state = self.inner().read();
+        self.competitors(&state, name)
+            .iter()
+            .any(|node| eligibility::of(&state, node) == Eligibility::Eligible)
+    }
+
+    pub(super) fn is_outranked(&self, name: &str) -> bool {
+        eligibility::standing(self.inner(), |state| self.competitors(state, name)) == Standing::Outranked
+    }
+
+    pub(super) async fn outranked(&self, name: &str) {
+        eligibility::outranked(self.inner(), |state| self.competitors(state, name)).await;
     }
 
     pub(super) fn stand_by<'m>(&'m self, name: &'m str) -> Result<Candidate<'m>, ServicesError> {

@@ -9,7 +9,7 @@ use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
 use super::builder::JobSettings;
 use super::monitor::Monitor;
-use super::record::Record;
+use super::record::{Record, State};
 use super::schedule::Schedule;
 use super::store::{Store, Version};
 use super::time::{Millis, millis};
@@ -34,6 +34,8 @@ pub(super) struct Job {
     /// repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
+    /// The occurrence that was being run or retried when the record was last read.
+    pub(super) open_occurrence: Cell<Option<Millis>>,
     /// Whether this replica currently owns the job, through a claim or a lease.
     pub(super) is_holder: Cell<bool>,
 }
@@ -49,6 +51,7 @@ impl Job {
             scheduled_at: now(),
             unsaved: RefCell::default(),
             has_seen_record: Cell::new(false),
+            open_occurrence: Cell::new(None),
             is_holder: Cell::new(false),
             settings,
         };
@@ -83,6 +86,9 @@ impl Job {
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;
         if let Some(record) = &record {
             self.has_seen_record.set(true);
+            let open =
+                record.latest.filter(|latest| matches!(latest.state, State::Running | State::Unfinished));
+            self.open_occurrence.set(open.map(|open| open.time));
             self.show(record);
             self.monitor.compare_clock(record, self.now().ok()?);
         }

@@ -4,8 +4,8 @@
 //! job. A shared map or a row of the lease store stores the job's progress, which is called its record.
 //!
 //! ```text
-//!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop or a lost claim
-//!                                   │
+//!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop, a lost claim,
+//!                                   │                       a better replica or repeated failures
 //!  turn:    read all holders ──► load the record ──► plan ──► wait
 //!                                   ▲                  ├────► save a skip, a failure or a new schedule
 //!                                   └──────────────────┴────► save the start, run the job, save the result

@@ -94,6 +94,8 @@ impl Monitor {
         let mut metrics = self.metrics();
         metrics.last_success = success.map(|success| system_time(success.ended));
         metrics.last_duration = Duration::from_millis(duration);
+        metrics.is_crashing =
+            record.crashes.is_some_and(|crashes| crashes.runs > 1 || crashes.occurrences > 1);
         metrics.next_occurrence = next.map(system_time);
         metrics.overdue_at = overdue_at.map(system_time);
     }
@@ -102,6 +104,7 @@ impl Monitor {
     pub(super) fn clear(&self) {
         let mut metrics = self.metrics();
         (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);
+        metrics.is_crashing = false;
     }
 
     pub(super) fn compare_clock(&self, record: &Record, now: Millis) {

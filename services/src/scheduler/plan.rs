@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
+use super::record::{Crashes, Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::schedule::Schedule;
-use super::time::{MINUTE, Millis, SECOND, millis};
+use super::time::{HOUR, MINUTE, Millis, SECOND, millis};
 
 use actix_memberlist::internal::Backoff;
 
@@ -23,10 +23,20 @@ const MAX_BACKLOG: u64 = 10;
 const FIRST_BACKOFF: Millis = SECOND;
 const MAX_BACKOFF: Millis = 5 * MINUTE;
 
+/// How long the job waits after a crash for a second replica to be ready. Otherwise a job that causes crashes
+/// would kill the last replica, and with it all state.
+const SPARE_TIMEOUT: Millis = MINUTE;
+
+/// The pause after crashes in two consecutive occurrences, and its maximum. Each further occurrence doubles it.
+const CRASH_PAUSE: (Millis, Millis) = (2 * MINUTE, HOUR);
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Policy {
     pub(super) retries: u32,
+    pub(super) crash_retries: u32,
     pub(super) catch_up: u32,
+    /// The age beyond which a missed occurrence is skipped.
+    pub(super) catch_up_within: Millis,
 }
 
 /// The timestamps that the scheduler needs to plan the next step, all read from this replica's clock.
@@ -52,16 +62,18 @@ pub(super) enum SkipReason {
     Downtime,
     Overrun,
     Failures,
+    Crashes,
 }
 
 impl SkipReason {
-    pub(super) const ALL: [Self; 3] = [Self::Downtime, Self::Overrun, Self::Failures];
+    pub(super) const ALL: [Self; 4] = [Self::Downtime, Self::Overrun, Self::Failures, Self::Crashes];
 
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Downtime => "downtime",
             Self::Overrun => "overrun",
             Self::Failures => "failures",
+            Self::Crashes => "crashes",
         }
     }
 }
@@ -123,7 +135,10 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
     }
     match record.latest {
         Some(Occurrence { state: State::Running, .. }) => Step::RecordLostRun,
-        Some(latest @ Occurrence { state: State::Unfinished, .. }) => repeat(latest, next, policy, times),
+        Some(latest @ Occurrence { state: State::Unfinished, .. }) => {
+            let crashes = record.crashes.filter(|crashes| crashes.occurrence == latest.time);
+            repeat(latest, crashes, next, policy, times)
+        }
         // Compare with the fixed takeover time, not the current time. Otherwise a job that is always due
         // would keep its old schedule.
         _ if in_force.is_replaced && next > times.took_over => {
@@ -135,6 +150,20 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
     }
 }
 
+/// Returns the time at which to plan again if no run may start now because of recent crashes. `has_spare` is
+/// true if another replica is ready to run the job.
+pub(super) fn postponed(crashes: Crashes, has_spare: bool, now: Millis) -> Option<Millis> {
+    // The clock that recorded the crash may be ahead, which must not postpone the job for long.
+    if crashes.noticed > now.saturating_add(MAX_BACKOFF) {
+        return None;
+    }
+    let pauses = Backoff::new(Duration::from_millis(CRASH_PAUSE.0), Duration::from_millis(CRASH_PAUSE.1));
+    let pause = crashes.occurrences.checked_sub(2).map(|earlier| millis(pauses.delay_after(earlier)));
+    let pause_end = pause.map(|pause| crashes.noticed.saturating_add(pause)).filter(|end| now < *end);
+    let awaits_spare = !has_spare && now < crashes.noticed.saturating_add(SPARE_TIMEOUT);
+    pause_end.or_else(|| awaits_spare.then(|| now + SECOND))
+}
+
 fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule) -> Option<Skip> {
     let (first, last) = (schedule.after(after)?, schedule.nth_latest(after, until, 1)?);
     Some(Skip { reason: SkipReason::Downtime, count: schedule.count(after, until), first, last })
@@ -142,8 +171,9 @@ fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule) -> Option<Skip
 
 /// Plans the next step for an occurrence whose last run failed or was interrupted: wait, retry, or skip the
 /// occurrence.
-fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Step {
+fn repeat(latest: Occurrence, crashes: Option<Crashes>, next: Millis, policy: Policy, times: Times) -> Step {
     let (occurrence, now) = (latest.time, times.now);
+    let skip = |reason| Step::Skip(Skip { reason, count: 1, first: occurrence, last: occurrence });
     let (due, deadline) = match latest.failures {
         // A deploy must not lose an occurrence, even if that delays the next one.
         0 => (occurrence, None),
@@ -151,14 +181,22 @@ fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Ste
             // The clock that recorded the failure may be ahead, which must not postpone the retry for long.
             let failed_at = if latest.ended > now.saturating_add(MAX_BACKOFF) { 0 } else { latest.ended };
             let due = failed_at.saturating_add(backoff(failures, next - occurrence)).max(occurrence);
+            if crashes.is_some_and(|crashes| crashes.runs > policy.crash_retries) {
+                return skip(SkipReason::Crashes);
+            }
             if failures > policy.retries || next <= due.max(now) {
-                let reason = SkipReason::Failures;
-                return Step::Skip(Skip { reason, count: 1, first: occurrence, last: occurrence });
+                return skip(SkipReason::Failures);
             }
             (due, Some(next))
         }
     };
     let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
+    // A lost run ends only when its successor notices the loss, which may be long after the downtime began.
+    let was_down = times.is_downtime(latest.ended.max(due))
+        || crashes.is_some() && times.scheduled.saturating_sub(occurrence) > policy.catch_up_within;
+    if was_down && now.saturating_sub(occurrence) > policy.catch_up_within {
+        return skip(SkipReason::Downtime);
+    }
     if now < due { Step::WaitUntil(due) } else { Step::Run(Attempt { occurrence, deadline, spans_downtime }) }
 }
 
@@ -188,7 +226,11 @@ fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Polic
         return run;
     };
     let handled_until = record.handled_until();
-    let Some(last) = schedule.nth_latest(handled_until, now, policy.catch_up + 1) else { return run };
+    let too_old = now.checked_sub(policy.catch_up_within).filter(|oldest| next <= *oldest);
+    let too_old = too_old.and_then(|oldest| schedule.nth_latest(handled_until, oldest, 1));
+    let Some(last) = schedule.nth_latest(handled_until, now, policy.catch_up + 1).max(too_old) else {
+        return run;
+    };
     Step::Skip(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
 }
 
@@ -204,8 +246,10 @@ mod tests {
 
     fn step(record: &Record, scheduled: Millis, now: Millis) -> Step {
         let schedule = &Schedule::every(Duration::from_secs(10));
-        let (in_force, policy) =
-            (InForce { schedule, is_replaced: false }, Policy { retries: 3, catch_up: 1 });
+        let (in_force, policy) = (
+            InForce { schedule, is_replaced: false },
+            Policy { retries: 3, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX },
+        );
         next_step(record, in_force, policy, Times { now, scheduled, took_over: now })
     }
 
@@ -245,6 +289,14 @@ mod tests {
             [1000, 2000, 256_000, 300_000, 300_000]
         );
         assert_eq!([1, 2].map(|n| backoff(n, SECOND)), [100, 200]);
+    }
+
+    #[test]
+    fn pause_after_crashes_doubles_from_the_second_occurrence_up_to_an_hour() {
+        let crashes = |occurrences| Crashes { occurrence: 0, runs: 1, occurrences, noticed: 0 };
+        let minutes = [1, 2, 3, 7, u32::MAX].map(|n| postponed(crashes(n), true, 0).map(|end| end / MINUTE));
+        assert_eq!(minutes, [None, Some(2), Some(4), Some(60), Some(60)]);
+        assert_eq!([0, MINUTE].map(|now| postponed(crashes(1), false, now)), [Some(SECOND), None]);
     }
 
     /// Checks that planning copes with arbitrary records, because operators can edit a job's row in the

@@ -35,6 +35,24 @@ pub(super) struct Record {
     /// lease store.
     #[serde(rename = "term")]
     pub(super) token: Option<FencingToken>,
+    /// The name and instance ID of the node that has started the run in progress. Versions up to 0.1.3 drop
+    /// this field and the next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) runner: Option<(String, u64)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) crashes: Option<Crashes>,
+}
+
+/// The consecutive runs whose processes have died. The job may have caused those crashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Crashes {
+    /// The occurrence of the latest such run, and the number of such runs for that occurrence.
+    pub(super) occurrence: Millis,
+    pub(super) runs: u32,
+    /// The number of occurrences that had such a run.
+    pub(super) occurrences: u32,
+    /// When the latest crash was noticed.
+    pub(super) noticed: Millis,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +112,8 @@ pub(super) struct Gap {
 pub(super) enum RunOutcome {
     Completed,
     Failed,
+    /// The process died during the run.
+    Crashed,
     Interrupted,
 }
 
@@ -123,6 +143,8 @@ impl Record {
             jump: None,
             gap: None,
             token: None,
+            runner: None,
+            crashes: None,
         }
     }
 
@@ -175,13 +197,26 @@ impl Record {
     pub(super) fn end(&mut self, outcome: RunOutcome, ended: Millis, duration: Millis) {
         let Some(latest) = &mut self.latest else { return };
         *latest = Occurrence { state: State::Unfinished, ended, duration, ..*latest };
+        self.runner = None;
+        if matches!(outcome, RunOutcome::Completed | RunOutcome::Failed) {
+            self.crashes = None;
+        }
         match outcome {
             RunOutcome::Completed => {
                 latest.state = State::Completed;
                 self.last_success = Some(Success { occurrence: latest.time, ended, duration });
             }
-            RunOutcome::Failed => latest.failures = latest.failures.saturating_add(1),
+            RunOutcome::Failed | RunOutcome::Crashed => latest.failures = latest.failures.saturating_add(1),
             RunOutcome::Interrupted => {}
+        }
+        if outcome == RunOutcome::Crashed {
+            let (runs, occurrences) = match self.crashes {
+                Some(earlier) if earlier.occurrence == latest.time => {
+                    (earlier.runs.saturating_add(1), earlier.occurrences)
+                }
+                earlier => (1, earlier.map_or(1, |earlier| earlier.occurrences.saturating_add(1))),
+            };
+            self.crashes = Some(Crashes { occurrence: latest.time, runs, occurrences, noticed: ended });
         }
     }
 

@@ -45,7 +45,11 @@ const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 /// and gives up ownership of the job.
 const MAX_CLEANUP_TIME: Duration = Duration::from_secs(2);
 
-const LEAVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum time for which a replica on which the job keeps failing leaves the job to the other replicas.
+const FAILING_PAUSE: Duration = Duration::from_secs(5);
+
+/// How often a replica that does not compete for the job checks whether it should compete again.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A handle to a scheduled job on this replica.
 ///
@@ -208,7 +212,7 @@ impl Task {
             let (leave, running) = (jobs.leave.subscribe(), jobs.running.subscribe());
             if jobs.is_leaving(&self.job.running_node()?) {
                 drop(running);
-                sleep(LEAVE_CHECK_INTERVAL).await;
+                sleep(CHECK_INTERVAL).await;
                 continue;
             }
             let (began, stop) = (now(), watch::Sender::new(None));
@@ -221,9 +225,23 @@ impl Task {
             has_offered = end == TurnEnd::ClockDisagrees;
             if has_offered {
                 self.unless_unscheduled(sleep(offer_time.restart_delay(now() - began))).await;
+            } else if end == TurnEnd::Failing {
+                self.unless_unscheduled(self.let_others_try()).await;
             }
         }
         Ok(())
+    }
+
+    /// Waits until the failed occurrence is completed or skipped, or until no other replica can run the job. If
+    /// this replica competed again sooner, the job could alternate between two broken replicas.
+    async fn let_others_try(&self) {
+        let (failed, earliest_return) = (self.job.open_occurrence.get(), now() + FAILING_PAUSE);
+        let is_open = || failed.is_some() && self.job.open_occurrence.get() == failed;
+        while self.mode.has_eligible_competitor(&self.job.settings.name)
+            && (now() < earliest_return || is_open())
+        {
+            sleep(CHECK_INTERVAL).await;
+        }
     }
 
     /// Waits as a standby, and runs the job whenever this replica owns it. After losing ownership, the
@@ -273,7 +291,7 @@ impl Task {
             }
         };
         let turn = candidate.take_turn(async |token| {
-            Turn::begin(&self.job, token, stop.clone(), is_last_resort()).run(work).await
+            Turn::begin(&self.job, &self.mode, token, stop.clone(), is_last_resort()).run(work).await
         });
         tokio::select! {
             biased;

@@ -1,17 +1,19 @@
 //! Runs a scheduled job during one *turn*, which is an uninterrupted period in which this replica owns the
 //! job.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::Stopped;
 use actix_memberlist::internal::{Backoff, now};
+use actix_memberlist::{MemberState, Stopped};
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
+use super::candidate::Mode;
 use super::job_state::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
-use super::plan::{Attempt, InForce, Step, Times, next_step};
+use super::plan::{Attempt, InForce, Step, Times, next_step, postponed};
 use super::record::{Record, RunOutcome};
 use super::run::{Run, Stop, StopSignal};
 use super::store::Version;
@@ -25,6 +27,10 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// The initial and maximum backoff after a failure to load or save the job's record.
 const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
+/// The number of consecutive failed runs after which another replica takes over. The cause may be local, such
+/// as a full disk.
+const MAX_LOCAL_FAILURES: u32 = 2;
+
 /// The closure that the application provides for a scheduled job. Its error string is written to the log.
 pub(super) trait Work: AsyncFnMut(Run, Option<FencingToken>) -> Result<(), String> {}
 
@@ -37,6 +43,10 @@ pub(super) enum TurnEnd {
     /// The timestamps in the job's record are far ahead of this node's clock, so a replica with a different
     /// clock should take over the job.
     ClockDisagrees,
+    /// This replica is ineligible, and a better replica should take over the job.
+    Outranked,
+    /// The job keeps failing on this replica, so another replica should try it.
+    Failing,
 }
 
 enum RunEnd {
@@ -57,23 +67,27 @@ impl RunEnd {
 
 pub(super) struct Turn<'j> {
     job: &'j Job,
+    mode: &'j Mode,
     token: Option<FencingToken>,
     stop: StopSignal,
     began: Instant,
     /// Whether this replica has already given up the job once because of clock skew, and no other replica
     /// took it over.
     is_last_resort: bool,
+    /// The number of consecutive runs that have failed in this turn.
+    failures: Cell<u32>,
 }
 
 impl<'j> Turn<'j> {
     pub(super) fn begin(
         job: &'j Job,
+        mode: &'j Mode,
         token: Option<FencingToken>,
         stop: StopSignal,
         is_last_resort: bool,
     ) -> Self {
         job.is_holder.set(true);
-        Self { job, token, stop, began: now(), is_last_resort }
+        Self { job, mode, token, stop, began: now(), is_last_resort, failures: Cell::new(0) }
     }
 
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
@@ -84,6 +98,19 @@ impl<'j> Turn<'j> {
         log!(job.monitor, info, schedule = job.schedule_text, "this node now runs a scheduled job");
 
         while let Some((version, record)) = self.load_unless_stopped().await? {
+            if self.mode.is_outranked(&job.settings.name) {
+                return Ok(TurnEnd::Outranked);
+            }
+            if self.failures.get() >= MAX_LOCAL_FAILURES
+                && self.mode.has_eligible_competitor(&job.settings.name)
+            {
+                log!(
+                    job.monitor,
+                    warn,
+                    "passing a scheduled job to another replica, because it keeps failing here"
+                );
+                return Ok(TurnEnd::Failing);
+            }
             let times = self.times()?;
             let Some(record) = record else {
                 self.create(version, times).await;
@@ -168,17 +195,14 @@ impl<'j> Turn<'j> {
         let schedule = job.schedule_in_force(&record);
         let in_force = InForce { schedule: &schedule, is_replaced: record.schedule != job.schedule_text };
         match next_step(&record, in_force, job.settings.policy, times) {
-            Step::WaitUntil(time) => {
-                let wake = async {
-                    tokio::select! {
-                        biased;
-                        () = self.clock_reaches(time) => {}
-                        () = job.store.changed(MAX_READ_INTERVAL) => {}
-                    }
-                };
-                self.unless_stopped(wake).await;
+            Step::WaitUntil(time) => self.wait_until(time).await,
+            Step::Run(attempt) => {
+                let has_spare = || self.mode.has_eligible_competitor(&job.settings.name);
+                match record.crashes.and_then(|crashes| postponed(crashes, has_spare(), times.now)) {
+                    Some(time) => self.wait_until(time).await,
+                    None => self.attempt(version, record, attempt, work).await?,
+                }
             }
-            Step::Run(attempt) => self.attempt(version, record, attempt, work).await?,
             Step::Skip(skip) => {
                 record.skip_until(skip.last);
                 if self.save(version, &mut record).await {
@@ -186,9 +210,13 @@ impl<'j> Turn<'j> {
                 }
             }
             Step::RecordLostRun => {
-                record.end(RunOutcome::Failed, times.now, 0);
+                let (outcome, cause) = match self.has_runner_died(&record)? {
+                    true => (RunOutcome::Crashed, "its process died, and the job may be the cause"),
+                    false => (RunOutcome::Failed, "its replica crashed or lost the job"),
+                };
+                record.end(outcome, times.now, 0);
                 if let (true, Some(latest)) = (self.save(version, &mut record).await, record.latest) {
-                    job.monitor.failed(latest, Failure::Lost, "its replica crashed or lost the job");
+                    job.monitor.failed(latest, Failure::Lost, cause);
                 }
             }
             Step::CloseGap(skip) => {
@@ -209,6 +237,28 @@ impl<'j> Turn<'j> {
         Ok(())
     }
 
+    /// Waits until `time`, or until something happens that may change the next step.
+    async fn wait_until(&self, time: Millis) {
+        let wake = async {
+            tokio::select! {
+                biased;
+                () = self.clock_reaches(time) => {}
+                () = self.job.store.changed(MAX_READ_INTERVAL) => {}
+                () = self.mode.outranked(&self.job.settings.name) => {}
+            }
+        };
+        self.unless_stopped(wake).await;
+    }
+
+    /// Returns whether the process of a lost run has died, or is cut off, which looks the same. If the process
+    /// is still a member, it has only lost its lease.
+    fn has_runner_died(&self, record: &Record) -> Result<bool, Stopped> {
+        let view = self.job.running_node()?.view();
+        Ok(record.runner.as_ref().is_some_and(|(name, run)| {
+            view.get(name).is_none_or(|member| member.id.run() != *run || member.state == MemberState::Dead)
+        }))
+    }
+
     /// Saves the start of a run in the job's record, and then runs the job. The result is kept in memory
     /// until the next [`Job::sync`] saves it.
     async fn attempt(
@@ -219,7 +269,9 @@ impl<'j> Turn<'j> {
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
         let job = self.job;
-        let occurrence = record.start(time, spans_downtime);
+        let (occurrence, runner) =
+            (record.start(time, spans_downtime), job.running_node()?.view().local().id.clone());
+        record.runner = Some((runner.name().to_owned(), runner.run()));
         if !self.save(version, &mut record).await {
             return Ok(());
         }
@@ -253,12 +305,16 @@ impl<'j> Turn<'j> {
         job.unsaved.replace(Some(record));
         match end {
             RunEnd::Completed => {
+                self.failures.set(0);
                 log!(job.monitor, debug, %scheduled_for, attempt, ?duration, "run of a scheduled job completed");
             }
             RunEnd::Stopped(cause) => {
                 log!(job.monitor, info, %scheduled_for, cause, "run of a scheduled job was stopped and will be repeated");
             }
-            RunEnd::Failed(failure, error) => job.monitor.failed(occurrence, failure, &error),
+            RunEnd::Failed(failure, error) => {
+                self.failures.update(|failures| failures.saturating_add(1));
+                job.monitor.failed(occurrence, failure, &error);
+            }
         }
         Ok(())
     }

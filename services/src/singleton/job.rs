@@ -13,6 +13,8 @@ use actix_memberlist::{Cluster, NodeId, Stopped};
 use futures_util::FutureExt;
 
 use super::node_jobs::NodeJobs;
+use super::standby::competitors;
+use crate::eligibility::outranked;
 use crate::registry::entry::{Ended, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
@@ -37,6 +39,8 @@ impl Services {
     ///   node regains the name.
     /// - [`Cluster::leave`] drops the job before another node starts it, and does not wait for the job to
     ///   finish.
+    /// - The job is also dropped if this replica is starting, drained or shutting down, and a replica in a
+    ///   better state can take over.
     /// - If the job panics, the panic is logged and the name is released. The node becomes a standby again
     ///   after one second. That delay doubles with each further panic, up to a minute.
     /// - The job does not start while the node is joining, or while the cluster rejects its join requests. If
@@ -83,6 +87,7 @@ impl Services {
             tokio::select! {
                 biased;
                 _ = leave.changed() => {}
+                () = outranked(&self.inner, |state| competitors(state, name)) => {}
                 outcome = self.while_held(&claim, runs.run(async { job().await })) => match outcome? {
                     Some(Ok(result)) => return Ok(result),
                     Some(Err(backoff)) => delay = backoff,

@@ -1,12 +1,12 @@
-//! Delays claims until the node has joined the cluster. Before it has joined, the node cannot know whether a
-//! name is taken.
+//! Delays jobs and keyed actors until the node has joined the cluster. Before it has joined, the node cannot
+//! know whether a peer does the same work.
 
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::now;
 use actix_memberlist::{Cluster, JoinError, JoinState, Refusal};
 
-/// How long a node waits for unreachable seeds before it claims a name anyway. The wait is limited because
+/// How long a node waits for unreachable seeds before it takes work anyway. The wait is limited because
 /// the first node of a cluster has no running seeds.
 const UNREACHABLE_SEEDS_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -27,7 +27,7 @@ pub(crate) struct JoinGate {
 }
 
 impl JoinGate {
-    /// Returns whether the node may claim `name` now. If the node must wait, the reason is logged whenever it
+    /// Returns whether the node may take the work called `name` now. If the node must wait, the reason is logged whenever it
     /// changes.
     pub(crate) fn is_open(&mut self, node: &Cluster, name: &str) -> bool {
         let state = node.join_state();
@@ -53,21 +53,21 @@ impl JoinGate {
 fn log(obstacle: Obstacle, node: &str, name: &str, state: &JoinState) {
     match obstacle {
         Obstacle::Joining | Obstacle::SeedsUnreachable => {
-            tracing::info!(node, name, "delaying claim until this node has joined");
+            tracing::info!(node, name, "taking no work until this node has joined");
         }
         Obstacle::Refused => {
             let error = refusal(state).map(ToString::to_string);
-            tracing::warn!(node, name, error, "delaying claim because the cluster refuses this node");
+            tracing::warn!(node, name, error, "taking no work because the cluster refuses this node");
         }
         Obstacle::TimedOut => {
             tracing::warn!(
                 node,
                 name,
-                "claiming although no seed is reachable; another node may hold the name too"
+                "taking work although no seed is reachable; another node may do the same work"
             );
         }
         Obstacle::NotAMember => {
-            tracing::info!(node, name, "delaying claim because this node is not a member")
+            tracing::info!(node, name, "taking no work because this node is not a member")
         }
     }
 }

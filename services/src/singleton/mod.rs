@@ -8,4 +8,4 @@ mod claim;
 pub(crate) mod job;
 pub(crate) mod join_gate;
 pub(crate) mod node_jobs;
-mod standby;
+pub(crate) mod standby;

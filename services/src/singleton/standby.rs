@@ -3,6 +3,7 @@
 //! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
 //! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
 //! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
+//! The standby of a job leaves the line while its replica is [outranked](crate::eligibility).
 
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -11,12 +12,14 @@ use std::time::Duration;
 
 use actix::Recipient;
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
-use tokio::sync::oneshot;
+use futures_util::future::OptionFuture;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::job::JOB;
 use super::join_gate::JoinGate;
 use super::node_jobs::NodeJobs;
+use crate::eligibility::{self, Standing};
 use crate::registry::claims::ClaimKey;
 use crate::registry::entry::{Entry, Record, Role, STANDBY, check_name};
 use crate::registry::error::ServicesError;
@@ -115,6 +118,7 @@ impl Services {
         // Until the peers know of this standby, one of them may assume that it is first in line.
         let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING_TIME };
         let mut free_since = None;
+        let mut standing_changes = (*key.1 == *JOB).then(|| eligibility::changes(inner));
         loop {
             let mut changed = pin!(notifier.notified());
             changed.as_mut().enable();
@@ -129,6 +133,14 @@ impl Services {
                 place = None;
                 sleep(JOIN_CHECK_INTERVAL).await;
                 // The registry learns of a join slightly later than the node.
+                (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
+                continue;
+            }
+            if let Some(changes) = &mut standing_changes
+                && eligibility::standing(inner, |state| competitors(state, &key.0)) == Standing::Outranked
+            {
+                place = None;
+                let _ = changes.changed().await;
                 (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
                 continue;
             }
@@ -152,7 +164,9 @@ impl Services {
             let next_check = Instant::now() + TURN_TIMEOUT;
             let next = due.filter(|due| *due > Instant::now()).map_or(next_check, |due| due.min(next_check));
             tokio::select! {
+                biased;
                 () = changed => {}
+                Some(_) = OptionFuture::from(standing_changes.as_mut().map(watch::Receiver::changed)) => {}
                 () = sleep_until(next) => {}
             }
         }
@@ -172,6 +186,13 @@ fn position_in_line(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option
     };
     let first = waiting(&state, &key.0).filter(before).count();
     Ok(state.holder(key).is_none().then_some(first as u32))
+}
+
+/// Returns the other nodes that run the job `name`, or wait to run it.
+pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
+    let standbys = waiting(state, name).filter(|entry| entry.label() == JOB);
+    let nodes = standbys.chain(state.registry.claim(name, JOB)).map(|entry| &entry.node);
+    nodes.filter(|node| **node != state.id).cloned().collect()
 }
 
 /// Returns the entries of the standbys for a name.

@@ -75,7 +75,7 @@ impl Audit {
         );
         let counts = self.counts(cluster);
         let counted = |label| counts.get(label).copied().unwrap_or(0);
-        for reason in ["downtime", "overrun", "failures"] {
+        for reason in ["downtime", "overrun", "failures", "crashes"] {
             let expected = self.expected_skips.values().filter(|other| **other == reason).count() as u64;
             assert_eq!(counted(reason), expected, "the skips for the reason {reason:?}: {counts:?}");
         }

@@ -19,6 +19,9 @@ use tokio::time::sleep;
 
 pub const NAME: &str = "billing";
 
+/// The job causes no crash, but each of the up to three faults of a night can look like one.
+const CRASH_RETRIES: u32 = 3;
+
 /// Where the job keeps its record.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Storage {
@@ -72,11 +75,13 @@ impl Billing {
             let schedule = Schedule::cron("30 2 * * *").unwrap().in_zone("Europe/Berlin").unwrap();
             let job = if billing.storage == Storage::SharedMap {
                 let options = MapOptions::new().persist_in_memory(billing.mount_disk(&node));
-                let builder = services.schedule(NAME, schedule).progress_options(options);
+                let builder =
+                    services.schedule(NAME, schedule).crash_retries(CRASH_RETRIES).progress_options(options);
                 builder.start(async move |run| billing.work(&node, run, None).await).await
             } else {
                 let connection = Connection { billing: billing.clone(), from: node.view().local().addr };
-                let builder = services.fenced(connection).schedule(NAME, schedule);
+                let builder =
+                    services.fenced(connection).schedule(NAME, schedule).crash_retries(CRASH_RETRIES);
                 builder.start(async move |run, token| billing.work(&node, run, Some(token)).await).await
             };
             job.unwrap().detach();

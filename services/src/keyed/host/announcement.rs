@@ -1,29 +1,13 @@
-//! A host's registry entries and handlers, and the watchdog that withdraws them when the host's thread hangs.
+//! A host's registry entries and handlers, which the host shares with its watchdog.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix_memberlist::Subscription;
 use actix_memberlist::internal::lock;
-use tokio::time::sleep;
 
-use crate::keyed::hosts::{Hosting, Hosts};
-use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
-
-/// How long a host's thread may be blocked before the watchdog moves the host's keys to other hosts. Applies
-/// only to best-effort placement.
-///
-/// A failover loses all actor states, and this mode has no lease that would force an early failover. The
-/// timeout is therefore much longer than a typical lease.
-pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
-
-/// The number of consecutive watchdog checks that must find no heartbeat before a host's thread is considered
-/// hung. The watchdog counts checks instead of reading a clock. A pause of the whole process therefore causes
-/// only one missed check.
-const CHECKS: u32 = 5;
 
 pub(super) struct Entries {
     pub(super) _host: Registration,
@@ -38,12 +22,19 @@ pub(in crate::keyed) struct Presence {
     has_heartbeat: AtomicBool,
     is_revoked: AtomicBool,
     has_hung: AtomicBool,
+    was_skipped: AtomicBool,
 }
 
 impl Presence {
     pub(super) fn new(entries: Entries) -> Arc<Self> {
-        let (has_heartbeat, is_revoked, has_hung) = Default::default();
-        Arc::new(Self { entries: Mutex::new(Some(entries)), has_heartbeat, is_revoked, has_hung })
+        let (has_heartbeat, is_revoked, has_hung, was_skipped) = Default::default();
+        Arc::new(Self {
+            entries: Mutex::new(Some(entries)),
+            has_heartbeat,
+            is_revoked,
+            has_hung,
+            was_skipped,
+        })
     }
 
     /// Locks the host's registry entries and handlers. The guard contains `None` after `revoke` has been
@@ -54,6 +45,32 @@ impl Presence {
 
     pub(super) fn heartbeat(&self) {
         self.has_heartbeat.store(true, Relaxed);
+    }
+
+    /// Returns whether there was a heartbeat since the last call.
+    pub(super) fn take_heartbeat(&self) -> bool {
+        self.has_heartbeat.swap(false, Relaxed)
+    }
+
+    /// Withdraws the offer of a blocked host. The host publishes the offer again when its thread continues.
+    pub(super) fn skip(&self) {
+        self.was_skipped.store(true, Relaxed);
+        let offer = self.entries().as_mut().and_then(|entries| entries.offer.take());
+        drop(offer);
+    }
+
+    pub(super) fn is_skipped(&self) -> bool {
+        self.was_skipped.load(Relaxed)
+    }
+
+    /// Ends the effect of [`skip`](Self::skip), and returns whether there was one.
+    pub(super) fn take_skipped(&self) -> bool {
+        self.was_skipped.swap(false, Relaxed)
+    }
+
+    pub(super) fn revoke_as_hung(&self) {
+        self.has_hung.store(true, Relaxed);
+        self.revoke();
     }
 
     /// Removes the host's registry entries and message handlers. After this call the host's actors are never
@@ -70,51 +87,5 @@ impl Presence {
 
     pub(super) fn has_hung(&self) -> bool {
         self.has_hung.load(Relaxed)
-    }
-}
-
-/// Watches the host's heartbeat, and removes the host from the registry if the host's thread hangs. In
-/// best-effort placement, the host is removed only if another node can take over. Runs on the node's thread
-/// until the host stops.
-pub(super) async fn watchdog(
-    presence: Weak<Presence>,
-    inner: Arc<Inner>,
-    name: Arc<str>,
-    hosting: Hosting,
-    limit: Duration,
-    write_off_states: impl Fn() -> u64,
-) {
-    let mut missed = 0;
-    loop {
-        sleep(limit / CHECKS).await;
-        let Some(presence) = presence.upgrade().filter(|presence| !presence.is_revoked()) else { return };
-        missed = if presence.has_heartbeat.swap(false, Relaxed) { 0 } else { missed + 1 };
-        if missed < CHECKS {
-            continue;
-        }
-        let (node, name) = (inner.read().id.clone(), &*name);
-        let has_successor = || {
-            Hosts::read(&inner.read(), name, &[hosting]).offers.iter().any(|offer| offer.host.node() != node)
-        };
-        if hosting != Hosting::ByView || has_successor() {
-            let states = write_off_states();
-            presence.has_hung.store(true, Relaxed);
-            presence.revoke();
-            let node = node.name();
-            tracing::error!(
-                node,
-                name,
-                ?limit,
-                states,
-                "the thread of keyed actors or a job is blocked; moving them without their states"
-            );
-        } else if missed == CHECKS {
-            tracing::error!(
-                node = node.name(),
-                name,
-                ?limit,
-                "the thread of keyed actors is blocked, and no other node hosts them"
-            );
-        }
     }
 }

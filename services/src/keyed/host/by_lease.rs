@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::timeout;
 
+use super::successors::Successors;
 use super::{Host, Source};
 use crate::keyed::clock;
 use crate::keyed::hosts::Hosting;
@@ -44,6 +45,7 @@ pub(super) struct ByLease {
     last_turn: Instant,
     longest_block: Duration,
     join_gate: JoinGate,
+    pub(super) successors: Successors,
 }
 
 impl ByLease {
@@ -60,6 +62,7 @@ impl ByLease {
             last_turn: now,
             longest_block: Duration::ZERO,
             join_gate: JoinGate::default(),
+            successors: Successors::default(),
         }
     }
 
@@ -183,14 +186,31 @@ impl Host {
     }
 
     fn propose(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
-        let awaits_successor = self.awaits_successor(now);
-        let Source::Lease(by_lease) = &mut self.source else { return };
-        if by_lease.is_proposing || by_lease.is_behind || awaits_successor {
+        let Source::Lease(by_lease) = &self.source else { return };
+        if by_lease.is_proposing || by_lease.is_behind || self.awaits_successor(now) {
             return;
         }
+        let gives_way = self.gives_way() && by_lease.lease.placement.lists(&self.slots.me);
+        let resigns = gives_way || self.leaving.is_some();
+        let Some(unresponsive) =
+            (if resigns { self.unresponsive_hosts(node, now, ctx) } else { Some(Vec::new()) })
+        else {
+            return;
+        };
+        let Source::Lease(by_lease) = &mut self.source else { return };
         let (me, offers, lease) = (&self.slots.me, &self.hosts.offers, &mut by_lease.lease);
+        let has_successor = |next: &Placement| next.listed().next().is_some();
         let proposal = match &self.leaving {
-            Some(leaving) => lease.resignation(me, offers, leaving.is_drained(now), now),
+            Some(leaving) => {
+                let mut resign =
+                    |skipped| lease.resignation(me, offers, skipped, leaving.is_drained(now), now);
+                // A slow successor is better than none.
+                resign(&unresponsive).filter(has_successor).or_else(|| resign(&[]))
+            }
+            // Without a successor, this host keeps serving.
+            None if gives_way => {
+                lease.resignation(me, offers, &unresponsive, false, now).filter(has_successor)
+            }
             None => {
                 let is_in_touch = node.is_in_touch() && *self.inner.complete.borrow();
                 let peer_view = peer_view(&node.view(), &lease.placement, offers, is_in_touch);

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use actix::Context;
 use actix_memberlist::Cluster;
 
+use super::leaving::ANNOUNCEMENT_TIME;
 use super::{Host, Source};
 use crate::keyed::permit::Basis;
 use crate::keyed::placement::{NumberHistory, Offer, Placement};
 use crate::keyed::slot::PreviousOwner;
+use crate::singleton::join_gate::JoinGate;
 
 /// How long after a placement change a slot's previous owner may still be running actors. During this time,
 /// the new owner asks the previous owner to release the slot.
@@ -33,7 +35,11 @@ pub(super) struct ByView {
     number: u64,
     pub(super) placement: Placement,
     seen: NumberHistory,
+    /// When the host started, or when its node joined the cluster if that is later.
     started: Instant,
+    join_gate: JoinGate,
+    /// The time by which peers are assumed to know that this host has withdrawn its offer.
+    pub(super) announced: Option<Instant>,
     /// The end of a new host's startup delay. Until then, the host serves only the slots that another host
     /// has handed off to it.
     settles: Instant,
@@ -48,6 +54,8 @@ impl ByView {
             placement: Placement::default(),
             seen: NumberHistory::default(),
             started: now,
+            join_gate: JoinGate::default(),
+            announced: None,
             settles: now + SETTLING_TIME,
             is_detached: false,
         }
@@ -65,17 +73,10 @@ impl Host {
     pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let permit = self.permit.clone();
         let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
-        let is_known = matches!(&self.source, Source::View(by_view) if by_view.started + OFFER_DELAY <= now);
-        if is_known || self.hosts.offers.is_empty() || self.leaving.is_some() {
-            self.set_offer(Some(Duration::ZERO));
-        }
+        self.follow_join(node, now);
+        node.with_view(|view| self.partitions.follow(view, now));
         let offers = self.offers_by_view(now, ctx);
         let Source::View(by_view) = &mut self.source else { return };
-        let has_joined = node.join_state().is_ready();
-        if std::mem::replace(&mut by_view.is_detached, !has_joined) && has_joined {
-            by_view.settles = now + LATE_JOIN_SETTLING_TIME;
-            self.slots.reconsider_unused(&[], false, now);
-        }
         let oldest = by_view.seen.passed(now);
         if !by_view.placement.lists_exactly(&offers) {
             by_view.number += 1;
@@ -111,14 +112,39 @@ impl Host {
         }
     }
 
+    /// Updates this host's offer. A host that has not joined publishes no offer, and therefore opens no slot.
+    fn follow_join(&mut self, node: &Cluster, now: Instant) {
+        let had_offer = self.has_offer();
+        let Source::View(by_view) = &mut self.source else { return };
+        let has_joined = node.join_state().is_ready();
+        if std::mem::replace(&mut by_view.is_detached, !has_joined) && has_joined {
+            (by_view.started, by_view.settles) = (now, now + LATE_JOIN_SETTLING_TIME);
+            self.slots.reconsider_unused(&[], false, now);
+            // This host has served keys alone, which the cluster may have served too.
+            if had_offer {
+                self.permit.doubt();
+            }
+        }
+        let is_known = by_view.started + OFFER_DELAY <= now || self.hosts.offers.is_empty();
+        let may_offer = had_offer || by_view.join_gate.is_open(node, &self.settings.name) && is_known;
+        self.set_offer(may_offer.then_some(Duration::ZERO));
+        let has_offer = self.has_offer();
+        if let Source::View(by_view) = &mut self.source
+            && had_offer != has_offer
+        {
+            by_view.announced = had_offer.then(|| now + ANNOUNCEMENT_TIME);
+        }
+    }
+
     /// Returns the hosts that are ready to own slots.
     ///
-    /// Peers do not take over the slots of a leaving host until they learn that it is leaving. Until then, a
-    /// leaving host still includes itself in the result.
+    /// Peers do not take over the slots of this host until they learn that it has withdrawn its offer. Until
+    /// then, the host still includes itself in the result.
     fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
-        let announced = self.leaving.as_ref().map(|leaving| leaving.announced);
-        if let Some(announced) = announced.filter(|announced| now < *announced && self.hosts.all.len() > 1) {
+        let Source::View(ByView { announced: Some(announced), .. }) = self.source else { return offers };
+        let announced = self.leaving.as_ref().map_or(announced, |leaving| leaving.announced.min(announced));
+        if now < announced && self.hosts.all.len() > 1 {
             offers.push(Offer { host: self.slots.me.clone(), lease: Duration::ZERO });
             offers.sort();
             self.advance_at(announced, ctx);

@@ -14,7 +14,7 @@ use crate::keyed::messages::{
     HandoffState, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
 };
 use crate::keyed::placement::{HostId, Slot};
-use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
+use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase, Winner};
 
 /// How long to wait for a slot's previous owner to respond to a release request. The timeout is long because
 /// the response may contain megabytes of actor state.
@@ -154,6 +154,7 @@ impl Host {
             let response = request_release(peer, request, requests.is_untyped).into_actor(self);
             ctx.spawn(response.map(move |(response, is_untyped), this, ctx| {
                 this.handle_response(&host, response, is_untyped);
+                this.take_steps(ctx);
                 this.publish();
                 this.advance_soon(ctx);
             }));
@@ -204,6 +205,12 @@ impl Host {
         let owners = self.slots.iter_mut().flat_map(|slot| &mut slot.previous_owners);
         owners.filter(|owner| owner.period.host == *host).for_each(|owner| owner.is_precaution = false);
         let mut refused = 0;
+        let winner =
+            self.settings.state_types.has_state().then(|| match self.partitions.winner(&host.node()) {
+                // The slots are paused only when the contact resumes.
+                Winner::Unpaused if !self.permit.may_begin() => Winner::Sender,
+                winner => winner,
+            });
         for released in releases.0 {
             let (slot, generation) = (released.slot, released.handoff.generation);
             let drop_unreadable = |handoff: &mut HandoffState| {
@@ -219,7 +226,7 @@ impl Host {
                 });
             };
             let Some(wait) = waits.get(&slot) else { continue };
-            if self.slots.released(host, released, *wait, drop_unreadable, clock::now()) {
+            if self.slots.released(host, released, *wait, drop_unreadable, winner, clock::now()) {
                 self.handoffs.updates.entry(host.clone()).or_default().push((slot, generation));
             }
         }
@@ -266,8 +273,8 @@ impl Handler<Release> for Host {
     ) -> Releases {
         let (now, wanted) = (clock::now(), slots.len());
         self.learn_number(number);
-        if let Some(leaving) = &mut self.leaving {
-            leaving.announced = leaving.announced.min(now);
+        if let Source::View(by_view) = &mut self.source {
+            by_view.announced = None;
         }
         self.advance(ctx);
         // If the requester has seen a newer lease store version than this host, this host might still open

@@ -239,7 +239,7 @@ impl Host {
         Some(activation)
     }
 
-    /// Applies the pending slot actions (open, pause or stop) to the actors and queued requests in each
+    /// Applies the pending slot actions to the actors and queued requests in each
     /// affected slot.
     pub(super) fn take_steps(&mut self, ctx: &mut Context<Self>) {
         for (slot, step) in self.slots.take_steps() {
@@ -261,10 +261,20 @@ impl Host {
                     without_actor.push(key.clone());
                     continue;
                 };
-                activation.is_open.store(step == SlotAction::Open);
                 match step {
-                    SlotAction::Stop(reason) => activation.stop(reason),
-                    SlotAction::Open | SlotAction::Pause => activation.wake(),
+                    SlotAction::Stop(reason) => {
+                        activation.is_open.store(false);
+                        activation.stop(reason);
+                    }
+                    SlotAction::Open | SlotAction::Pause => {
+                        activation.is_open.store(step == SlotAction::Open);
+                        activation.wake();
+                    }
+                    SlotAction::KeepActors => self.slots.at(slot).drop_loser(key),
+                    SlotAction::ReplaceActors if self.slots.at(slot).states().contains_key(key) => {
+                        activation.stop(StopReason::Replaced);
+                    }
+                    SlotAction::ReplaceActors => {}
                 }
             }
             for key in without_actor {

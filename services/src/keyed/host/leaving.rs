@@ -17,7 +17,7 @@ use crate::keyed::slot::{Loss, Phase};
 
 /// The time allowed for peers to learn that this host is leaving. In best-effort placement, a leaving host
 /// keeps its slots for this long, unless a peer requests a slot release earlier.
-const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
+pub(super) const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
 /// How long a leaving host keeps running after it has released all its slots. The delay gives the host time
 /// to send its last responses. It also helps when several hosts leave together, because a slot may then
@@ -86,6 +86,11 @@ impl Leaving {
 
     pub(super) fn has_deadline(&self) -> bool {
         self.schedule.is_some()
+    }
+
+    /// Returns the time by which this host must know which of its successors respond.
+    pub(super) fn ping_deadline(&self) -> Option<Instant> {
+        self.schedule.map(|schedule| self.began + schedule.suspend.saturating_duration_since(self.began) / 2)
     }
 
     pub(super) fn is_drained(&self, now: Instant) -> bool {

@@ -33,7 +33,7 @@ fn ask(new: &mut Slots, old: &mut Slots) -> bool {
     let is_released = released.is_some();
     if let Some(released) = released {
         let handoff = (0, released.handoff.generation);
-        assert!(new.released(&old.me, released, wait, |_| {}, Instant::now()));
+        assert!(new.released(&old.me, released, wait, |_| {}, None, Instant::now()));
         old.acknowledged(&new.me, &[handoff]);
     }
     new.open_ready(true, Instant::now());
@@ -119,7 +119,7 @@ fn hand_off_late(skip: impl Fn(&mut SlotState)) -> (Slots, Slots) {
     let wait = third.wanted()[&first.me][&0];
     let late = first.release(&third.me, &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
     apply(&mut third, &all, 4);
-    assert!(third.released(&first.me, late, wait, |_| {}, Instant::now()));
+    assert!(third.released(&first.me, late, wait, |_| {}, None, Instant::now()));
 
     apply(&mut first, &all, 4);
     skip(fourth.at(0));
@@ -169,7 +169,7 @@ fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
     for expected in [vec![(0, SlotAction::Stop(StopReason::Replaced))], vec![]] {
         owner.take_steps();
         owner.ask_for(&host(1), &[0], Instant::now());
-        owner.released(&host(1), answer(), owner.wanted()[&host(1)][&0], |_| {}, Instant::now());
+        owner.released(&host(1), answer(), owner.wanted()[&host(1)][&0], |_| {}, None, Instant::now());
         assert_eq!(owner.take_steps(), expected);
         owner.open_ready(true, Instant::now());
     }
