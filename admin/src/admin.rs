@@ -60,8 +60,13 @@ impl Admin {
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
     pub fn new(node: &Cluster) -> Result<Self, Stopped> {
+        Self::create(node, false)
+    }
+
+    pub(crate) fn create(node: &Cluster, awaits_startup: bool) -> Result<Self, Stopped> {
         let state = Arc::new(AdminState {
             node: node.clone(),
+            awaits_startup,
             exporter: Exporter::new(),
             history: history::record(node)?,
             streams: [(); 2].map(|()| Arc::new(Semaphore::new(MAX_STREAMS))),

@@ -7,7 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
-use actix_memberlist::{AskError, Cause, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View};
+use actix_memberlist::internal::{Eligibility, eligibility, readiness};
+use actix_memberlist::{
+    AskError, Cause, Cluster, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View,
+};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -96,6 +99,9 @@ pub(crate) struct Report {
     pub(crate) tls: Option<String>,
     /// When the keys, the label and the clock last changed. Releases up to 0.1.2 do not report it.
     pub(crate) ages: Option<SettingAges>,
+    /// Why the node gets no keyed actors and no jobs, or `None` if it is eligible. Releases up to 0.1.3 do not
+    /// report it.
+    pub(crate) no_work: Option<String>,
     pub(crate) findings: Vec<Finding>,
     pub(crate) hints: Vec<Finding>,
     /// The findings about dead and flapping peers. They are not in `findings`, because version 0.1.2 would
@@ -116,6 +122,7 @@ impl Report {
             keeps_keys: admin.node.keyring().is_some_and(|ring| ring.is_kept()),
             // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: metrics.rejoin_saves > 0,
+            no_work: why_no_work(&admin.node),
             findings: local::findings(admin),
             failed: failed::for_report(&admin.node),
             expected_back: absent::for_report(&admin.node),
@@ -134,6 +141,19 @@ impl Report {
         let time = u64::try_from(time.as_millis()).unwrap_or_default();
         let ages = Some(admin.onsets().note_settings(&keys, &label, time, clock::now()));
         Self { keys, label, time, ages, ..Self::default() }
+    }
+}
+
+fn why_no_work(node: &Cluster) -> Option<String> {
+    match eligibility(node) {
+        Eligibility::Eligible => None,
+        Eligibility::Drained => Some("drained".to_owned()),
+        Eligibility::Stopping | Eligibility::Starting | Eligibility::Joining => {
+            // The last pending check may pass in this very call.
+            Some(readiness(node, true))
+                .filter(|readiness| !readiness.is_ready())
+                .map(|readiness| readiness.to_string())
+        }
     }
 }
 

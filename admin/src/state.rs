@@ -18,6 +18,9 @@ pub(crate) type SaveTags = Arc<dyn Fn(&Cluster) -> io::Result<()> + Send + Sync>
 
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
+    /// Whether `/readyz` waits for the end of the application's startup. Routes on the application's own server
+    /// do not wait, because such an application may call `GracefulShutdown::run` only when it stops.
+    pub(crate) awaits_startup: bool,
     pub(crate) exporter: Exporter,
     pub(crate) history: watch::Receiver<History>,
     /// Two semaphores that limit the number of concurrent event streams. Trusted Unix socket connections use

@@ -75,10 +75,13 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /data }
+            # The admin server's socket, for `kubectl exec POD -- memberlist status`.
+            - { name: tmp, mountPath: /tmp }
       volumes:
         # This volume outlasts restarts of the containers, but not the pod. For flags that must survive the deletion of
         # all pods, use a StatefulSet with a volume claim for each pod.
         - { name: data, emptyDir: {} }
+        - { name: tmp, emptyDir: {} }
 ---
 # Clients use this Service. Keep /metrics out of your Ingress, because it names the replicas.
 apiVersion: v1

@@ -14,7 +14,7 @@ mod tests;
 use std::error::Error;
 
 use actix_memberlist::{ClusterBuilder, GracefulShutdown};
-use actix_memberlist_admin::{Admin, drain_connections};
+use actix_memberlist_admin::{AdminServer, drain_connections};
 use actix_web::{App, HttpServer};
 
 use crate::settings::{SHUTDOWN_DEADLINE, Settings};
@@ -26,11 +26,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let settings = Settings::from_env()?;
     let node = ClusterBuilder::from_env()?.start().await?;
     let shutdown = GracefulShutdown::on_signal(&node)?.deadline(SHUTDOWN_DEADLINE);
+    let admin_server = AdminServer::start(&node)?;
 
     let shop = Shop::start(&node, &settings).await?;
-    let admin = Admin::new(&node)?;
     let app = {
-        let shutdown = shutdown.clone();
+        let (shutdown, admin) = (shutdown.clone(), admin_server.admin().clone());
         move || {
             App::new()
                 .wrap(drain_connections(&shutdown))

@@ -12,6 +12,7 @@ use super::finding::{Finding, Kind, OverdueJob, finding, first_few, for_each_nam
 pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) -> Vec<Finding> {
     let mut found = first_few(jobs.iter().filter_map(|(name, job)| overdue(name, job, now)));
     found.extend(for_each_name(Kind::JobRecordAhead, jobs, record_ahead));
+    found.extend(for_each_name(Kind::JobCrashes, jobs, crashes));
     found
 }
 
@@ -51,6 +52,10 @@ fn overdue(name: &Name, job: &ScheduleMetrics, now: SystemTime) -> Option<Findin
 fn record_ahead(job: &ScheduleMetrics) -> Option<String> {
     let text = "has a record that is more than an hour ahead of this node's clock";
     job.is_record_ahead.then(|| text.to_owned())
+}
+
+fn crashes(job: &ScheduleMetrics) -> Option<String> {
+    job.is_crashing.then(|| "was running when two replicas in a row crashed".to_owned())
 }
 
 fn in_seconds(duration: Duration) -> humantime::FormattedDuration {
@@ -108,6 +113,12 @@ mod tests {
         let [overdue, ahead] = &found[..] else { panic!("{found:?}") };
         assert!(overdue.text.contains("by 1s and its last success is dated in the future"), "{overdue:?}");
         assert!(ahead.about == Kind::JobRecordAhead && ahead.text.contains("this node's clock"), "{ahead:?}");
+    }
+
+    #[test]
+    fn job_that_crashes_its_replicas_is_reported() {
+        let found = found("billing", |job| job.is_crashing = true);
+        assert!(matches!(&found[..], [one] if one.about == Kind::JobCrashes), "{found:?}");
     }
 
     #[test]

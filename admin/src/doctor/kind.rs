@@ -58,6 +58,8 @@ pub(crate) enum Kind {
     JobOverdue,
     /// The stored record of a scheduled job has a timestamp in the future.
     JobRecordAhead,
+    /// The processes of consecutive runs of a scheduled job have died.
+    JobCrashes,
     /// A shared map cannot be saved.
     MapFile,
     MapFull,
@@ -186,6 +188,7 @@ impl Kind {
             Self::Certificate => "Renew the certificate.",
             Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable lease store.",
             Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
+            Self::JobCrashes => "Check whether the job runs out of memory or aborts the process.",
             Self::MapFile => "Check free space and permissions. The node's log has the error.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
             Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
@@ -236,6 +239,7 @@ mod tests {
             (Kind::Certificate, "certificate"),
             (Kind::JobOverdue, "job_overdue"),
             (Kind::JobRecordAhead, "job_record_ahead"),
+            (Kind::JobCrashes, "job_crashes"),
             (Kind::MapFile, "map_file"),
             (Kind::MapFull, "map_full"),
             (Kind::MapDiffers, "map_differs"),

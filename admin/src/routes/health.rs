@@ -27,7 +27,7 @@ pub(super) async fn readyz(
     access: Data<Access>,
     request: HttpRequest,
 ) -> HttpResponse {
-    let (readiness, view) = (readiness(&admin.node), admin.node.view());
+    let (readiness, view) = (readiness(&admin.node, admin.awaits_startup), admin.node.view());
     let is_drained = view.local().tags().contains_key(DRAIN_TAG);
     let is_ready = readiness.is_ready() && !is_drained;
     let mut response = if is_ready { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
@@ -67,7 +67,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
     let object = json!({
         "addr": local.addr,
         "state": local.state,
-        "ready": readiness(node).is_ready(),
+        "ready": readiness(node, admin.awaits_startup).is_ready(),
         "join": node.join_state().to_string(),
         "probation": crate::doctor::own_probation(node),
         "members": view.alive_count(),

@@ -64,13 +64,16 @@ pub(super) async fn all(admin: Data<AdminState>, query: Query<Compared>) -> Answ
     answer(&admin, object)
 }
 
-/// Adds the version and the TLS mode that the member has reported about itself.
+/// Adds what the member has reported about itself.
 fn add_reported(member: &mut Value, reports: &Reports) {
     let Some(Ok(report)) = member["name"].as_str().and_then(|name| reports.get(name)) else { return };
     if let Some(version) = &report.version {
         member["version"] = version.as_str().into();
     }
     member["tls"] = json!(report.tls);
+    if let Some(reason) = &report.no_work {
+        member["no_work"] = reason.as_str().into();
+    }
 }
 
 /// Returns the members of a view, sorted by name.

@@ -109,6 +109,33 @@ fn flags_survive_a_stop_and_then_a_crash_of_all_replicas() {
 }
 
 #[test]
+fn carts_move_on_drain_and_before_the_server_stops_so_a_kill_then_loses_none() {
+    let deployment = Deployment::new(3);
+    let [mut stopping, drained, last] = deployment.start(&[0, 1, 2]).try_into().ok().unwrap();
+    let paths = (0..60).map(|user| format!("/carts/user-{user}"));
+    for path in paths.clone() {
+        assert_eq!(http(&last.http_addr, "POST", &format!("{path}/tea"), "").1, r#"["tea"]"#);
+    }
+    wait_until("carts on each replica", || stopping.carts() > 0 && drained.carts() > 0);
+
+    deployment.command(&drained, "drain");
+    wait_until("the handoff of the drained replica", || drained.carts() == 0);
+    let members = deployment.command(&last, "members");
+    let idle: Vec<_> = members.lines().filter(|line| line.contains("gets no work")).collect();
+    assert!(
+        matches!(idle[..], [line] if line.starts_with("web-1") && line.ends_with(": drained")),
+        "{members}"
+    );
+
+    stopping.begin_shutdown();
+    wait_until("the handoff of the stopping replica", || stopping.carts() == 0);
+    drop((stopping, drained));
+    for path in paths {
+        assert_eq!(http(&last.http_addr, "GET", &path, "").1, r#"["tea"]"#);
+    }
+}
+
+#[test]
 fn wrong_environment_ends_the_process_with_the_name_of_the_variable() {
     let short_key = &KEY[1..];
     for (variable, value) in [
@@ -117,6 +144,7 @@ fn wrong_environment_ends_the_process_with_the_name_of_the_variable() {
         ("MEMBERLIST_BIND", "127.0.0.1:70000"),
         ("MEMBERLIST_JOIN", "127.0.0.1:port"),
         ("MEMBERLIST_PRESET", KEY),
+        ("MEMBERLIST_HTTP", "0.0.0.0:0"),
         ("HTTP_ADDR", "8080"),
         ("DATA_DIR", "/dev/null/data"),
         ("JOB_PERIOD_SECS", "0"),

@@ -40,7 +40,7 @@ const SERVICES: Rows = &[
     &["scheduler"],
     &["keyed"],
     &["topic", "singleton", "lease_store", "session"],
-    &["services"],
+    &["services", "eligibility"],
     &["registry"],
 ];
 

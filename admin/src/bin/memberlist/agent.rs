@@ -1,22 +1,18 @@
 //! The `agent` command, which runs a standalone node until it receives a signal or is asked to leave.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::os::unix::net::UnixListener;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use actix_memberlist::metrics::{Sample, Value};
 use actix_memberlist::{Cluster, Metrics, Replay};
-use actix_memberlist_admin::{Admin, LogLines, trust_socket};
-use actix_web::dev::Server;
-use actix_web::{App, HttpServer};
+use actix_memberlist_admin::internal::{Serving, listen_http, sockets};
+use actix_memberlist_admin::{Admin, LogLines};
 use futures_util::StreamExt;
-use futures_util::future::OptionFuture;
 use sd_notify::NotifyState;
 use serde_json::json;
-use socket2::{Domain, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{interval, timeout};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{fmt, registry, reload};
@@ -25,8 +21,7 @@ use crate::client::Target;
 use crate::output::{Failure, print_object};
 use crate::reload::Reload;
 use crate::settings::{Options, Settings};
-use crate::sockets::SocketFile;
-use crate::{sockets, startup};
+use crate::startup;
 
 /// Maximum time to spend notifying peers that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,12 +32,6 @@ const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Interval between checks of the certificate files, and between attempts to write an outdated tags file.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Maximum number of open connections per server.
-const MAX_CONNECTIONS: usize = 256;
-
-/// How long in-flight requests may take to finish at shutdown, in seconds.
-const SHUTDOWN_TIMEOUT_SECS: u64 = 3;
 
 /// The conventional exit status of a process terminated by SIGINT.
 const INTERRUPTED: i32 = 130;
@@ -62,9 +51,11 @@ pub(crate) async fn run(options: Options, target: Target, json: bool) -> Result<
         tracing::warn!(file = %file.display(), "the key file is readable by other users");
     }
     // Bind before the node starts, so that an agent that fails here never appears in the cluster.
-    let listener = sockets::listen(&socket)?;
-    let bind =
-        |addr| listen(addr).map_err(|error| startup::io_failure(&error, format!("--http {addr}: {error}")));
+    let listener =
+        sockets::listen(&socket).map_err(|error| startup::io_failure(&error, error.to_string()))?;
+    let bind = |addr| {
+        listen_http(addr).map_err(|error| startup::io_failure(&error, format!("--http {addr}: {error}")))
+    };
     let http = settings.http.map(bind).transpose()?;
 
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
@@ -81,33 +72,25 @@ pub(crate) async fn run(options: Options, target: Target, json: bool) -> Result<
     if tags.lock().has_file() {
         admin = admin.with_saved_tags(move |node| tags.save(node));
     }
-    // The Unix socket and the TCP port have separate connection limits, so that remote clients cannot lock
-    // out the local operator.
-    let server = || {
-        let (routes, access) = (admin.clone(), access.clone());
-        let server = HttpServer::new(move || App::new().service(routes.scope("", access.clone())));
-        let server = server.workers(1).max_connections(MAX_CONNECTIONS).disable_signals();
-        server.shutdown_timeout(SHUTDOWN_TIMEOUT_SECS).on_connect(trust_socket)
-    };
-    let serve = |listener| server().listen_uds(listener).map(HttpServer::run);
-    let own = serve(listener).map_err(Failure::refused)?;
-    let http = http.map(|http| server().listen(http)).transpose().map_err(Failure::refused)?;
-    let addrs = http.as_ref().map(|http| http.addrs()).unwrap_or_default();
-    let http = http.map(HttpServer::run);
+    let addrs: Vec<_> = http.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     print_started(&node, &socket, &addrs, json);
     notify(NotifyState::Ready);
 
-    let (stop, handle) = (Notify::new(), http.as_ref().map(Server::handle));
-    let own = serve_commands(&socket, own, serve, &stop);
+    let (stop_serving, stop) = watch::channel(false);
+    let serving = Serving { admin: admin.clone(), access, stop };
     let mut servers = std::pin::pin!(async {
+        let own = serving.serve_socket(&socket, listener);
         match http {
-            Some(http) => drop(tokio::try_join!(own, http)),
-            None => drop(own.await),
+            Some(http) => tokio::try_join!(own, serving.serve_http(http)).map(drop),
+            None => own.await,
         }
     });
     let has_left = tokio::select! {
         has_left = run_until_stopped(&node, &admin, &mut signals, &mut reload) => has_left?,
-        () = &mut servers => return Err(Failure::refused("the admin server stopped unexpectedly")),
+        ended = &mut servers => {
+            let cause = ended.err().map(|error| format!(": {error}")).unwrap_or_default();
+            return Err(Failure::refused(format!("the admin server stopped unexpectedly{cause}")));
+        }
     };
     notify(NotifyState::Stopping);
     reload.save_tags(&node);
@@ -120,58 +103,16 @@ pub(crate) async fn run(options: Options, target: Target, json: bool) -> Result<
         }
         // Event streams end when the node stops. Other in-flight requests are completed.
         node.shutdown().await;
-        stop.notify_one();
-        tokio::join!(servers, OptionFuture::from(handle.map(|handle| handle.stop(true))));
+        stop_serving.send_replace(true);
+        if let Err(error) = servers.await {
+            tracing::warn!(%error, "the admin server failed while it was stopping");
+        }
     };
     tokio::select! {
         () = end => {}
         () = signals.second_stop() => std::process::exit(INTERRUPTED),
     }
     Ok(())
-}
-
-/// Binds the HTTP listener. The address `::` falls back to `0.0.0.0` if the kernel has no IPv6 support.
-fn listen(mut addr: SocketAddr) -> std::io::Result<TcpListener> {
-    if addr.ip() == Ipv6Addr::UNSPECIFIED && Socket::new(Domain::IPV6, Type::STREAM, None).is_err() {
-        addr.set_ip(Ipv4Addr::UNSPECIFIED.into());
-    }
-    TcpListener::bind(addr)
-}
-
-/// Serves commands on the Unix socket until `stop` is notified. Recreates the socket file if it disappears,
-/// because many systems clean their temporary directories.
-async fn serve_commands(
-    socket: &Path,
-    mut server: Server,
-    serve: impl Fn(UnixListener) -> std::io::Result<Server>,
-    stop: &Notify,
-) -> std::io::Result<()> {
-    let (mut file, mut is_logged) = (SocketFile::new(socket.to_owned()), false);
-    loop {
-        tokio::select! {
-            ended = &mut server => return ended,
-            () = stop.notified() => break,
-            () = file.deleted() => {}
-        }
-        match sockets::listen(socket) {
-            Ok(listener) => {
-                let old = std::mem::replace(&mut server, serve(listener)?);
-                (file, is_logged) = (SocketFile::new(socket.to_owned()), false);
-                tracing::info!(socket = %socket.display(), "recreated the deleted command socket");
-                let handle = old.handle();
-                let _ = tokio::join!(old, handle.stop(true));
-            }
-            Err(failure) if !is_logged => {
-                tracing::warn!("cannot recreate the deleted command socket: {}", failure.why());
-                is_logged = true;
-            }
-            Err(_) => {}
-        }
-    }
-    let handle = server.handle();
-    let (ended, ()) = tokio::join!(server, handle.stop(true));
-    file.remove();
-    ended
 }
 
 /// Prints the addresses that the node listens on.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use actix_memberlist_admin::internal::sockets;
 use clap::Args;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -16,7 +17,6 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use crate::output::Failure;
-use crate::sockets;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -111,7 +111,7 @@ pub(crate) enum NodeCommand {
     /// Change the node's tags
     #[command(subcommand)]
     Tags(Tags),
-    /// Mark the node as drained: it remains a member, but reports that it is not ready
+    /// Mark the node as drained: it remains a member, but is not ready, and its keyed actors and jobs move away
     Drain {
         /// Remove the drain mark
         #[arg(long)]

@@ -15,7 +15,6 @@ mod problems;
 mod reload;
 mod seeds;
 mod settings;
-mod sockets;
 mod startup;
 mod tags;
 

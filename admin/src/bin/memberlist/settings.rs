@@ -11,6 +11,7 @@ use actix_memberlist::config::address::Host;
 use actix_memberlist::config::{Preset, parse};
 use actix_memberlist::tls::TlsError;
 use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, DEFAULT_PORT, Key, Seed};
+use actix_memberlist_admin::internal::sockets;
 use actix_memberlist_admin::{Access, Token};
 use clap::Args;
 use tracing_subscriber::filter::Targets;
@@ -21,7 +22,6 @@ use crate::file::{File, Http};
 use crate::output::Failure;
 use crate::problems::{self, Problems};
 use crate::seeds::CurrentSeeds;
-use crate::sockets;
 use crate::tags::{PersistedTags, Tags};
 
 /// The default log filter. It shows joins, leaves, deaths and warnings, but only warnings from the web

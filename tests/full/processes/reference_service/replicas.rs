@@ -1,5 +1,6 @@
 //! Starts and stops the replicas, and collects their output.
 
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -69,6 +70,7 @@ impl Deployment {
             .env("MEMBERLIST_KEY", KEY)
             .env("HTTP_ADDR", format!("{host}:{HTTP_PORT}"))
             .env("DATA_DIR", self.disks.file(&name))
+            .env("MEMBERLIST_SOCKET", self.socket(identity))
             .env("JOB_PERIOD_SECS", "1")
             .env("JOB_WORK_SECS", "0.6")
             .env("NO_COLOR", "1")
@@ -81,6 +83,19 @@ impl Deployment {
             append(&log, format!("{name}: {line}"))
         });
         process
+    }
+
+    fn socket(&self, identity: usize) -> PathBuf {
+        self.disks.file(&format!("web-{identity}.sock"))
+    }
+
+    /// Runs the CLI against a replica, and returns its output.
+    pub fn command(&self, replica: &Replica, command: &str) -> String {
+        let mut cli = Command::new(programs::binary("memberlist"));
+        cli.env_clear().env("MEMBERLIST_SOCKET", self.socket(replica.identity));
+        let output = cli.arg(command).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// Returns the scheduled times of the runs that have finished, in ascending order.
@@ -117,6 +132,19 @@ impl Replica {
         let response = Connection::open(&self.http_addr).unwrap().request("GET", "/me", "", "").unwrap();
         assert_eq!(response.status, 401);
         response.header("connection") != Some("close")
+    }
+
+    /// Returns the number of carts that would be lost in a crash.
+    pub fn carts(&self) -> usize {
+        let metrics =
+            try_http(&self.http_addr, "GET", "/metrics", "", "").expect("the server has stopped").body;
+        let line =
+            metrics.lines().find_map(|line| line.strip_prefix("memberlist_keyed_states{name=\"cart\"} "));
+        line.unwrap().parse().unwrap()
+    }
+
+    pub fn begin_shutdown(&mut self) {
+        self.process.signal(Signal::SIGTERM);
     }
 
     /// Sends SIGTERM, and checks that the replica reports "not ready", keeps serving, and exits successfully.

@@ -21,6 +21,9 @@ pub(super) fn members(answer: &Value) -> String {
     rows.extend(members.iter().map(|member| {
         let rtt = member["rtt_ms"].as_f64().map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
         let mut notes = tags(&member["tags"]);
+        if member["no_work"].is_string() {
+            notes = format!("{notes}  gets no work: {}", text(&member["no_work"])).trim().to_owned();
+        }
         if let Some(why) = member["why"].as_object() {
             let others = names(&why["confirmed_by"]);
             let by =

@@ -1,4 +1,4 @@
-//! The Unix sockets that commands use to reach local agents. Each agent has one socket file, in a directory
+//! The Unix sockets that commands use to reach local nodes. Each node has one socket file, in a directory
 //! that is private to its user.
 
 use std::ffi::OsString;
@@ -13,9 +13,6 @@ use nix::unistd::Uid;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::time::sleep;
 
-use crate::output::Failure;
-use crate::startup;
-
 /// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 64;
 
@@ -27,7 +24,7 @@ const SYSTEM_DIRECTORY: &str =
     if cfg!(target_os = "linux") { "/run/memberlist" } else { "/var/run/memberlist" };
 
 /// Returns the socket directory of the current user.
-pub(crate) fn directory() -> PathBuf {
+pub fn directory() -> PathBuf {
     directories().remove(0)
 }
 
@@ -56,7 +53,7 @@ fn directories_of(user: Uid, caller: Option<Uid>, runtime_dir: Option<OsString>)
 }
 
 /// Returns the socket path for the current user's agent with this name.
-pub(crate) fn of(name: &str) -> PathBuf {
+pub fn of(name: &str) -> PathBuf {
     directory().join(file(name))
 }
 
@@ -69,7 +66,7 @@ fn file(name: &str) -> String {
 }
 
 /// Returns the agent name encoded in a socket path.
-pub(crate) fn name(socket: &Path) -> Option<String> {
+pub fn name(socket: &Path) -> Option<String> {
     let (mut name, text) = (Vec::new(), socket.file_stem()?.to_str()?);
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
@@ -81,13 +78,13 @@ pub(crate) fn name(socket: &Path) -> Option<String> {
 }
 
 /// Finds the socket of the agent with this name.
-pub(crate) fn find(name: &str) -> Option<PathBuf> {
+pub fn find(name: &str) -> Option<PathBuf> {
     let directories = directories().into_iter().filter(|directory| is_private(directory));
     directories.map(|directory| directory.join(file(name))).find(|socket| socket.exists())
 }
 
 /// Returns the sockets on which an agent is listening.
-pub(crate) fn alive() -> Vec<PathBuf> {
+pub fn alive() -> Vec<PathBuf> {
     let directories = directories().into_iter().filter(|directory| is_private(directory));
     let files =
         directories.flat_map(|directory| std::fs::read_dir(directory).into_iter().flatten().flatten());
@@ -100,23 +97,29 @@ pub(crate) fn alive() -> Vec<PathBuf> {
 
 /// Listens on a socket that only the current user can connect to. Replaces a stale socket file left by a
 /// killed agent.
-pub(crate) fn listen(path: &Path) -> Result<UnixListener, Failure> {
-    let to_failure = |error: io::Error| {
-        startup::io_failure(&error, format!("cannot listen on {}: {error}", path.display()))
+///
+/// # Errors
+/// The error names the path. Its kind is `AddrInUse` if another process is listening.
+pub fn listen(path: &Path) -> io::Result<UnixListener> {
+    let with_path = |error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot listen on {}: {error}", path.display()))
     };
     if path.starts_with(directory()) {
-        create_directory().map_err(to_failure)?;
+        create_directory().map_err(with_path)?;
     }
     if UnixStream::connect(path).is_ok() {
         let why = "another agent is listening on this socket; give each agent its own --name or --socket";
         // The other agent may be this node's previous process, which is still leaving.
-        return Err(Failure::refused(format!("{}: {why}", path.display())));
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{}: {why}", path.display())));
     }
     match std::fs::symlink_metadata(path) {
         Ok(found) if std::os::unix::fs::FileTypeExt::is_socket(&found.file_type()) => {
-            std::fs::remove_file(path).map_err(to_failure)?;
+            std::fs::remove_file(path).map_err(with_path)?;
         }
-        Ok(_) => return Err(Failure::usage(format!("{} exists and is not a socket", path.display()))),
+        Ok(_) => {
+            let why = format!("{} exists and is not a socket", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
         Err(_) => {}
     }
     let bound = || {
@@ -127,21 +130,21 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener, Failure> {
         socket.listen(BACKLOG)?;
         Ok(UnixListener::from(socket))
     };
-    bound().map_err(to_failure)
+    bound().map_err(with_path)
 }
 
 /// The path of a socket file, with the file's device and inode numbers. The device and inode are compared
 /// before the file is removed, so that another agent's socket is never deleted.
-pub(crate) struct SocketFile(PathBuf, Option<(u64, u64)>);
+pub(super) struct SocketFile(PathBuf, Option<(u64, u64)>);
 
 impl SocketFile {
-    pub(crate) fn new(path: PathBuf) -> Self {
+    pub(super) fn new(path: PathBuf) -> Self {
         let is = identity(&path);
         Self(path, is)
     }
 
     /// Waits until the file is deleted.
-    pub(crate) async fn deleted(&self) {
+    pub(super) async fn deleted(&self) {
         loop {
             sleep(CHECK_INTERVAL).await;
             if identity(&self.0).is_none() {
@@ -151,7 +154,7 @@ impl SocketFile {
     }
 
     /// Removes the file, unless another agent has replaced it.
-    pub(crate) fn remove(self) {
+    pub(super) fn remove(self) {
         if self.1.is_some() && identity(&self.0) == self.1 {
             let _ = std::fs::remove_file(self.0);
         }

@@ -1,0 +1,5 @@
+//! Hooks that only the `memberlist` CLI uses. They are exempt from the stability promise.
+
+pub use crate::server::serving::{Serving, listen_http};
+#[cfg(unix)]
+pub use crate::server::sockets;
