@@ -201,6 +201,10 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
     check_reports(&scenario, &deploy, &reports, lost);
     check_requests_and_job(&scenario, &deploy, &shop);
+    if scenario.has_crash && cluster.replicas().len() == 1 {
+        // After a crash during a run, the job waits up to a minute for a second replica.
+        sleep(secs(60)).await;
+    }
     let schedule = schedule.audit(&reports);
     values.return_old_disks().await;
     values.run_outage(&deploy).await;
