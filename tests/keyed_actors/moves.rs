@@ -222,6 +222,22 @@ fn both_best_effort_actors_are_replaced_when_a_partition_heals() {
 }
 
 #[test]
+fn actor_on_the_larger_side_reloads_what_the_smaller_side_has_stored() {
+    paused(async {
+        let bank = Bank::open(8, PlacementMode::BestEffort, 3).await;
+        let key = keys(100).find(|key| bank.owner(key) == 1).unwrap();
+        assert_eq!(bank.processes[1].deposit(&key, secs(1)).await, Ok(Some(1)));
+        bank.world.network.partition(&[addr(0)], &[addr(1), addr(2)]);
+        sleep(secs(60)).await;
+        assert_eq!(bank.processes[0].deposit(&key, secs(30)).await, Ok(Some(2)));
+        bank.world.network.heal();
+        sleep(secs(60)).await;
+        assert_eq!(bank.processes[1].deposit(&key, secs(1)).await, Ok(Some(3)));
+        assert!(bank.ledger.borrow().starts[&key].last().unwrap().has_state);
+    });
+}
+
+#[test]
 fn fenced_actors_survive_a_short_lease_store_outage_and_stop_in_a_long_outage() {
     paused(async {
         let bank = Bank::open(9, PlacementMode::Fenced, 3).await;

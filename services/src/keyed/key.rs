@@ -75,7 +75,8 @@ impl fmt::Debug for ActorKey {
 pub enum StopReason {
     /// The actor received no message within the [idle timeout](crate::KeyedBuilder::idle).
     Idle,
-    /// The key is moving to another node, which waits until the actor has stopped.
+    /// The key is moving to another node, which waits until the actor has stopped. After a partition, an actor
+    /// also stops for this reason so that it can be restarted with its state on the same node.
     Moved,
     /// Another node owned the key at the same time, so the actor's state may be stale. This happens only with
     /// best-effort placement.

@@ -63,10 +63,11 @@ pub(super) enum SlotAction {
     /// Keep the actors, but do not let them begin requests.
     Pause,
     Stop(StopReason),
-    /// Stop the actors whose keys have a saved state, because that state has won a conflict.
-    ReplaceActors,
-    /// Drop the saved states whose keys have an actor, because that actor has won a conflict.
-    KeepActors,
+    /// Stop the actors, because the sender of a handoff has used the slot too. If a key has both an actor and
+    /// a state from that sender, keep only the winner's state.
+    ResolveConflict {
+        sender_wins: bool,
+    },
 }
 
 /// A previous owner of a slot. Such a host may still be running actors in the slot, or may still hold their
@@ -195,7 +196,7 @@ impl SlotState {
     }
 
     /// Pauses the slot until all other hosts have confirmed that they do not own it. The slot's actors are
-    /// kept, unless another host turns out to have used their keys. Used only in best-effort placement.
+    /// kept, unless another host turns out to have used the slot. Used only in best-effort placement.
     pub(super) fn pause(&mut self) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
@@ -355,11 +356,11 @@ impl SlotState {
         let has_used = self.running > 0 || self.is_used && (is_open || self.has_custody());
         if handoff.is_fresh && handoff.is_used {
             (self.phase, self.awaiting) = (Phase::Waiting, Awaiting::Nobody);
+            self.is_draining = self.running > 0;
             if let Some(winner) = winner.filter(|_| has_used) {
                 return Some(self.merge(handoff, winner.is_sender(is_open)));
             }
             self.adopt(handoff);
-            self.is_draining = self.running > 0;
             return has_used.then_some(SlotAction::Stop(StopReason::Replaced));
         }
         if !is_open {

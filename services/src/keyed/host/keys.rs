@@ -270,11 +270,16 @@ impl Host {
                         activation.is_open.store(step == SlotAction::Open);
                         activation.wake();
                     }
-                    SlotAction::KeepActors => self.slots.at(slot).drop_loser(key),
-                    SlotAction::ReplaceActors if self.slots.at(slot).states().contains_key(key) => {
-                        activation.stop(StopReason::Replaced);
+                    SlotAction::ResolveConflict { sender_wins } => {
+                        if !sender_wins {
+                            self.slots.at(slot).drop_loser(key);
+                        }
+                        // An actor that keeps its state is restarted too. The other host may have changed the
+                        // data that the actor has loaded from storage.
+                        let has_lost = self.slots.at(slot).states().contains_key(key);
+                        activation.is_open.store(false);
+                        activation.stop(if has_lost { StopReason::Replaced } else { StopReason::Moved });
                     }
-                    SlotAction::ReplaceActors => {}
                 }
             }
             for key in without_actor {

@@ -36,7 +36,7 @@ impl SlotState {
             self.states.insert(key, state);
         }
         self.shrink_to(MAX_SLOT_STATES);
-        if sender_wins { SlotAction::ReplaceActors } else { SlotAction::KeepActors }
+        SlotAction::ResolveConflict { sender_wins }
     }
 
     /// Drops the saved state of `key`, if there is one, because it has lost a conflict.
