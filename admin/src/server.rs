@@ -69,7 +69,7 @@ pub enum AdminServerError {
     Variable {
         /// The name of the variable.
         variable: &'static str,
-        /// What is wrong with the value.
+        /// The reason why the value is invalid.
         why: String,
     },
     /// The server's thread could not be started.

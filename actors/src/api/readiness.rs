@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before a check is polled again after it has panicked. Each panic prints a message.
 const PANIC_BACKOFF: Duration = Duration::from_secs(10);
 
-/// What the readiness probe waits for until `GracefulShutdown::run` begins.
+/// The condition that the readiness probe reports as pending until `GracefulShutdown::run` begins.
 const STARTUP: &str = "the end of the startup";
 
 #[derive(Default)]
