@@ -46,6 +46,26 @@ fn replica_that_is_never_ready_runs_the_job_only_if_no_other_replica_remains() {
 }
 
 #[test]
+fn replica_with_a_blocked_thread_does_not_take_the_job_over() {
+    in_both_modes(Schedule::every(MINUTE), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        for _ in 0..3 {
+            cluster.start(1, app.release()).await;
+            sleep(secs(5)).await;
+        }
+        sleep_until(&cluster, origin + secs(70)).await;
+        let stop_owner = async {
+            let owner = app.runner(&cluster);
+            assert_ne!(owner, 2, "the newest replica should be a standby");
+            cluster.terminate(owner, secs(20)).await;
+            sleep_until(&cluster, origin + secs(190)).await;
+            assert_eq!(app.history(origin), [(60, true), (120, true), (180, true)]);
+        };
+        tokio::join!(biased; cluster.block(2, MINUTE * 3), stop_owner);
+    });
+}
+
+#[test]
 fn drained_owner_finishes_its_run_undisturbed_and_then_gives_up_the_job() {
     in_both_modes(Schedule::every(MINUTE), async |cluster, app, _| {
         let origin = midnight(&cluster);
@@ -100,7 +120,7 @@ async fn crash_each_run(cluster: &TestCluster, app: &Rc<App>, duration: Duration
 
 #[test]
 fn run_that_crashes_its_replica_is_repeated_once_and_only_beside_a_spare_replica() {
-    for (crash_retries, runs) in [(None, 2), (Some(2), 3)] {
+    for (crash_retries, runs) in [(None, 2), (Some(0), 1), (Some(2), 3)] {
         in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
             let origin = midnight(&cluster);
             app.crash_retries.set(crash_retries);

@@ -68,7 +68,8 @@ pub struct ScheduleMetrics {
     /// True while the job's replicated record has a timestamp that is more than an hour ahead of this node's
     /// clock.
     pub is_record_ahead: bool,
-    /// True if the processes of the job's last two runs have died during those runs.
+    /// True if the processes of the job's last two runs have died during those runs. One such run is enough if
+    /// the job has no crash retries.
     pub is_crashing: bool,
 }
 

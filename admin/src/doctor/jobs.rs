@@ -55,7 +55,7 @@ fn record_ahead(job: &ScheduleMetrics) -> Option<String> {
 }
 
 fn crashes(job: &ScheduleMetrics) -> Option<String> {
-    job.is_crashing.then(|| "was running when two replicas in a row crashed".to_owned())
+    job.is_crashing.then(|| "has lost its last runs because their replicas crashed".to_owned())
 }
 
 fn in_seconds(duration: Duration) -> humantime::FormattedDuration {

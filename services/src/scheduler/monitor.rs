@@ -52,6 +52,7 @@ pub(super) struct Monitor {
     pub(super) node: NodeId,
     pub(super) name: Arc<str>,
     overdue_after: Option<Duration>,
+    crash_retries: u32,
     metrics: Arc<Mutex<ScheduleMetrics>>,
     warnings: LogLimiter,
 }
@@ -62,6 +63,7 @@ impl Monitor {
             node: node.view().local().id.clone(),
             name: settings.name.clone(),
             overdue_after: settings.overdue_after,
+            crash_retries: settings.policy.crash_retries,
             metrics: node.schedule_metrics(&settings.name),
             warnings: LogLimiter::new(1, WARNING_INTERVAL),
         };
@@ -94,8 +96,9 @@ impl Monitor {
         let mut metrics = self.metrics();
         metrics.last_success = success.map(|success| system_time(success.ended));
         metrics.last_duration = Duration::from_millis(duration);
-        metrics.is_crashing =
-            record.crashes.is_some_and(|crashes| crashes.runs > 1 || crashes.occurrences > 1);
+        metrics.is_crashing = record
+            .crashes
+            .is_some_and(|crashes| crashes.runs > self.crash_retries.min(1) || crashes.occurrences > 1);
         metrics.next_occurrence = next.map(system_time);
         metrics.overdue_at = overdue_at.map(system_time);
     }

@@ -3,7 +3,8 @@
 //! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
 //! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
 //! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
-//! The standby of a job leaves the line while its replica is [outranked](crate::eligibility).
+//! The standby of a job leaves the line while its replica is [outranked](crate::eligibility), or while the
+//! thread that would run the job is blocked.
 
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -13,8 +14,8 @@ use std::time::Duration;
 use actix::Recipient;
 use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
 use futures_util::future::OptionFuture;
-use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::job::JOB;
 use super::join_gate::JoinGate;
@@ -36,6 +37,22 @@ const SETTLING_TIME: Duration = Duration::from_millis(500);
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long the thread of a job may take to respond before its standby leaves the line.
+const CALLER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The task that waits for a claim. The standby itself runs on the node's thread.
+struct Caller(mpsc::Sender<oneshot::Sender<()>>);
+
+impl Caller {
+    /// Waits until the caller's task has been polled, or has ended.
+    async fn responds(&self) {
+        let (reply, response) = oneshot::channel();
+        if self.0.send(reply).await.is_ok() {
+            let _ = response.await;
+        }
+    }
+}
 
 impl Services {
     /// Waits as a standby for `name`, and then [claims](Services::claim) the name. The wait ends when the
@@ -80,14 +97,14 @@ impl Services {
         serve: Arc<ServeClaim>,
         delay: Duration,
     ) -> Result<Registration, ServicesError> {
-        let (mut reply, claimed) = oneshot::channel();
+        let ((mut reply, mut claimed), (probe, mut probes)) = (oneshot::channel(), mpsc::channel(1));
         let services = self.clone();
         self.inner.node.upgrade().ok_or(Stopped)?.spawn(async move {
             let claim = async {
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }
-                services.claim_in_turn(key, is_connected, serve).await
+                services.claim_in_turn(key, is_connected, serve, Caller(probe)).await
             };
             let claim = tokio::select! {
                 biased;
@@ -97,7 +114,13 @@ impl Services {
             // If the caller has given up, the claim is dropped here, which ends it.
             let _ = reply.send(claim);
         })?;
-        claimed.await.unwrap_or(Err(Stopped.into()))
+        loop {
+            tokio::select! {
+                biased;
+                claim = &mut claimed => return claim.unwrap_or(Err(Stopped.into())),
+                Some(reply) = probes.recv() => drop(reply),
+            }
+        }
     }
 
     async fn claim_in_turn(
@@ -105,6 +128,7 @@ impl Services {
         key: ClaimKey,
         is_connected: Arc<IsConnected>,
         serve: Arc<ServeClaim>,
+        caller: Caller,
     ) -> Result<Registration, ServicesError> {
         let Self { inner, needs_majority } = self;
         check_name(&key.0).map_err(|why| ServicesError::text(&key.0, why))?;
@@ -149,6 +173,13 @@ impl Services {
             free_since = turn.map(|_| free_since.unwrap_or_else(|| settles.max(Instant::now())));
             let due = free_since.zip(turn).map(|(since, turn)| since + TURN_TIMEOUT * turn);
             if due.is_some_and(|due| due <= Instant::now()) {
+                if *key.1 == *JOB && timeout(CALLER_TIMEOUT, caller.responds()).await.is_err() {
+                    place = None;
+                    tracing::warn!(name = &*key.0, "not taking over a job because its thread is blocked");
+                    caller.responds().await;
+                    (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
+                    continue;
+                }
                 match Registration::claim(
                     inner,
                     key.clone(),
