@@ -184,6 +184,12 @@ impl Wire {
         self == Self::Native && versions.protocol.max >= 4
     }
 
+    /// Returns whether a member supports version 5 of the native protocol. Such a member reports whether it
+    /// has ever joined a cluster, and notifies the other holders of a shared map when its copy is synced.
+    pub fn has_version_5(self, versions: Versions) -> bool {
+        self == Self::Native && versions.protocol.max >= 5
+    }
+
     /// Creates the ID of a starting node. If the format supports instances, the ID includes a random
     /// [instance ID](Self::has_instances).
     pub fn identify(self, name: impl Into<Name>, rng: &mut impl Rng) -> NodeId {

@@ -26,10 +26,13 @@ use crate::public_types::{FlushReport, MemberEvent};
 use crate::runtime::{Reply, Timer, Wakeup, Wakeups, after, join_all};
 use crate::supervisor::Child;
 
+mod absences;
 mod broadcasts;
 mod budget;
+mod clocks;
 mod contents;
 mod file_state;
+mod fill;
 mod flush;
 mod health;
 mod history;

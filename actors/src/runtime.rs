@@ -75,6 +75,8 @@ pub(crate) struct Core {
     pub(crate) link_events: Publisher<LinkEvent>,
     /// Publishes an event each time a peer answers one of this node's probes.
     pub(crate) pings: Publisher<Pinged>,
+    /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
+    pub(crate) is_established: AtomicBool,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
@@ -108,6 +110,7 @@ impl Core {
             node_events: Publisher::default(),
             link_events: Publisher::default(),
             pings: Publisher::default(),
+            is_established: AtomicBool::new(false),
             closing: Latest::new(false),
             stopped: Arc::default(),
             numbers: 1.into(),

@@ -4,6 +4,7 @@
 
 pub(crate) mod broadcasts;
 mod dispatch;
+pub(crate) mod established;
 pub(crate) mod fingerprints;
 pub(crate) mod own_broadcasts;
 pub(crate) mod requests;

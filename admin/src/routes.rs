@@ -57,6 +57,7 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/logs", "GET", to(events::logs)))
         .service(path("/v1/doctor", "GET", to(health::doctor)))
         .service(path("/v1/join", "POST", to(control::join)))
+        .service(path("/v1/bootstrap", "POST", to(control::bootstrap)))
         .service(path("/v1/leave", "POST", to(control::leave)))
         .service(path("/v1/force-leave", "POST", to(control::force_leave)))
         .service(path("/v1/drain", "POST", to(control::drain)))

@@ -33,9 +33,9 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this library supports. Protocol version 1 is used with every node. Messages that
-    /// were introduced in versions 2 to 4 are sent only to nodes that support them.
+    /// were introduced in versions 2 to 5 are sent only to nodes that support them.
     pub const CURRENT: Self = Self {
-        protocol: VersionRange { min: 1, max: 4, current: 1 },
+        protocol: VersionRange { min: 1, max: 5, current: 1 },
         delegate: VersionRange { min: 0, max: 0, current: 0 },
     };
 

@@ -15,6 +15,8 @@ use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+#[cfg(feature = "full")]
+mod bad_holders;
 mod expiry;
 #[cfg(feature = "full")]
 mod faulty_holders;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use actix_memberlist::testing::TestCluster;
+use actix_memberlist::testing::{FailedDeploy, ReleaseFault, TestCluster};
 use actix_memberlist::{Cluster, JoinState, MapOptions, Readiness, ReadinessCheck, SharedMap, cluster_test};
 use actix_memberlist_services::{Keyed, Services};
 use memberlist_tests::{ms, secs};
@@ -38,6 +38,20 @@ async fn node_is_not_ready_during_and_after_a_leave(cluster: TestCluster) {
     assert_eq!(node.readiness(), Readiness::Ready);
     node.shutdown().await;
     assert_eq!(node.readiness(), Readiness::Stopped);
+}
+
+#[cluster_test]
+async fn only_replica_stays_ready_beside_a_release_that_it_cannot_join(cluster: TestCluster) {
+    cluster.start(1, async |_| ()).await;
+    cluster.run_for(secs(60)).await;
+    let (node, mut deploy) = (cluster.node(0), FailedDeploy::default());
+    deploy.fault = Some(ReleaseFault::WrongKey);
+    let check = async {
+        cluster.run_for(secs(50)).await;
+        assert!(matches!(node.join_state(), JoinState::Alone { failed, .. } if !failed.is_empty()));
+        assert_eq!((node.readiness(), cluster.replica(1).is_ready()), (Readiness::Ready, false));
+    };
+    tokio::join!(cluster.failed_deploy(&deploy, async |_| Ok::<_, ()>(())), check);
 }
 
 #[cluster_test]

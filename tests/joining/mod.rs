@@ -13,6 +13,7 @@ mod resolver;
 #[cfg(feature = "full")]
 mod restart;
 mod seed_restart;
+mod wrong_key;
 
 /// Returns the sorted names of all members that a node knows.
 fn names(node: &Cluster) -> Vec<String> {

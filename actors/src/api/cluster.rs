@@ -11,32 +11,19 @@ use actix::{Addr, Message};
 use bytes::Bytes;
 use memberlist_protocol::detector::round_trip::ProbeStats;
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::accusation::MemberAccusations;
-use memberlist_protocol::membership::{NodeId, View, canonical};
-use memberlist_protocol::wire::packet::Labels;
+use memberlist_protocol::membership::{NodeId, View};
 use tokio::sync::oneshot;
 
-use crate::actor_messages::{AfterPing, ToDetector};
-use crate::api::fanout::Select;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
-use crate::api::peer::Peer;
-use crate::api::readiness;
 use crate::api::requests::LeaveReport;
 use crate::metrics::Metrics;
-use crate::public_types::errors::ConfigError;
-use crate::public_types::message_type::MessageType;
-use crate::public_types::peer_message;
-use crate::public_types::peer_message::{NoResult, PeerMessage};
-use crate::public_types::readiness::{Readiness, ReadinessCheck};
-use crate::public_types::{
-    AskError, Condition, JoinError, JoinState, Joined, MemberEvent, SendError, Stopped, UpdateError,
-};
-use crate::runtime::refused_peers::RefusedPeer;
-use crate::security::Keyring;
-use crate::send_queues::datagrams::{Target, UntypedDatagram};
-use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
+use crate::public_types::{AskError, Condition, MemberEvent, Stopped, UpdateError};
+
+mod joining;
+mod security;
+mod sending;
 
 /// A handle to a running node.
 ///
@@ -135,101 +122,6 @@ impl Cluster {
     /// messages. The address does not keep the node running.
     pub fn addr(&self) -> Addr<Node> {
         self.0.actor.clone()
-    }
-
-    /// Joins a cluster through the given seeds.
-    ///
-    /// This method makes a single attempt. Most applications should use
-    /// [`ClusterBuilder::seeds`](crate::ClusterBuilder::seeds) instead, which retries and keeps discovering
-    /// seeds while the node runs.
-    ///
-    /// | seed format | examples |
-    /// |---|---|
-    /// | IP address | `10.0.0.1`, `10.0.0.1:7946`, `2001:db8::1`, `[2001:db8::1]`, `[2001:db8::1]:7946` |
-    /// | host name | `db`, `db.example`, `db.example:7946`, `db.example.` (without search domains) |
-    /// | service name, resolved through SRV records | `_gossip._tcp.example` |
-    ///
-    /// A seed may be prefixed with a node name, as in `a/10.0.0.1:7946`. The name is informational and is not
-    /// checked. The default port is this node's port, or 7946 if the operating system chose this node's port.
-    /// One string may contain several seeds, separated by commas or spaces.
-    ///
-    /// The node's [`Resolver`](crate::Resolver) may use up to three quarters of
-    /// [`Config::join_timeout`](crate::Config::join_timeout) to resolve names. All IPv4 and IPv6 addresses of
-    /// a name are tried, up to 64 chosen at random.
-    ///
-    /// All seeds are tried concurrently, within [`Config::join_timeout`](crate::Config::join_timeout). The
-    /// join succeeds if at least one seed is reached. The future completes when every attempt has finished.
-    /// Dropping the future cancels the remaining attempts.
-    ///
-    /// After a [`leave`](Cluster::leave), the node rejoins as a new instance with a new [`NodeId`], and keeps
-    /// its tags and metadata. Peers see an ordinary join. The node becomes active again even if no seed is
-    /// reached, unless every seed is malformed. If a leave and a join overlap, the later call wins.
-    ///
-    /// [`NodeId`]: crate::NodeId
-    ///
-    /// # Errors
-    /// Returns a [`JoinError`] if no seed was reached. The error lists each seed and why it failed.
-    pub async fn join(&self, seeds: &[&str]) -> Result<Joined, JoinError> {
-        self.node().join(seeds.iter().map(|seed| (*seed).to_owned()).collect()).await
-    }
-
-    /// Joins a cluster through seeds from any iterator of strings. Prefer [`join`](Cluster::join) or
-    /// [`ClusterBuilder::seeds`](crate::ClusterBuilder::seeds).
-    ///
-    /// # Errors
-    /// Returns the same errors as [`join`](Cluster::join).
-    #[doc(hidden)]
-    pub async fn join_seeds(
-        &self,
-        seeds: impl IntoIterator<Item: Into<String>>,
-    ) -> Result<Joined, JoinError> {
-        self.node().join(seeds.into_iter().map(Into::into).collect()).await
-    }
-
-    /// Returns whether the node has joined a cluster. If the node is alone, the returned state includes the
-    /// error that occurred for each seed.
-    ///
-    /// Changes are also published as [`NodeEvent::Joined`](crate::NodeEvent::Joined) and
-    /// [`NodeEvent::Alone`](crate::NodeEvent::Alone).
-    pub fn join_state(&self) -> JoinState {
-        self.node().attempts.state(&self.view())
-    }
-
-    /// Returns whether a load balancer should send requests to this replica.
-    ///
-    /// The replica is ready if all of these conditions are true:
-    ///
-    /// - The node has [joined](JoinState::is_ready).
-    /// - Every [check](Self::add_readiness_check) has passed.
-    /// - Neither a [shutdown](crate::GracefulShutdown) nor a leave has begun.
-    ///
-    /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over.
-    #[doc(alias = "readyz", alias = "probe")]
-    pub fn readiness(&self) -> Readiness {
-        self.node().readiness.end_startup();
-        readiness::readiness(self, false)
-    }
-
-    /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready". Typical checks
-    /// wait until a shared map is synced, keyed actors have received their keys, or a Raft voter has caught
-    /// up.
-    ///
-    /// Until the check has passed, the replica gets keyed actors and jobs only if no other replica can take
-    /// them.
-    ///
-    /// A check that has passed once is not run again. Otherwise a fault that affects all replicas, such as a
-    /// lost quorum, would remove every replica from the load balancer.
-    ///
-    /// ```
-    /// # use actix_memberlist::{Cluster, MapOptions, ShareError};
-    /// # async fn example(node: Cluster) -> Result<(), ShareError> {
-    /// let flags = node.shared_map_with::<String, bool>("flags", MapOptions::new()).await?;
-    /// node.add_readiness_check(&flags);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn add_readiness_check(&self, check: impl Into<ReadinessCheck>) {
-        self.node().readiness.add(check.into());
     }
 
     /// Returns whether the node is running. A node stops after [`shutdown`](Cluster::shutdown), or if its
@@ -410,14 +302,6 @@ impl Cluster {
         self.node().probe_stats().await
     }
 
-    /// Returns the peers whose traffic this node rejected in the last hour, each with the reason for the
-    /// rejection. The reason is a mismatched encryption key, cluster label, protocol version or network.
-    ///
-    /// The list has at most 64 entries, with the most frequently rejected peer first.
-    pub fn refused_peers(&self) -> Vec<RefusedPeer> {
-        self.node().refused.list()
-    }
-
     /// Returns the name of a peer that has put this node [on probation](View::is_on_probation), or `None` if
     /// no peer has reported that within the last five probe intervals.
     ///
@@ -425,76 +309,6 @@ impl Cluster {
     #[doc(alias = "flapping")]
     pub fn on_probation_at(&self) -> Option<String> {
         self.node().on_probation_at().map(|name| name.to_string())
-    }
-
-    /// Returns this node's encryption keys, or `None` if the node was started without a key.
-    pub fn keyring(&self) -> Option<Keyring> {
-        self.node().credentials.keyring.clone()
-    }
-
-    /// Returns a warning if this node's TLS certificate has expired, expires soon, or is not valid yet. Peers
-    /// refuse an invalid certificate.
-    pub fn certificate_warning(&self) -> Option<String> {
-        #[cfg(feature = "tls")]
-        return self.node().tls.as_ref()?.warning();
-        #[cfg(not(feature = "tls"))]
-        None
-    }
-
-    /// Returns the step of the TLS rollout that this node is at: `"off"` without TLS, and otherwise the
-    /// `TlsUse` as the agent's settings spell it, which is `"heard"`, `"spoken"` or `"required"`.
-    pub fn tls_mode(&self) -> &'static str {
-        #[cfg(feature = "tls")]
-        if let Some(tls) = &self.node().tls {
-            return match tls.uses() {
-                crate::tls::TlsUse::Allowed => "heard",
-                crate::tls::TlsUse::Preferred => "spoken",
-                crate::tls::TlsUse::Required => "required",
-            };
-        }
-        "off"
-    }
-
-    /// Returns this node's encryption mode. A node without keys returns [`EncryptionMode::Off`].
-    #[doc(alias = "encryption_mode")]
-    pub fn sealing(&self) -> EncryptionMode {
-        let credentials = &self.node().credentials;
-        credentials.keyring.as_ref().map_or(EncryptionMode::Off, |_| credentials.read().sealing)
-    }
-
-    /// Sets the encryption mode of this node only. Has no effect on a node without keys. To enable encryption
-    /// on all nodes, use [`seal_cluster`](Self::seal_cluster).
-    ///
-    /// The initial mode is derived from
-    /// [`Config::gossip_verify_outgoing`](crate::Config::gossip_verify_outgoing) and
-    /// [`gossip_verify_incoming`](crate::Config::gossip_verify_incoming).
-    ///
-    /// Unlike the validation at startup, this method does not check whether other hosts can reach the node.
-    /// In any mode other than [`EncryptionMode::Required`], anyone who can reach the node can join the
-    /// cluster and forge messages.
-    #[doc(alias = "set_encryption_mode")]
-    pub fn set_sealing(&self, sealing: EncryptionMode) {
-        self.node().credentials.set_sealing(sealing);
-    }
-
-    /// Returns the cluster label that this node puts on outgoing traffic, and the additional labels that it
-    /// accepts on incoming traffic.
-    pub fn labels(&self) -> (String, Vec<String>) {
-        let labels = self.node().credentials.read().labels;
-        (labels.own, labels.accepted)
-    }
-
-    /// Sets the cluster label that this node sends, and the additional labels that it accepts from peers. To
-    /// change the label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
-    ///
-    /// # Errors
-    /// Returns a [`ConfigError`](crate::ConfigError) if there are more than 16 labels, or if a label does not
-    /// fit into the space reserved in packets. The reserved space is 32 bytes. If a longer label was
-    /// configured at startup, the space equals the length of the longest such label. No label may exceed 255
-    /// bytes.
-    pub fn set_labels(&self, own: &str, accept: &[&str]) -> Result<(), ConfigError> {
-        let accepted = accept.iter().map(|label| (*label).to_owned()).collect();
-        self.node().credentials.set_labels(Labels { own: own.to_owned(), accepted })
     }
 
     /// Marks a dead member as permanently left.
@@ -566,121 +380,9 @@ impl Cluster {
         }
     }
 
-    /// Returns a handle to the member instance identified by `id`. Returns `None` if that instance is neither
-    /// alive nor suspect, or if `id` identifies this node.
-    pub fn peer(&self, id: &NodeId) -> Option<Peer> {
-        let is_peer = self.with_view(|view| {
-            view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
-                && view.local().id != *id
-        });
-        is_peer.then(|| Peer::new(id.clone(), self.node().clone()))
-    }
-
-    /// Returns a [`Peer`] that refers to this node. With this handle, the same code can send messages to both
-    /// local and remote members.
-    ///
-    /// Messages go to the local handlers without a network connection. Ordering, delivery results and
-    /// backpressure are the same as for a remote peer.
-    pub fn loopback(&self) -> Peer {
-        Peer::new(self.with_view(|view| view.local().id.clone()), self.node().clone()).at(0)
-    }
-
     /// Returns whether the node was started in [TCP-only mode](crate::ClusterBuilder::tcp_only).
     pub fn is_tcp_only(&self) -> bool {
         self.node().is_tcp_only
-    }
-
-    /// Returns a handle to every other member that is alive or suspect.
-    pub fn peers(&self) -> Vec<Peer> {
-        self.peers_of(&Select::Others)
-    }
-
-    /// Sends untyped bytes in one datagram to the node at `addr`, like `SendToAddress` in HashiCorp
-    /// memberlist. The target need not be a member. Prefer [`Peer::cast`].
-    ///
-    /// The target's [`serve_bytes`](Self::serve_bytes) handlers receive the bytes. Delivery is at most once
-    /// and unordered.
-    ///
-    /// With encryption, this node first pings the address to identify the instance there. It then encrypts
-    /// the bytes for that instance only, so that a recorded datagram cannot be replayed to other nodes. If
-    /// the ping times out, the bytes are dropped and counted as `memberlist_dropped{reason="nobody_there"}`.
-    ///
-    /// # Errors
-    /// Returns [`SendError::TooLarge`] if the bytes do not fit into a datagram. May also return
-    /// [`SendError::NotAllowed`], [`SendError::Full`] or [`SendError::Stopped`].
-    #[doc(hidden)]
-    pub fn send_to_address(&self, addr: SocketAddr, bytes: Bytes) -> Result<(), SendError> {
-        let (node, addr) = (self.node(), canonical(addr));
-        if !node.config.allows(addr.ip()) {
-            return Err(SendError::NotAllowed(addr));
-        }
-        let to = Target { addr, id: None, run: NodeId::ANY_RUN };
-        node.datagrams.check(&to, "", bytes.len(), node.longest_datagram())?;
-        if node.datagrams.check(&to, "", bytes.len(), node.max_broadcast.load(Relaxed)).is_err()
-            && let Some(peer) =
-                self.peers().into_iter().find(|peer| peer.member().is_some_and(|m| m.addr == addr))
-        {
-            // Use the link, because not every network path can carry a datagram of this size.
-            return peer.send_bytes(bytes).map(drop);
-        }
-        // In HashiCorp's wire protocol, a packet is encrypted for the whole cluster rather than for one node.
-        if node.credentials.encrypts() && node.config.wire.encrypts_for_one_receiver() {
-            let ask = ToDetector::Ping {
-                target: Box::new((NodeId::anybody(), addr)),
-                then: Box::new(AfterPing::Send(UntypedDatagram { to, bytes })),
-            };
-            return node.mailboxes.detector.command(ask).map_err(SendError::from);
-        }
-        node.cast(&to, &bytes)
-    }
-
-    /// Broadcasts untyped bytes to the [`serve_bytes`](Self::serve_bytes) handlers of all other members, like
-    /// a user broadcast in HashiCorp memberlist.
-    ///
-    /// Prefer `Topic::publish` or [`broadcast`](Self::broadcast). The documentation of `broadcast` describes
-    /// the delivery guarantees.
-    ///
-    /// # Errors
-    /// - [`SendError::TooLarge`] if the payload exceeds
-    ///   [`Config::max_message_size`](crate::Config::max_message_size), or the broadcast's names are too
-    ///   long.
-    /// - [`SendError::Full`] if the node is overloaded.
-    /// - [`SendError::Stopped`] if the node has stopped.
-    #[doc(hidden)]
-    pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
-        self.node().broadcast("", b)
-    }
-
-    /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.
-    ///
-    /// The usual way to publish to many nodes is `Topic::publish` in `actix-memberlist-services`. Prefer
-    /// `broadcast` to send small notifications to every node, if an occasional loss is acceptable. Broadcasts
-    /// have no responses, so the message's result type must be `()`. Use [`Cluster::ask_all`] for queries.
-    ///
-    /// Each member receives the message at most once. Delivery is highly probable but not guaranteed, and it
-    /// is unordered. Local handlers do not receive the message. The message's [`LANE`](PeerMessage::LANE) is
-    /// ignored, and a newer broadcast never replaces an older one.
-    ///
-    /// A message of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
-    /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of
-    /// that ring. A larger message is sent to each member over its link. At most 256 large broadcasts,
-    /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
-    /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`.
-    ///
-    /// # Errors
-    /// - [`SendError::TooLarge`] if the message exceeds
-    ///   [`Config::max_message_size`](crate::Config::max_message_size).
-    /// - [`SendError::Encode`] if the message cannot be encoded.
-    /// - [`SendError::Full`] if the node is overloaded.
-    /// - [`SendError::Stopped`] if the node has stopped.
-    pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<BroadcastSent, SendError> {
-        let (node, bytes) = (self.node(), peer_message::encode(msg)?);
-        if node.view.borrow().alive_count() <= 1 {
-            // The broadcast will be delivered to members that are not known yet. Those members may not
-            // support type fingerprints.
-            return node.broadcast(M::KIND, Broadcast::new(bytes));
-        }
-        node.broadcast_checked(&MessageType::of::<M>(), bytes)
     }
 }
 

@@ -175,7 +175,7 @@ impl Cluster {
 
 /// Returns the handler and subscriber registrations that the `Replicator` actor needs. The node registers
 /// them only when the first map is opened. A node without maps therefore has no replication overhead.
-fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
+fn registrations(replicator: Addr<Replicator>) -> [Registration; 11] {
     fn without_sender<M: PeerMessage>(to: &Recipient<PeerCall>, variant: fn(M) -> PeerCall) -> Registration {
         Registration::variant(to.clone(), move |_| Some(variant))
     }
@@ -194,6 +194,7 @@ fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
         without_sender(&to, PeerCall::Fetch),
         without_sender(&to, PeerCall::Push),
         without_sender(&to, PeerCall::Confirm),
+        without_sender(&to, PeerCall::GetLimit),
         with_sender(&to, PeerCall::Announce),
         with_sender(&to, PeerCall::Changes),
         Registration::variant(to.clone(), |from| {

@@ -80,6 +80,7 @@ impl ClusterBuilder {
             keyring_file: None,
             plaintext: false,
             is_tcp_only: false,
+            bootstraps: false,
             meta: Bytes::new(),
             tags: Tags::new(),
             ping_payload: Bytes::new(),
@@ -287,6 +288,15 @@ impl ClusterBuilder {
     /// warning about it.
     pub fn tcp_only(mut self, on: bool) -> Self {
         self.plan.is_tcp_only = on;
+        self
+    }
+
+    /// Performs a [bootstrap](Cluster::bootstrap) after the first attempt to reach the seeds. Off by default.
+    ///
+    /// Use this for one start only. With this setting, every replica that starts during a partition or with a
+    /// wrong key becomes ready without the data of its peers.
+    pub fn bootstrap(mut self, on: bool) -> Self {
+        self.plan.bootstraps = on;
         self
     }
 

@@ -28,6 +28,7 @@ const KEYRING_FILE: &str = "MEMBERLIST_KEYRING_FILE";
 const REJOIN_FILE: &str = "MEMBERLIST_REJOIN_FILE";
 const PRESET: &str = "MEMBERLIST_PRESET";
 const TCP_ONLY: &str = "MEMBERLIST_TCP_ONLY";
+const BOOTSTRAP: &str = "MEMBERLIST_BOOTSTRAP";
 
 /// The environment variable that provides the default node name. Container runtimes set it to a value that is
 /// unique among the replicas.
@@ -64,6 +65,7 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_LABEL` | the cluster's [label](Self::label) | empty |
     /// | `MEMBERLIST_PRESET` | `lan`, `wan` or `local` | `lan` |
     /// | `MEMBERLIST_TCP_ONLY` | `true` if the network has [no UDP](Self::tcp_only) | `false` |
+    /// | `MEMBERLIST_BOOTSTRAP` | `true` to become ready [without the seeds](Self::bootstrap) | `false` |
     /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
     /// | `MEMBERLIST_REJOIN_FILE` | a [rejoin file](Self::rejoin_file) | none |
     ///
@@ -155,6 +157,9 @@ impl Variables {
         }
         if let Some(on) = self.parse(TCP_ONLY, parse::switch) {
             builder = builder.tcp_only(on);
+        }
+        if let Some(on) = self.parse(BOOTSTRAP, parse::switch) {
+            builder = builder.bootstrap(on);
         }
         builder = self.address(BIND, builder, ClusterBuilder::bind_addr);
         builder = self.address(ADVERTISE, builder, ClusterBuilder::advertise_addr);

@@ -43,6 +43,7 @@ pub(crate) struct StartPlan {
     pub(crate) keyring_file: Option<KeyringFile>,
     pub(crate) plaintext: bool,
     pub(crate) is_tcp_only: bool,
+    pub(crate) bootstraps: bool,
     pub(crate) meta: Bytes,
     pub(crate) tags: Tags,
     pub(crate) ping_payload: Bytes,

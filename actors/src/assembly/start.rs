@@ -139,6 +139,9 @@ pub(crate) async fn start(
     let address = advertised.choice.map(|choice| AutoAddress::new(plan.network.clone(), bind, choice));
     let is_address_automatic = address.is_some();
     let joining = Arc::new(JoiningNode::new(shared.clone(), plan.resolver, seed_port, address));
+    if plan.bootstraps {
+        joining.attempts.bootstrap();
+    }
     let handle = HandleNode::new(joining.clone(), plan.network.clone(), &endpoint, own_thread);
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());

@@ -1,6 +1,7 @@
 //! Tracks the results of join attempts: whether the node has found its cluster, and the errors if it has not.
 
 use std::sync::Mutex;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
@@ -8,12 +9,16 @@ use memberlist_protocol::membership::{Accusation, MemberState, View};
 
 use crate::joining::discover::pace::pause_alone;
 use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
-use crate::runtime::{Core, LogLine, log, now};
+use crate::runtime::{Core, LogLine, log, logs, now};
 
 /// How long a restarted node searches for its former peers before concluding that none of them is running.
 /// This period is longer than the maximum backoff between searches. Nodes that restart together therefore
 /// find each other before they give up.
 const REJOIN_SEARCH_PERIOD: Duration = Duration::from_secs(15);
+
+/// How long a node must have been the only seed before it stays ready when other seeds appear and fail. The
+/// delay allows for a seed source that was outdated when the node started.
+const FIRST_NODE_PERIOD: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
@@ -42,6 +47,15 @@ struct AttemptsState {
     /// - A seed is already a member.
     /// - The node had no seed to contact.
     found: bool,
+    /// Whether this node or one of its peers was ready at some time. Until then, a seed that refuses this node
+    /// may be the running cluster, and the node's peers may be other replicas with the same wrong key.
+    is_cluster_established: bool,
+    /// Whether an operator has declared that the node need not wait for its seeds. It is reset by a join.
+    is_bootstrapped: bool,
+    /// Since when the node has been ready because it has no seed other than itself.
+    only_seed_since: Option<Instant>,
+    /// Whether the node was the only seed for `FIRST_NODE_PERIOD`.
+    is_first_node: bool,
     was_joined: bool,
     /// Whether the node is alone because all of its peers have left. No peer can then have declared it dead.
     have_all_left: bool,
@@ -71,8 +85,26 @@ impl Attempts {
         lock(&self.0).looks_for_last_run = Some(now());
     }
 
-    /// Returns true if the node has seeds but has not reached any of them yet. In that case, the members that
-    /// the node knows may not belong to the cluster that it is meant to join.
+    /// Lets the node become ready although its seeds are unreachable or refuse it, once it has tried them.
+    pub(crate) fn bootstrap(&self) {
+        let mut inner = lock(&self.0);
+        inner.is_bootstrapped = inner.reported != Some(JoinState::Joined);
+    }
+
+    pub(crate) fn is_bootstrapped(&self) -> bool {
+        lock(&self.0).is_bootstrapped()
+    }
+
+    pub(crate) fn is_cluster_established(&self) -> bool {
+        lock(&self.0).is_cluster_established
+    }
+
+    pub(crate) fn set_cluster_established(&self) {
+        lock(&self.0).is_cluster_established = true;
+    }
+
+    /// Returns true if the node has seeds but has not reached any of them yet, or is refused by one. In that
+    /// case, the members that the node knows may not belong to the cluster that it is meant to join.
     pub(crate) fn is_searching(&self) -> bool {
         lock(&self.0).is_searching()
     }
@@ -90,8 +122,18 @@ impl Attempts {
         inner.found |= found;
         inner.untried.remove(&requester);
         inner.failed.insert(requester, failed);
+        inner.is_first_node |= inner.only_seed_since.is_some_and(|since| since + FIRST_NODE_PERIOD <= now());
+        let (refusal, view) = (inner.blocking_refusal().cloned(), core.view());
         drop(inner);
-        self.publish(core, &core.view());
+        if let Some((seed, error)) = refusal.filter(|_| view.alive_count() > 1) {
+            let (seed, error) = (logs::name(&seed), logs::text(error));
+            log!(
+                core, LogLine::RefusedWithPeers, warn, %seed, %error,
+                "not ready because a seed refuses this node and no peer was ever ready; correct the settings, \
+                    or start a separate cluster with `memberlist bootstrap` or MEMBERLIST_BOOTSTRAP=true"
+            );
+        }
+        self.publish(core, &view);
     }
 
     pub(crate) fn state(&self, view: &View) -> JoinState {
@@ -121,11 +163,17 @@ impl Attempts {
         if inner.reported.as_ref() == Some(&state) {
             return;
         }
+        if state.is_ready() {
+            inner.is_cluster_established = true;
+            core.is_established.store(true, Relaxed);
+        }
+        let is_only_seed = matches!(&state, JoinState::Alone { failed, .. } if failed.is_empty());
+        inner.only_seed_since = (is_only_seed && inner.searches).then(now);
         let event = match &state {
             JoinState::Joined => {
                 // Clear the join errors, because they would be misleading if the node became isolated later.
                 inner.failed.clear();
-                inner.was_joined = true;
+                (inner.was_joined, inner.is_bootstrapped) = (true, false);
                 if std::mem::take(&mut inner.have_all_left) {
                     core.contact.forget();
                 }
@@ -171,7 +219,21 @@ impl Attempts {
 
 impl AttemptsState {
     fn is_searching(&self) -> bool {
-        self.searches && !self.found && !self.was_joined()
+        self.searches && !self.found && !self.was_joined() || self.blocking_refusal().is_some()
+    }
+
+    fn is_bootstrapped(&self) -> bool {
+        self.is_bootstrapped && self.untried.is_empty()
+    }
+
+    /// Returns the refusal of a seed, if it keeps this node and its peers from founding a second cluster.
+    fn blocking_refusal(&self) -> Option<&(String, JoinError)> {
+        if self.is_cluster_established || self.is_bootstrapped() {
+            return None;
+        }
+        // Only the seeds of a source are tried again, so any other refusal would never end.
+        let of_sources = self.failed.iter().filter(|(requester, _)| **requester != JoinRequester::Program);
+        of_sources.flat_map(|(_, failed)| failed).find(|(_, error)| is_refusal(error))
     }
 
     /// Returns true if this node has been in a cluster with other members, either since it started or before
@@ -197,7 +259,7 @@ impl AttemptsState {
             now().saturating_duration_since(start) >= REJOIN_SEARCH_PERIOD
                 && self.failed.values().flatten().all(|(_, error)| is_no_response(error))
         };
-        self.was_joined || self.looks_for_last_run.is_some_and(is_last)
+        self.was_joined || self.is_bootstrapped() || self.looks_for_last_run.is_some_and(is_last)
     }
 
     fn state(&self, view: &View) -> JoinState {
@@ -208,9 +270,23 @@ impl AttemptsState {
         } else if !self.untried.is_empty() && self.is_searching() {
             JoinState::Joining
         } else {
-            let failed = self.failed.values().flatten().cloned().collect();
-            JoinState::Alone { failed, was_joined: self.was_joined() }
+            let failed: Vec<_> = self.failed.values().flatten().cloned().collect();
+            // A broken replica that appears among the seeds must not make the only healthy replica unready.
+            let was_joined = self.was_joined() || self.is_first_node && !failed.is_empty();
+            JoinState::Alone { failed, was_joined }
         }
+    }
+}
+
+/// Returns whether `error` proves that a node runs at the seed's address, and does not admit this node. A
+/// connection that is closed without a response proves nothing, because a proxy without a backend does that.
+pub(super) fn is_refusal(error: &JoinError) -> bool {
+    match error {
+        JoinError::Refused(Refusal::NotMe | Refusal::Crowded | Refusal::Overtaken | Refusal::Stranger) => {
+            false
+        }
+        JoinError::Refused(_) | JoinError::Tls(..) => true,
+        _ => false,
     }
 }
 

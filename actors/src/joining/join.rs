@@ -18,12 +18,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::actor_messages::{PushPull, ToState, ToTransport};
 use crate::joining::JoiningNode;
 use crate::joining::advertise::route;
-use crate::joining::attempts::JoinRequester;
+use crate::joining::attempts::{JoinRequester, is_refusal};
 use crate::joining::lookup::look_up;
 use crate::joining::seed::{Seed, names_no_port, parse};
 use crate::metrics::DropReason;
 use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
+use crate::user_messages::established::has_established_peer;
 
 /// Maximum number of seed addresses that one join operation dials concurrently.
 const MAX_CONCURRENT_ATTEMPTS: usize = 64;
@@ -53,6 +54,8 @@ struct Joining {
     known: SortedSet<SocketAddr>,
     /// The addresses that the seeds have resolved to so far.
     resolved: Mutex<SortedSet<SocketAddr>>,
+    /// The first refusal by one address of a seed whose other addresses were reached.
+    partial_refusal: Mutex<Option<(String, JoinError)>>,
     requester: JoinRequester,
 }
 
@@ -68,7 +71,16 @@ impl Joining {
         }
         let [resolving, dialling] = [MAX_CONCURRENT_ATTEMPTS; 2].map(Semaphore::new);
         let (waiting, resolved) = (Semaphore::new(MAX_SLOW_ATTEMPTS), Mutex::default());
-        Self { node, resolving, dialling, waiting, known, resolved, requester }
+        Self {
+            node,
+            resolving,
+            dialling,
+            waiting,
+            known,
+            resolved,
+            partial_refusal: Mutex::default(),
+            requester,
+        }
     }
 
     fn into_resolved(self) -> SortedSet<SocketAddr> {
@@ -96,7 +108,33 @@ impl Joining {
         if addrs.len() < all && addrs.iter().all(|addr| *addr == own) {
             return Ok(Vec::new());
         }
-        any_reached(addrs.into_iter().map(|addr| self.attempt(addr, &identity))).await
+        let refusal = Mutex::new(None);
+        let attempt = async |addr: SocketAddr| {
+            let result = self.attempt(addr, &identity).await;
+            if let Some(error) = result.as_ref().err().filter(|error| is_refusal(error)) {
+                lock(&refusal).get_or_insert_with(|| (addr.to_string(), error.clone()));
+            }
+            result
+        };
+        let reached = any_reached(addrs.into_iter().map(&attempt)).await?;
+        if let Some(refusal) = lock(&refusal).take() {
+            lock(&self.partial_refusal).get_or_insert(refusal);
+        }
+        Ok(reached)
+    }
+
+    /// Records the outcome of the join. `found` is true if the node can stop searching, unless it was refused.
+    async fn record(&self, found: bool, mut failed: Vec<(String, JoinError)>) {
+        let (node, partial_refusal) = (&self.node, lock(&self.partial_refusal).take());
+        let is_refused = partial_refusal.is_some() || failed.iter().any(|(_, error)| is_refusal(error));
+        if is_refused && self.requester != JoinRequester::Program && !node.attempts.is_cluster_established() {
+            if has_established_peer(node).await {
+                node.attempts.set_cluster_established();
+            } else {
+                failed.extend(partial_refusal);
+            }
+        }
+        node.attempts.record(node, self.requester, found, failed);
     }
 
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
@@ -263,7 +301,7 @@ async fn join_parsed(
     joined.reached.dedup();
     // If this node is itself a seed, it can stop searching, because its peers will contact it.
     let searched = found || oneself.is_some() || joined.failed.is_empty();
-    node.attempts.record(node, requester, searched, joined.failed.clone());
+    joining.record(searched, joined.failed.clone()).await;
     // If all other seeds failed, report this node's own address too, because it may be listed by mistake.
     if !found
         && !joined.failed.is_empty()

@@ -179,6 +179,11 @@ impl NodeShared {
         [member, self.view.borrow().local()].iter().all(|node| self.config.wire.has_version_4(node.versions))
     }
 
+    /// Returns whether both this node and `member` support version 5 of the wire protocol.
+    pub(crate) fn both_have_version_5(&self, member: &Member) -> bool {
+        [member, self.view.borrow().local()].iter().all(|node| self.config.wire.has_version_5(node.versions))
+    }
+
     /// Returns whether this node and all live members support version 4 of the wire protocol. The result is
     /// cached, because it is needed for every broadcast.
     pub(crate) fn all_have_version_4(&self) -> bool {

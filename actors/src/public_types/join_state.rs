@@ -15,8 +15,11 @@ pub enum JoinState {
     Joining,
     /// The node sees other members. If seeds are configured, the node has also reached at least one of them.
     Joined,
-    /// Either the node sees no other member, or it sees other members but has not reached any of its own
-    /// seeds.
+    /// The node is not part of its cluster, for one of these reasons:
+    ///
+    /// - The node sees no other member.
+    /// - The node sees other members, but has not reached any of its own seeds.
+    /// - A seed refuses the node, and none of the members that the node sees was ever ready.
     Alone {
         /// The seeds tried in the most recent join attempt, each with its error. The list is empty if the
         /// node has no seeds other than itself. Such a node is the first node of the cluster.
@@ -25,7 +28,9 @@ pub enum JoinState {
         /// member or cut off by a network partition.
         ///
         /// With a [rejoin file](crate::ClusterBuilder::rejoin_file), this flag survives a restart, unless
-        /// running peers reject the node.
+        /// running peers reject the node. The flag is also set after a
+        /// [bootstrap](crate::Cluster::bootstrap), and if seeds fail that appeared long after the node had
+        /// started as the only seed.
         was_joined: bool,
     },
     /// The node sees other members, but they repeatedly declare it dead because they cannot reach it. The

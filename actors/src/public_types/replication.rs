@@ -15,6 +15,9 @@ pub enum SyncState {
     First,
     /// The local copy may be missing entries. This happens if the node has not joined its cluster, a member
     /// has not responded, or some received entries were rejected. The node keeps trying to sync.
+    ///
+    /// A synced copy returns to this state if it rejects writes because its limits are lower than the
+    /// writer's, or because its clock was set to a wrong time.
     Unsynced,
 }
 
@@ -33,12 +36,15 @@ impl SyncState {
 pub struct FlushReport {
     /// The other nodes that have confirmed receiving the writes.
     pub confirmed: Vec<NodeId>,
-    /// The nodes that are reachable and have the value open, but have not confirmed the writes. Each node is
+    /// The nodes that are reachable and have a synced copy, but have not confirmed the writes. Each node is
     /// listed with the reason. This node keeps trying to replicate the writes to them.
     pub missing: Vec<(NodeId, MissingReason)>,
     /// The nodes that have the value open but are [unreachable](crate::View::is_unreachable). The flush did
     /// not wait for them.
     pub unreachable: Vec<NodeId>,
+    /// The nodes whose copy is [unsynced](SyncState::Unsynced) and has not confirmed the writes. The flush did
+    /// not wait for them. Such a copy fetches the writes before it becomes synced.
+    pub unsynced: Vec<NodeId>,
     /// The error from saving a persisted value to its file, if any.
     pub save_error: Option<String>,
     /// The sync state of this node's copy. If the copy is unsynced, this node may not know of every node that
@@ -53,14 +59,15 @@ impl FlushReport {
             confirmed: Vec::new(),
             missing: Vec::new(),
             unreachable: Vec::new(),
+            unsynced: Vec::new(),
             save_error: None,
             sync_state,
         }
     }
 
-    /// Returns true if the local copy is synced and the writes have reached every reachable replica. If the
-    /// value is persisted, the writes must also have been saved to its file. The result can be true even if
-    /// no other node has a replica, so check [`confirmed`](Self::confirmed) if you need a second copy.
+    /// Returns true if the local copy is synced and the writes have reached every reachable, synced replica.
+    /// If the value is persisted, the writes must also have been saved to its file. The result can be true even
+    /// if no other node has a replica, so check [`confirmed`](Self::confirmed) if you need a second copy.
     pub fn is_complete(&self) -> bool {
         self.missing.is_empty() && self.save_error.is_none() && self.sync_state.is_synced()
     }

@@ -9,12 +9,12 @@ use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::NodeId;
 use tokio::time::{sleep_until, timeout_at};
 
-use super::holders::{Holder, Presence};
+use super::holders::{Holder, Presence, STALL_TIMEOUT};
 use super::replication::Replication;
 use super::wire::Receipt;
 use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
-use crate::runtime::{LogLine, after, log, now};
+use crate::runtime::{LogLine, after, log, logs, now};
 
 /// Maximum number of members that are asked concurrently to take over a map. Several members are asked,
 /// because some of them may be unresponsive.
@@ -43,7 +43,7 @@ pub(super) enum Ending {
 }
 
 impl Replication {
-    /// Waits until every reachable replica has acknowledged this node's earlier writes. If the map has a
+    /// Waits until every reachable, synced replica has acknowledged this node's earlier writes. If the map has a
     /// file, also waits until those writes are saved. Stops waiting at `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
         let (_flushing, start) = (self.flushes.clone(), now());
@@ -63,19 +63,40 @@ impl Replication {
             while timeout_at(deadline.into(), self.progress.notified()).await.is_ok() && !is_settled() {}
         }
         let mut report = FlushReport::empty(self.replica.sync_state());
-        for (id, holder) in &self.holders.borrow().all {
-            if holder.dropped_expired_at.is_some_and(|time| time >= start) {
-                report.missing.push((id.clone(), MissingReason::Expired));
-            } else if holder.confirmed >= position {
+        for (id, holder) in self.holders.borrow_mut().all.iter_mut() {
+            let has_dropped_writes = holder.dropped_expired_at.is_some_and(|time| time >= start);
+            if holder.confirmed >= position && !has_dropped_writes {
                 report.confirmed.push(id.clone());
+            } else if !holder.is_required() {
+                report.unsynced.push(id.clone());
+            } else if has_dropped_writes {
+                report.missing.push((id.clone(), MissingReason::Expired));
             } else if holder.presence == Presence::Unreachable {
                 report.unreachable.push(id.clone());
             } else {
-                report.missing.push((id.clone(), holder.failure.unwrap_or(MissingReason::Timeout)));
+                let reason = holder.failure.unwrap_or(MissingReason::Timeout);
+                report.missing.push((id.clone(), reason));
+                if reason == MissingReason::Timeout {
+                    self.record_delay(id, holder, start);
+                }
             }
         }
         report.save_error = self.file.get().and_then(|file| file.error(revision));
         report
+    }
+
+    /// Records that a holder has kept a flush waiting since `start`.
+    fn record_delay(&self, id: &NodeId, holder: &mut Holder, start: Instant) {
+        // No request has failed if the holder is still fetching a large part of the map.
+        if start + STALL_TIMEOUT <= now() {
+            holder.unanswered_since.get_or_insert(start);
+        }
+        // The failure detector reports a suspect.
+        if holder.is_stalled() && !holder.is_suspect {
+            let (name, peer) = (&*self.replica.name, logs::node(id));
+            let line = LogLine::MapNotTaken.of(self.subject_with(id));
+            log!(self.node, line, warn, name, %peer, "a holder does not confirm writes; flushes do not wait for it");
+        }
     }
 
     /// Hands the map off to another member, and then flushes the map. The handoff is complete once a member
@@ -109,12 +130,14 @@ impl Replication {
             log!(self.node, line, warn, name, entries, "no member confirmed the handoff of a shared value");
         }
         if has_writes && !is_taken {
-            // These holders have this node's own writes, but not its whole copy.
-            report.confirmed.retain(|id| {
-                let failure = self.holder(id).and_then(|holder| holder.failure);
-                report.missing.extend(failure.map(|failure| (id.clone(), failure)));
-                failure.is_none()
-            });
+            // These holders have refused a part of this node's copy, even if they have its own writes.
+            for holders in [&mut report.confirmed, &mut report.unsynced] {
+                holders.retain(|id| {
+                    let failure = self.holder(id).and_then(|holder| holder.failure);
+                    report.missing.extend(failure.map(|failure| (id.clone(), failure)));
+                    failure.is_none()
+                });
+            }
         }
         (report, is_lost)
     }
@@ -192,9 +215,12 @@ impl Holder {
     /// Returns true if a flush no longer needs to wait for this peer. The flush covers the writes before
     /// `position` in this node's write log.
     fn is_settled(&self, position: u64) -> bool {
-        let has_refused = self.failure.is_some() && self.pushed >= position && !self.confirm.is_running();
-        // Otherwise one stalled holder would make every flush last until its deadline.
-        let is_stalled = self.failure == Some(MissingReason::Timeout);
-        self.confirmed >= position || self.presence == Presence::Unreachable || has_refused || is_stalled
+        let has_failed = match self.failure {
+            // Otherwise one stalled holder would make every flush last until its deadline.
+            None | Some(MissingReason::Timeout) => self.is_stalled(),
+            Some(_refusal) => self.pushed >= position && !self.confirm.is_running(),
+        };
+        let is_awaited = self.is_required() && self.presence != Presence::Unreachable && !self.is_suspect;
+        self.confirmed >= position || !is_awaited || has_failed
     }
 }

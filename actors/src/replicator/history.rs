@@ -21,10 +21,19 @@ pub(super) struct History {
 /// longer than the tombstone retention period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Gap {
+    /// The time until which the copy exchanged all writes with the other holders.
     pub(super) last_sync: u64,
     /// The cutoff time for provisional writes. While this copy was offline, peers may have removed the keys
     /// of older writes. Those writes must be verified against a more recent copy of the map.
     pub(super) provisional_before: u64,
+}
+
+impl Gap {
+    /// Returns the time before which a write is both provisional and known to have reached the other holders.
+    /// If a holder lacks a later write, it may never have received that write.
+    pub(super) fn replicated_before(self) -> u64 {
+        self.provisional_before.min(self.last_sync.saturating_add(1))
+    }
 }
 
 impl History {
@@ -49,16 +58,20 @@ impl History {
         let has_seen_entries = other.origin <= gap.last_sync;
         let has_seen_removals =
             other.gap.is_none_or(|other| other.last_sync > gap.last_sync.saturating_add(retention));
-        (has_seen_entries && has_seen_removals).then_some(gap.provisional_before)
+        (has_seen_entries && has_seen_removals).then_some(gap.replicated_before())
     }
 
     /// Clears the record of this copy's offline period. This happens one full tombstone retention period
     /// after the copy was restored from its file.
     ///
     /// Waiting longer for a more recent copy is pointless. Any peer that has been unreachable for that long
-    /// has outdated data too.
+    /// has outdated data too. The copy has never received the writes of its offline period, so its history
+    /// begins again at the time of the restore.
     pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
-        self.gap.take_if(|gap| now > gap.provisional_before.saturating_add(retention.saturating_mul(2)));
+        let restored_at = |gap: &Gap| gap.provisional_before.saturating_add(retention);
+        if let Some(gap) = self.gap.take_if(|gap| now > restored_at(gap).saturating_add(retention)) {
+            self.origin = restored_at(&gap);
+        }
     }
 }
 
@@ -88,7 +101,7 @@ mod tests {
     #[test]
     fn old_files_are_equals_unless_one_may_have_forgotten_a_tombstone() {
         assert_eq!(restored(500).yields_to(&restored(600), RETENTION), None);
-        assert_eq!(restored(500).yields_to(&restored(601), RETENTION), Some(900));
+        assert_eq!(restored(500).yields_to(&restored(601), RETENTION), Some(501));
         assert_eq!(restored(601).yields_to(&restored(500), RETENTION), None);
     }
 
@@ -98,6 +111,6 @@ mod tests {
         history.end_gap(1100, RETENTION);
         assert!(history.gap.is_some());
         history.end_gap(1101, RETENTION);
-        assert_eq!(history.gap, None);
+        assert_eq!(history, History { origin: 1000, gap: None });
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{SortedMap, lock};
-use memberlist_protocol::membership::{NodeId, View, check_name};
+use memberlist_protocol::membership::{MemberState, NodeId, View, check_name};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
@@ -29,6 +29,9 @@ const MAX_UNKNOWN: usize = 1024;
 
 /// Maximum number of cached results of comparing a peer's key and value types with this node's types.
 const MAX_COMPARED: usize = 8;
+
+/// How long a peer may leave this node's writes unconfirmed before flushes stop waiting for the peer.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Holders {
@@ -54,6 +57,16 @@ pub(super) struct Holder {
     pub(super) presence: Presence,
     /// Whether the peer runs version 0.1.2.
     pub(super) is_legacy: bool,
+    /// Whether both nodes have wire version 5, and so notify each other when a copy becomes synced.
+    pub(super) reports_sync: bool,
+    pub(super) is_suspect: bool,
+    /// Whether the peer's copy is synced, or `None` if the peer has not yet described its copy.
+    pub(super) is_synced: Option<bool>,
+    /// Whether this node has described its own copy to the peer as unsynced, and has not corrected that yet.
+    pub(super) needs_sync_notice: bool,
+    /// The expiry cutoff of the peer's copy, or `None` until the peer has responded to a greeting. It is
+    /// `u64::MAX` if that copy is unsynced or the clocks disagree.
+    pub(super) expired_before: Option<u64>,
     pub(super) has_other_types: bool,
     /// Whether the peer's copy of the map has a TTL, or `None` if the peer has not yet described its copy in
     /// a `Profile`.
@@ -73,6 +86,9 @@ pub(super) struct Holder {
     /// `pulls_fail_since`, records the same for the opposite direction: failed fetches of the peer's writes.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
+    /// When this node sent the first request that the peer left unanswered. It is reset once the peer has all
+    /// writes that were sent to it.
+    pub(super) unanswered_since: Option<Instant>,
     /// The last time that the peer discarded this node's writes as already expired. A pull ignores expired
     /// writes, so it cannot detect this loss. The time is therefore recorded separately.
     pub(super) dropped_expired_at: Option<Instant>,
@@ -87,6 +103,11 @@ impl Holder {
         Self {
             presence: Presence::Expected(now() + MEMBERSHIP_TIMEOUT),
             is_legacy: false,
+            reports_sync: false,
+            is_suspect: false,
+            is_synced: None,
+            needs_sync_notice: false,
+            expired_before: None,
             has_other_types: false,
             has_ttl: None,
             max_message: usize::MAX,
@@ -97,6 +118,7 @@ impl Holder {
             failure: None,
             lacks_writes_since: None,
             pulls_fail_since: None,
+            unanswered_since: None,
             dropped_expired_at: None,
             is_pull_due: false,
             push: Job::default(),
@@ -117,9 +139,30 @@ impl Holder {
     /// and reopened the map, so its replication state is reset.
     pub(super) fn set_opening(&mut self, opening: u64, log_end: u64) {
         if self.opening.is_some_and(|known| known != opening) {
-            *self = Self { presence: self.presence, ..Self::new(log_end) };
+            let Self { presence, reports_sync, is_suspect, .. } = *self;
+            *self = Self { presence, reports_sync, is_suspect, ..Self::new(log_end) };
         }
         self.opening = Some(opening);
+    }
+
+    pub(super) fn set_synced(&mut self, is_synced: bool) {
+        // Failures from the time before the sync must not affect the flushes that now wait for the peer.
+        if self.is_synced.replace(is_synced) == Some(false) && is_synced {
+            (self.failure, self.unanswered_since) = (None, None);
+            self.push.reset_backoff();
+            self.confirm.reset_backoff();
+        }
+    }
+
+    /// Returns whether a complete flush needs the peer's confirmation. An unsynced peer is left out only if it
+    /// will send a notice before its application relies on the copy.
+    pub(super) fn is_required(&self) -> bool {
+        !self.reports_sync || self.is_synced != Some(false)
+    }
+
+    /// Returns whether the peer has left writes unconfirmed for [`STALL_TIMEOUT`].
+    pub(super) fn is_stalled(&self) -> bool {
+        self.unanswered_since.is_some_and(|since| since + STALL_TIMEOUT <= now())
     }
 
     /// Skips the writes before `position` in this node's write log, so that they are not sent to the peer.
@@ -139,12 +182,17 @@ impl Holder {
         self.confirmed = self.confirmed.max(position);
         self.pushed = self.pushed.max(position);
         if !self.has_gap() {
-            (self.confirmed, self.lacks_writes_since) = (self.pushed, None);
+            self.confirmed = self.pushed;
+            (self.lacks_writes_since, self.unanswered_since) = (None, None);
         }
         self.failure = None;
     }
 
-    pub(super) fn fail(&mut self, reason: MissingReason) {
+    /// Records that a request that was sent at `sent` has failed.
+    pub(super) fn fail(&mut self, reason: MissingReason, sent: Instant) {
+        if reason == MissingReason::Timeout {
+            self.unanswered_since.get_or_insert(sent);
+        }
         self.failure = Some(reason);
         self.lacks_writes_since.get_or_insert_with(now);
     }
@@ -225,7 +273,9 @@ fn update_presence(node: &NodeShared, view: &View, id: &NodeId, holder: &mut Hol
         Some(member) if member.state.is_present() => {
             let is_unreachable = view.is_unreachable(id.name());
             holder.presence = if is_unreachable { Presence::Unreachable } else { Presence::Reachable };
+            holder.is_suspect = member.state == MemberState::Suspect;
             holder.is_legacy = !node.both_have_version_4(member);
+            holder.reports_sync = node.both_have_version_5(member);
             true
         }
         Some(_) => false,

@@ -8,7 +8,8 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::sync::map_file::MapFile;
 use tokio::time::timeout;
 
-use super::file_state::FileState;
+use super::absences::Absences;
+use super::file_state::{FileState, SavedState};
 use super::history::{Gap, History};
 use super::job::Turn;
 use super::replication::Replication;
@@ -44,20 +45,21 @@ impl Replication {
         let failed = |why: String| ShareError::File { path: path.clone(), why };
         let record =
             store.load(DISK_TIMEOUT).await.map_err(|error| failed(format!("cannot read it: {error}")))?;
-        let last_sync = match record {
+        let (last_sync, has_later_writes) = match record {
             Some(record) => {
                 let file = MapFile::read(&record).map_err(|error| error.to_string());
                 let restored = file.and_then(|file| self.restore(file));
                 restored.map_err(|why| failed(format!("{why}; the file was left unchanged")))?
             }
-            None => self.replica.created,
+            None => (self.replica.created, false),
         };
         let file = FileState {
             store,
             job: RefCell::default(),
-            saved: Cell::new((0, false)),
+            saved: Cell::default(),
             saved_at: Cell::new(now()),
             last_sync: Cell::new(last_sync),
+            absences: RefCell::new(Absences::after_restart(has_later_writes.then_some(last_sync))),
             last_error: RefCell::default(),
         };
         let saved =
@@ -68,8 +70,9 @@ impl Replication {
     }
 
     /// Restores this node's copy of the map from `file`. On success, returns the time at which the saved copy
-    /// was last in sync with peers. On failure, returns the reason why the file is unusable.
-    fn restore(&self, file: MapFile) -> Result<u64, String> {
+    /// was last in sync with peers, and whether the file has later writes. On failure, returns the reason why
+    /// the file is unusable.
+    fn restore(&self, file: MapFile) -> Result<(u64, bool), String> {
         let replica = &self.replica;
         if *file.name != *replica.name {
             return Err(format!("it belongs to the shared value {:?}, not {:?}", file.name, &*replica.name));
@@ -85,6 +88,7 @@ impl Replication {
         if let Some(why) = replica.mismatch(&file.types).filter(|_| !file.writes.is_empty()) {
             return Err(format!("it has incompatible types: {why}"));
         }
+        let has_later_writes = file.writes.iter().any(|write| write.time() > file.last_sync);
         replica.update(|contents, now| {
             // Entries that expired during the downtime must stay expired, even if the TTL has been raised.
             let expired_before =
@@ -104,13 +108,18 @@ impl Replication {
                 |_| format!("its entries exceed the budget of {} bytes: raise `max_bytes`", replica.budget()),
             )
         })?;
-        Ok(file.last_sync)
+        Ok((file.last_sync, has_later_writes))
     }
 
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
         let Some(file) = self.file.get() else { return };
-        let is_changed =
-            file.saved.get() != (self.replica.contents().revision, self.replica.sync_state().is_synced());
+        let (revision, log_end) = {
+            let contents = self.replica.contents();
+            (contents.revision, contents.log.end())
+        };
+        let (view, time, retention) = (self.node.view(), self.replica.now(), self.replica.retention());
+        file.absences.borrow_mut().update(&self.holders.borrow(), &view, log_end, time, retention);
+        let is_changed = file.saved.get() != self.state_to_save(file, revision);
         let delay = match (is_changed, self.is_flushing()) {
             (true, true) => Duration::ZERO,
             (true, false) => SAVE_INTERVAL,
@@ -123,6 +132,11 @@ impl Replication {
         {
             self.spawn(attempt, Self::save_and_report);
         }
+    }
+
+    fn state_to_save(&self, file: &FileState, revision: u64) -> SavedState {
+        let is_synced = self.replica.sync_state().is_synced();
+        SavedState { revision, is_synced, absent_since: file.absences.borrow().earliest() }
     }
 
     async fn save_and_report(&self) {
@@ -140,25 +154,30 @@ impl Replication {
     }
 
     async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
-        let (replica, is_synced) = (&self.replica, self.replica.sync_state().is_synced());
+        let replica = &self.replica;
         let (label, types) = (self.node.credentials.read().labels.own, replica.types.to_bytes());
-        let (revision, snapshot) = replica.update(|contents, now| {
+        let (state, snapshot) = replica.update(|contents, now| {
+            let state = self.state_to_save(file, contents.revision);
             let snapshot = MapFile {
                 name: self.name(),
                 label,
                 types,
                 ttl: replica.ttl(),
                 expired_before: contents.map.expired_before(),
-                last_sync: if is_synced { now } else { file.last_sync.get() },
+                last_sync: if state.is_synced {
+                    state.absent_since.unwrap_or(now)
+                } else {
+                    file.last_sync.get()
+                },
                 origin: contents.history.origin,
                 gap: contents.history.gap.map(|gap| (gap.last_sync, gap.provisional_before)),
                 writes: contents.map.writes().collect(),
             };
-            (contents.revision, snapshot)
+            (state, snapshot)
         });
         file.last_sync.set(snapshot.last_sync);
         file.store.save_with(move || snapshot.to_bytes()).await?;
-        file.saved.set((revision, is_synced));
+        file.saved.set(state);
         file.saved_at.set(now());
         Ok(())
     }

@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
 
+use super::clocks::ClockSkew;
+use super::fill::Fill;
 use super::history::History;
 use super::job::Turn;
 use super::legacy::{Pull, Pulled};
-use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE};
 use super::replication::{MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
 use super::wire::{Fetch, Fetched, Greet, Greeting, Profile};
 use crate::metrics::DropReason;
-use crate::public_types::{MissingReason, SyncState};
+use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, after, log, logs, now};
 
-const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long pulls from a peer must keep failing before a warning is logged. Earlier failures are logged at
@@ -41,7 +42,8 @@ impl Replication {
             }
         }
         for (id, holder) in holders.all.iter_mut().filter(|(_, holder)| holder.is_member()) {
-            if (holder.is_pull_due || holder.pulls_fail_since.is_some())
+            let is_notice_due = holder.is_notice_due() && self.is_filled();
+            if (holder.is_pull_due || holder.pulls_fail_since.is_some() || is_notice_due)
                 && let Some(attempt) = holder.pull.try_start(turn, MAX_PULL_BACKOFF)
             {
                 holder.is_pull_due = false;
@@ -59,15 +61,14 @@ impl Replication {
         }
     }
 
-    /// Fetches from member `from` every write that this node's copy lacks, and merges those writes. Returns
-    /// true if that member's copy is synced.
-    pub(super) async fn pull(&self, from: &NodeId) -> Result<bool, PullError> {
+    /// Fetches from member `from` every write that this node's copy lacks, and merges those writes.
+    pub(super) async fn pull(&self, from: &NodeId) -> Result<(), PullError> {
         let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
         let opening = || self.holder(from).map(|holder| holder.opening());
         let opening_before = opening();
         let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
         match &result {
-            Ok(_) => {
+            Ok(()) => {
                 if let Some(mut holder) = self.holder(from) {
                     holder.pulls_fail_since = None;
                     holder.pull.reset_backoff();
@@ -84,17 +85,68 @@ impl Replication {
         result
     }
 
-    async fn greet_and_fetch(&self, from: &NodeId) -> Result<bool, PullError> {
+    async fn greet_and_fetch(&self, from: &NodeId) -> Result<(), PullError> {
+        let (own, greeting) = self.exchange_greetings(from).await?;
+        let skew = self.compare_clocks(from, &greeting.profile, own.clock);
+        let result = self.fetch_differences(from, &own, &greeting, skew).await;
+        if own.is_synced
+            && let Err(PullError::Refused(reason)) = result
+        {
+            if greeting.profile.is_synced {
+                self.lose_sync_if_at_fault(from, &greeting.profile, skew, reason).await;
+            }
+            // A flush on the peer may be waiting for this pull, and must not fail because of the refusal.
+            if !self.is_filled() {
+                self.exchange_greetings(from).await?;
+            }
+        }
+        if own.is_synced
+            && self.is_filled()
+            && let Some(mut holder) = self.holder(from)
+        {
+            holder.needs_sync_notice = false;
+        }
+        result
+    }
+
+    /// Describes this copy to a peer. Returns that description and the peer's response.
+    async fn exchange_greetings(&self, from: &NodeId) -> Result<(Profile, Greeting), PullError> {
         let (profile, wants_holders) = (self.profile(), !self.holders.borrow().are_many());
         let greet = Greet { name: self.name(), from: self.instance(), profile, wants_holders };
-        let greeting = self.node.ask(from, &greet, GREETING_TIMEOUT).await?;
-        let Greeting { profile: peer, checksum, holders } = greeting.ok_or(PullError::NotOpen)?;
-        if let Some(why) = self.learn_profile(from, &peer) {
+        // The greeting may arrive even if its response does not.
+        if let Some(mut holder) = self.holder(from) {
+            holder.needs_sync_notice |= !greet.profile.is_synced;
+        }
+        let greeting = self.node.ask(from, &greet, GREETING_TIMEOUT).await?.ok_or(PullError::NotOpen)?;
+        let peer = &greeting.profile;
+        if let Some(why) = self.learn_profile(from, peer) {
             return Err(PullError::OtherTypes { why, is_open: peer.is_open });
         }
-        holders.iter().for_each(|holder| drop(self.learn(&holder.id())));
-        let is_clock_right = self.check_clock(from, &peer, greet.profile.clock)?;
+        if let Some(mut holder) = self.holder(from) {
+            holder.needs_sync_notice |= !greet.profile.is_synced;
+            holder.expired_before = Some(u64::MAX);
+            // The peer's own greetings may have overtaken this response, and waiting in vain is the safe error.
+            if peer.is_synced || holder.is_synced.is_none() {
+                holder.set_synced(peer.is_synced);
+            }
+        }
+        greeting.holders.iter().for_each(|holder| drop(self.learn(&holder.id())));
+        Ok((greet.profile, greeting))
+    }
 
+    /// Fetches the writes in which the copies differ. `sent` describes this copy, as it was sent to the peer.
+    async fn fetch_differences(
+        &self,
+        from: &NodeId,
+        sent: &Profile,
+        Greeting { profile: peer, checksum, .. }: &Greeting,
+        skew: Option<ClockSkew>,
+    ) -> Result<(), PullError> {
+        // One side would regard all entries of the other side as expired, so the copies would appear equal.
+        if skew.is_some() && (sent.ttl.is_some() || peer.ttl.is_some()) {
+            return Err(PullError::Refused(MissingReason::Expired));
+        }
+        let cutoff = (peer.is_synced && skew.is_none()).then(|| self.learn_cutoff(from, peer));
         let _permits = self.acquire_permits().await;
         let (own, retention) = (self.replica.contents().history, self.replica.retention());
         // If this copy started empty while an older copy existed, treat it as new and fill it from the older
@@ -103,26 +155,19 @@ impl Replication {
             || peer.history.origin < own.origin;
         let provisional_before = own.yields_to(&peer.history, retention);
         let peer_provisional_before = peer.history.yields_to(&own, retention);
-        let compared_since = greet.profile.expired_before.max(peer.expired_before);
-        let is_equal = self.replica.update(|contents, now| {
-            if is_filling && is_clock_right {
-                // The peer's clock may be slightly ahead, which must not shorten the life of entries here.
-                let age = peer.clock.saturating_sub(peer.expired_before);
-                let inherited = peer.expired_before.min(now.saturating_sub(age));
-                contents.revision += u64::from(inherited > contents.map.expired_before());
-                self.replica.account(contents, |contents| contents.expire(inherited));
-            }
+        let compared_since = sent.expired_before.max(peer.expired_before);
+        let is_equal = self.replica.update(|contents, _| {
             // Update the history before merging entries, so that a copy with provisional entries never
             // appears fresh.
             if provisional_before.is_none() && peer_provisional_before.is_none() {
                 contents.set_history(History { gap: own.gap.max(peer.history.gap), ..own });
             }
-            contents.map.checksum_since(compared_since) == checksum
+            contents.map.checksum_since(compared_since) == *checksum
         });
         if !is_equal || provisional_before.is_some() {
             let transfer = Transfer {
                 since: compared_since.max(peer_provisional_before.unwrap_or(0)),
-                trusts_timestamps: is_filling && is_clock_right && peer.is_synced,
+                trusts_timestamps: is_filling && cutoff.is_some(),
                 lists_keys: provisional_before.is_some(),
             };
             let keys = self
@@ -142,11 +187,18 @@ impl Replication {
                 .await?;
             provisional_before.inspect(|before| self.drop_provisional(from, *before, &keys));
         }
-        self.finish_pull(peer.history, provisional_before.is_some(), is_filling && peer.is_synced);
-        Ok(peer.is_synced)
+        self.merge_history(peer.history, provisional_before.is_some());
+        if is_filling && peer.is_synced {
+            // This copy would defer every new write of the peer, so it cannot stay in sync.
+            if skew.is_some_and(|skew| skew.is_peer_ahead) && !self.replica.options.accepts_future_writes {
+                return Err(PullError::Refused(MissingReason::Deferred));
+            }
+            self.record_fill(sent.expired_before.max(cutoff.unwrap_or(0)));
+        }
+        Ok(())
     }
 
-    async fn pull_legacy(&self, from: &NodeId) -> Result<bool, PullError> {
+    async fn pull_legacy(&self, from: &NodeId) -> Result<(), PullError> {
         let fetch = async |digest, after| {
             let pull = Pull { name: self.name(), types: self.replica.types.to_bytes(), digest, after };
             let (fingerprint, result) = match self.node.ask(from, &pull, PAGE_TIMEOUT).await? {
@@ -171,22 +223,25 @@ impl Replication {
         let _permits = self.acquire_permits().await;
         let (own, since) =
             self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
-        let is_filling = !self.replica.sync_state().is_synced();
+        let is_filling = !self.is_filled();
         // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
         // an upgrade.
         let transfer = Transfer { since, trusts_timestamps: is_filling, lists_keys: own.gap.is_some() };
         let keys = self.transfer(from, &transfer, fetch).await?;
         // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
         let gap = own.gap.filter(|gap| keys.values().any(|time| *time < gap.provisional_before));
-        gap.inspect(|gap| self.drop_provisional(from, gap.provisional_before, &keys));
-        self.finish_pull(History { gap: None, ..own }, gap.is_some(), is_filling);
-        Ok(true)
+        gap.inspect(|gap| self.drop_provisional(from, gap.replicated_before(), &keys));
+        self.merge_history(History { gap: None, ..own }, gap.is_some());
+        if is_filling {
+            self.record_fill(since);
+        }
+        Ok(())
     }
 
     /// Acquires the semaphore permits that are needed to fetch entries from a peer. During the initial sync,
     /// only one transfer runs at a time, so that the same entries are not fetched from several peers.
     async fn acquire_permits(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
-        let is_first = || !self.replica.is_open() && !self.replica.sync_state().is_synced();
+        let is_first = || !self.replica.is_open() && self.fill.get() == Fill::Incomplete;
         let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;
         if !is_first() {
             drop(permits.split(permits.num_permits() - 1));
@@ -194,37 +249,14 @@ impl Replication {
         Some(permits)
     }
 
-    /// Compares the peer's clock with this node's clock. `sent` is the local time at which this node sent its
-    /// request to the peer.
-    ///
-    /// Returns `true` if the difference is within tolerance. Otherwise, returns an error if the map has a TTL
-    /// on either node, and `false` if it has none.
-    fn check_clock(&self, from: &NodeId, peer: &Profile, sent: u64) -> Result<bool, PullError> {
-        let (ahead, behind) =
-            (peer.clock.saturating_sub(self.replica.now()), sent.saturating_sub(peer.clock));
-        let ttl = self.replica.ttl().into_iter().chain(peer.ttl).min();
-        if ahead.max(behind) <= ttl.unwrap_or(u64::MAX).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW) {
-            return Ok(true);
-        }
-        let (name, peer_name) = (&*self.replica.name, logs::node(from));
-        let seconds_ahead = (i128::from(ahead) - i128::from(behind)) / 1_000_000;
-        let line = LogLine::MapClock.of(self.subject_with(from));
-        log!(self.node, line, warn, name, peer = %peer_name, seconds_ahead, "a holder's clock differs from this node's");
-        // One side would regard all entries of the other side as expired, so the copies would appear equal.
-        if ttl.is_some() { Err(PullError::Refused(MissingReason::Expired)) } else { Ok(false) }
-    }
-
-    /// Updates this copy's history and sync state after all of a peer's writes have been fetched. `peer` is
-    /// the history of that peer's copy.
-    fn finish_pull(&self, peer: History, has_yielded: bool, is_filled: bool) {
+    /// Updates this copy's history after all of a peer's writes have been fetched. `peer` is the history of
+    /// that peer's copy.
+    fn merge_history(&self, peer: History, has_yielded: bool) {
         self.replica.update(|contents, _| {
             let own = contents.history;
             let gap = if has_yielded { peer.gap } else { own.gap };
             contents.set_history(History { origin: own.origin.min(peer.origin), gap });
         });
-        if is_filled {
-            self.replica.status.modify(|status| status.sync_state = SyncState::Synced);
-        }
     }
 
     fn report_failed_pull(&self, from: &NodeId, error: &PullError) {

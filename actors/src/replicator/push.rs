@@ -1,22 +1,33 @@
 //! Sends this node's writes directly to each peer that has the map open. Each peer has its own position in
 //! the write log, so a slow peer does not delay the others.
 
+use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, StreamExt};
 use memberlist_protocol::membership::NodeId;
+use tokio::time::{sleep_until, timeout};
 
-use super::holders::Holder;
+use super::holders::{Holder, STALL_TIMEOUT};
 use super::job::Turn;
 use super::legacy::HandOver;
-use super::replication::Replication;
+use super::replication::{MAX_PAGE_BYTES, Replication};
 use super::wire::{Confirm, Push, Receipt};
 use crate::public_types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
-use crate::runtime::{LogLine, log, logs, now};
+use crate::runtime::{LogLine, after, log, logs, now};
 
-const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PUSH_BACKOFF: Duration = Duration::from_secs(2);
+
+/// The minimum time between two batches that are in flight to one peer together. A peer that responds sooner
+/// gets one batch at a time, which makes the batches larger.
+const PIPELINE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Maximum number of batches in flight to one peer.
+const MAX_IN_FLIGHT: usize = 64;
 
 /// The timeout of a `Confirm` request. It is long because the peer may have to pull a large map before it
 /// responds.
@@ -32,11 +43,27 @@ const MAX_CONFIRM_BACKOFF: Duration = Duration::from_secs(30);
 const KEPT_FOR_FLUSH: u64 = 256;
 
 /// An encoded [`Push`] request. It is reused for all peers that are at the same position in the write log.
+#[derive(Clone)]
 struct Batch {
     from: u64,
     max_bytes: usize,
     end: u64,
     request: Result<Bytes, SendError>,
+}
+
+/// The outcome of sending the writes between two log positions to a peer.
+struct Pushed {
+    from: u64,
+    end: u64,
+    bytes: usize,
+    sent: Instant,
+    receipt: Result<Receipt, AskError>,
+}
+
+impl Batch {
+    fn bytes(&self) -> usize {
+        self.request.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 impl Replication {
@@ -57,6 +84,8 @@ impl Replication {
                 holder.lacks_writes_since = None;
                 continue;
             }
+            // Waiting flushes end at that time.
+            holder.unanswered_since.inspect(|since| _ = turn.has_reached(*since + STALL_TIMEOUT));
             if holder.is_legacy || holder.has_other_types || holder.pushed < log_start {
                 holder.skip_to(log_end);
             }
@@ -87,42 +116,92 @@ impl Replication {
     ) {
         let Some(attempt) = holder.push.try_start(turn, MAX_PUSH_BACKOFF) else { return };
         let (from, max_bytes) = (holder.pushed, self.page_size(holder.max_message));
-        batch.take_if(|batch| (batch.from, batch.max_bytes) != (from, max_bytes));
-        let contents = self.replica.contents();
-        // Another thread may have overflowed the log during this turn.
-        if from < contents.log.start() {
-            holder.skip_to(contents.log.end());
+        let shared = batch.take().filter(|batch| (batch.from, batch.max_bytes) == (from, max_bytes));
+        *batch = shared.or_else(|| self.batch(from, max_bytes));
+        let Some(batch) = batch.clone() else {
+            // Another thread has overflowed the log during this turn.
+            holder.skip_to(self.log_end());
             return holder.push.reset_backoff();
-        }
-        let Batch { end, request, .. } = batch.get_or_insert_with(|| {
-            let (writes, end) = contents.batch(from, max_bytes);
-            drop(contents);
-            let push = Push {
-                name: self.name(),
-                from: self.instance(),
-                fingerprint: self.replica.fingerprint,
-                writes,
-            };
-            Batch { from, max_bytes, end, request: peer_message::encode(&push) }
-        });
-        let (id, opening, end, request) = (id.clone(), holder.opening(), *end, request.clone());
+        };
+        let (id, opening) = (id.clone(), holder.opening());
         self.spawn(attempt, async move |this| {
-            let receipt = match request {
-                Ok(request) => this.node.ask_encoded::<Push>(&id, request, PUSH_TIMEOUT).await,
-                Err(error) => Err(AskError::Send(error)),
-            };
-            this.record_push(&id, opening, from, end, receipt);
+            let (end, bytes) = (batch.end, batch.bytes());
+            let mut first = pin!(this.send(&id, batch));
+            match timeout(PIPELINE_INTERVAL, &mut first).await {
+                Ok(pushed) => _ = this.record_push(&id, opening, pushed),
+                Err(_) => Box::pin(this.pipeline(&id, opening, first.boxed_local(), end, bytes)).await,
+            }
         });
     }
 
-    fn record_push(
-        &self,
-        id: &NodeId,
+    /// Encodes the writes from log position `from` onwards. Returns `None` if they have left the log.
+    fn batch(&self, from: u64, max_bytes: usize) -> Option<Batch> {
+        let contents = self.replica.contents();
+        let (writes, end) = (from >= contents.log.start()).then(|| contents.batch(from, max_bytes))?;
+        drop(contents);
+        let push =
+            Push { name: self.name(), from: self.instance(), fingerprint: self.replica.fingerprint, writes };
+        Some(Batch { from, max_bytes, end, request: peer_message::encode(&push) })
+    }
+
+    async fn send(&self, id: &NodeId, batch: Batch) -> Pushed {
+        let (bytes, sent) = (batch.bytes(), now());
+        let receipt = match batch.request {
+            Ok(request) => self.node.ask_encoded::<Push>(id, request, STALL_TIMEOUT).await,
+            Err(error) => Err(AskError::Send(error)),
+        };
+        Pushed { from: batch.from, end: batch.end, bytes, sent, receipt }
+    }
+
+    /// Sends further batches to a slow peer while `first` is in flight, so that a flush takes one round trip
+    /// instead of two. The first batch ends at log position `end`, and has the size `bytes`.
+    async fn pipeline<'a>(
+        &'a self,
+        id: &'a NodeId,
         opening: Option<u64>,
-        from: u64,
-        end: u64,
-        receipt: Result<Receipt, AskError>,
+        first: LocalBoxFuture<'a, Pushed>,
+        mut end: u64,
+        mut bytes: usize,
     ) {
+        let (mut in_flight, mut not_before) = (FuturesOrdered::from_iter([first]), now());
+        while !in_flight.is_empty() {
+            let has_room = in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_PAGE_BYTES;
+            if has_room
+                && not_before <= now()
+                && let Some(batch) = self.batch_for_flush(id, end)
+            {
+                (end, bytes, not_before) = (batch.end, bytes + batch.bytes(), after(PIPELINE_INTERVAL));
+                in_flight.push_back(self.send(id, batch).boxed_local());
+            }
+            tokio::select! {
+                biased;
+                Some(pushed) = in_flight.next() => {
+                    bytes -= pushed.bytes;
+                    if !self.record_push(id, opening, pushed) {
+                        return;
+                    }
+                    self.replica.schedule();
+                }
+                () = self.progress.notified() => {}
+                () = sleep_until(not_before.into()), if not_before > now() => {}
+            }
+        }
+    }
+
+    /// Returns the writes from log position `from` onwards, if a flush may be waiting for the peer to get them.
+    fn batch_for_flush(&self, id: &NodeId, from: u64) -> Option<Batch> {
+        let holder = self.holder(id).filter(|holder| holder.is_required() && !holder.is_stalled())?;
+        let from = from.max(holder.pushed);
+        if self.is_flushing() && from < self.log_end() {
+            self.batch(from, self.page_size(holder.max_message))
+        } else {
+            None
+        }
+    }
+
+    /// Records a peer's response to a batch. Returns false if the responses to later batches are useless.
+    fn record_push(&self, id: &NodeId, opening: Option<u64>, pushed: Pushed) -> bool {
+        let Pushed { from, end, sent, receipt, .. } = pushed;
         let receipt = match receipt {
             Err(
                 AskError::NotSent(NotSent::Never(Cause::TooLarge))
@@ -130,10 +209,10 @@ impl Replication {
             ) => Ok(Receipt::Refused(MissingReason::TooLarge)),
             receipt => receipt,
         };
-        let Some(mut holder) = self.holder(id) else { return };
+        let Some(mut holder) = self.holder(id) else { return false };
         // The response may come from a copy that the holder has since closed.
         if opening.is_some_and(|opening| holder.opening() != Some(opening)) || holder.pushed < from {
-            return;
+            return false;
         }
         match receipt {
             Ok(Receipt::Merged | Receipt::MergedButLeaving) if holder.has_gap() => {
@@ -150,21 +229,26 @@ impl Replication {
                     holder.dropped_expired_at = Some(now());
                 }
                 holder.skip_to(end);
-                holder.fail(reason);
+                holder.fail(reason, sent);
                 self.log_refusal(id, reason);
             }
             Ok(Receipt::NotOpen) => {
                 drop(holder);
-                return self.forget(id);
+                self.forget(id);
+                return false;
             }
-            Err(_) => return holder.fail(MissingReason::Timeout),
+            Err(_) => {
+                holder.fail(MissingReason::Timeout, sent);
+                return false;
+            }
         }
         holder.push.reset_backoff();
+        true
     }
 
     /// Asks a peer to fetch every write that it lacks from this node's copy, and records the result.
     pub(super) async fn confirm(&self, id: &NodeId) -> Receipt {
-        let log_end = self.log_end();
+        let (log_end, sent) = (self.log_end(), now());
         let Some((is_legacy, opening)) = self.holder(id).map(|holder| (holder.is_legacy, holder.opening()))
         else {
             return Receipt::NotOpen;
@@ -188,7 +272,7 @@ impl Replication {
                 holder.confirm.reset_backoff();
             }
             Receipt::Refused(reason) => {
-                holder.fail(reason);
+                holder.fail(reason, sent);
                 self.log_refusal(id, reason);
             }
             Receipt::NotOpen => {

@@ -33,7 +33,7 @@ impl Replication {
                 let mut pulls = std::pin::pin!(pulls.buffer_unordered(MAX_DIRECT));
                 while let Some((result, id)) = pulls.next().await {
                     match result {
-                        Ok(_) | Err(PullError::NotOpen) => _ = sources.insert(id, Ok(())),
+                        Ok(()) | Err(PullError::NotOpen) => _ = sources.insert(id, Ok(())),
                         Err(PullError::Refused(reason)) => _ = sources.insert(id, Err(reason)),
                         Err(_) => {}
                     }

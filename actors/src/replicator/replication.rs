@@ -11,7 +11,9 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::{Notify, Semaphore};
 
+use super::clocks::ClockReading;
 use super::file_state::FileState;
+use super::fill::Fill;
 use super::holders::{Holder, Holders};
 use super::job::{Attempt, Job, Turn};
 use super::replica::Replica;
@@ -27,7 +29,7 @@ pub(super) const MAX_PULLS: u32 = 3;
 
 /// Maximum size of a page, in bytes. A page is the batch of map entries in one message. Merging a page blocks
 /// the node's thread for a millisecond or two.
-const MAX_PAGE_BYTES: usize = 256 << 10;
+pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 
 /// The minimum interval between background sweeps for expired entries. Reads never return expired entries,
 /// regardless of this interval.
@@ -62,6 +64,9 @@ pub(super) struct Replication {
     pub(super) replica: Arc<Replica>,
     pub(super) holders: RefCell<Holders>,
     pub(super) search: RefCell<Search>,
+    pub(super) fill: Cell<Fill>,
+    /// This node's clock when it last agreed with the clock of a peer, or else when the map was opened.
+    pub(super) agreed_clock: Cell<ClockReading>,
     /// The state of the map's file. It is set once the file has been read.
     pub(super) file: OnceCell<FileState>,
     /// Limits the number of peers from which the map's entries are fetched concurrently.
@@ -116,6 +121,8 @@ impl Replication {
         Self {
             holders: RefCell::new(holders),
             search: RefCell::default(),
+            fill: Cell::new(Fill::Incomplete),
+            agreed_clock: Cell::new(ClockReading::of(&replica)),
             file: OnceCell::new(),
             pulls: Semaphore::new(MAX_PULLS as usize),
             next_repair: Cell::new(after(node.config.push_pull_interval)),
@@ -244,7 +251,7 @@ impl Replication {
             expired_before,
             history,
             is_open: replica.is_open(),
-            is_synced: replica.sync_state().is_synced(),
+            is_synced: self.is_filled(),
         }
     }
 

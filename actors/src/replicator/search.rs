@@ -14,6 +14,7 @@ use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
+use super::fill::Fill;
 use super::holders::{Holder, MAX_DIRECT};
 use super::job::Turn;
 use super::replication::Replication;
@@ -68,7 +69,6 @@ const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 /// The combined results of one search for members that have the map open.
 #[derive(Default)]
 struct Findings {
-    has_source: bool,
     has_failures: bool,
     other_types: Option<ShareError>,
 }
@@ -135,7 +135,7 @@ impl Replication {
         }
         let had_joined = self.has_joined();
         let findings = self.search_members().await;
-        if findings.has_source && !self.holders.borrow().are_many() {
+        if self.has_source() && !self.holders.borrow().are_many() {
             let _ = timeout(STRAGGLER_TIMEOUT, self.greet_expected_holders()).await;
         }
         let has_joined = had_joined && self.has_joined();
@@ -144,14 +144,15 @@ impl Replication {
             search.searches += 1;
             search.searches
         };
-        let is_filled = findings.has_source || self.replica.sync_state().is_synced();
-        match findings.other_types.filter(|_| !is_filled && !self.replica.options.allows_other_types) {
-            Some(error) => return self.finish_opening(Err(error)),
-            None if !is_filled && has_joined && !findings.has_failures => {
-                self.replica.status.modify(|status| status.sync_state = SyncState::First);
-            }
-            None if !is_filled && has_joined && searches < MAX_OPENING_SEARCHES => return,
-            None => {}
+        if self.has_source() {
+            self.become_synced(SyncState::Synced).await;
+        } else if let Some(error) = findings.other_types.filter(|_| !self.replica.options.allows_other_types)
+        {
+            return self.finish_opening(Err(error));
+        } else if has_joined && !findings.has_failures && self.fill.get() == Fill::Incomplete {
+            self.become_synced(SyncState::First).await;
+        } else if has_joined && searches < MAX_OPENING_SEARCHES {
+            return;
         }
         self.finish_opening(Ok(()));
     }
@@ -177,6 +178,7 @@ impl Replication {
         let attempts = &self.node.joining.attempts;
         let view = self.node.view();
         match attempts.state(&view) {
+            JoinState::Alone { .. } if attempts.is_bootstrapped() => true,
             JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
                 !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
             }
@@ -214,11 +216,12 @@ impl Replication {
             (Findings::default(), SortedSet::new(), FuturesUnordered::new());
         let (mut deadline, mut holders_asked) = (None, 0);
         loop {
+            let has_source = self.has_source();
             let has_asked_enough = asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
             while pulls.len() < MAX_CONCURRENT && !has_asked_enough {
                 // With many holders, the announcement introduces this node to the remaining holders.
                 let wants_holder =
-                    !findings.has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
+                    !has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
                 let holder = wants_holder
                     .then(|| self.holders.borrow().pick(&self.node.shared, |id| !asked.contains(id)));
                 let id = match holder.flatten() {
@@ -226,7 +229,7 @@ impl Replication {
                         holders_asked += 1;
                         holder
                     }
-                    None if findings.has_source => break,
+                    None if has_source => break,
                     None => {
                         let Some(member) = members.pop() else { break };
                         member
@@ -237,12 +240,12 @@ impl Replication {
                     pulls.push(async move { (self.greet(&id).await, id) });
                 }
             }
-            let until = deadline.unwrap_or_else(|| after(Duration::MAX));
-            let Ok(Some((result, id))) = timeout_at(until.into(), pulls.next()).await else { break };
-            let had_source = findings.has_source;
-            self.record_answer(&id, result, &mut findings);
-            if findings.has_source && !had_source {
-                deadline = Some(now() + STRAGGLER_TIMEOUT);
+            deadline = has_source.then(|| deadline.unwrap_or_else(|| after(STRAGGLER_TIMEOUT)));
+            match timeout_at(deadline.unwrap_or_else(|| after(Duration::MAX)).into(), pulls.next()).await {
+                Ok(Some((result, id))) => self.record_answer(&id, result, &mut findings),
+                // A holder that is still sending its entries may have older ones than the source.
+                Err(_) if !self.has_source() => {}
+                Ok(None) | Err(_) => break,
             }
         }
         // A holder that is not yet in this node's view may be the only holder with the entries.
@@ -281,10 +284,9 @@ impl Replication {
         pending().await
     }
 
-    fn record_answer(&self, id: &NodeId, result: Result<bool, PullError>, findings: &mut Findings) {
+    fn record_answer(&self, id: &NodeId, result: Result<(), PullError>, findings: &mut Findings) {
         match result {
-            Ok(is_synced) => findings.has_source |= is_synced,
-            Err(PullError::NotOpen | PullError::OtherTypes { is_open: false, .. }) => {}
+            Ok(()) | Err(PullError::NotOpen | PullError::OtherTypes { is_open: false, .. }) => {}
             Err(PullError::OtherTypes { why, is_open: true }) => {
                 let (holder, why) = (logs::node(id).to_string(), logs::text(why).to_string());
                 findings.other_types = Some(ShareError::OtherTypes { name: self.name(), holder, why });
@@ -298,7 +300,7 @@ impl Replication {
 
     /// Asks a member whether it has the map open, and fetches its entries if so. The member stays in
     /// `unasked` unless it responds.
-    pub(super) async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
+    pub(super) async fn greet(&self, id: &NodeId) -> Result<(), PullError> {
         let result = tokio::select! {
             biased;
             result = self.pull(id) => result,

@@ -8,10 +8,11 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::native;
 
 use super::Replicator;
+use super::budget::Writer;
 use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
-use super::wire::{Announce, Confirm, Fetch, Fetched, Greet, Greeting, Instance, Push, Receipt};
+use super::wire::{Announce, Confirm, Fetch, Fetched, GetLimit, Greet, Greeting, Instance, Push, Receipt};
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
@@ -31,6 +32,10 @@ impl Replicator {
         let (map, from, peer) = (self.find(&greet.name)?, greet.from.id(), greet.profile);
         let is_compatible = map.learn_profile(&from, &peer).is_none();
         let profile = map.profile();
+        if let Some(mut holder) = map.holder(&from) {
+            holder.set_synced(peer.is_synced);
+            holder.needs_sync_notice |= !profile.is_synced;
+        }
         if is_compatible && profile.history.yields_to(&peer.history, map.replica.retention()).is_some() {
             map.pull_later(&from);
         }
@@ -102,6 +107,10 @@ impl Replicator {
             let Some(map) = map else { return Receipt::NotOpen };
             map.take_over(&confirm.from.id()).await
         }))
+    }
+
+    pub(super) fn on_get_limit(&self, request: &GetLimit) -> Option<u64> {
+        Some(self.find(&request.name)?.replica.limit(Writer::Peer) as u64)
     }
 
     pub(super) fn on_changes(&self, from: &NodeId, msg: Changes) {
@@ -237,8 +246,8 @@ impl Replication {
     async fn take_over(&self, from: &NodeId) -> Receipt {
         match self.unless_closed(self.pull(from)).await {
             None => Receipt::NotOpen,
-            Some(Ok(_)) if self.replica.is_ending() => Receipt::MergedButLeaving,
-            Some(Ok(_)) => Receipt::Merged,
+            Some(Ok(())) if self.replica.is_ending() => Receipt::MergedButLeaving,
+            Some(Ok(())) => Receipt::Merged,
             Some(Err(PullError::Refused(reason))) => Receipt::Refused(reason),
             Some(Err(PullError::OtherTypes { .. })) => Receipt::Refused(MissingReason::OtherTypes),
             Some(Err(PullError::Endless)) => Receipt::Refused(MissingReason::Full),

@@ -47,6 +47,8 @@ pub(super) struct Profile {
     pub(super) history: History,
     /// Whether the node has finished opening the map.
     pub(super) is_open: bool,
+    /// Whether the copy has all entries. With wire version 5, a flush on the receiver waits for the copy only
+    /// if this is true, and the sender greets the receiver again when the value changes.
     pub(super) is_synced: bool,
 }
 
@@ -145,6 +147,18 @@ pub(crate) struct Confirm {
 
 impl PeerMessage for Confirm {
     const KIND: &'static str = "memberlist.map.confirm/1";
+}
+
+/// Asks for the size, in bytes, up to which the responder's copy of the map accepts writes from peers. The
+/// response is `None` if the member does not have the map open. Requires wire version 5.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<u64>")]
+pub(crate) struct GetLimit {
+    pub(super) name: String,
+}
+
+impl PeerMessage for GetLimit {
+    const KIND: &'static str = "memberlist.map.limit/1";
 }
 
 /// The response to [`Push`] and [`Confirm`].

@@ -204,7 +204,7 @@ impl TestCluster {
             if self.0.bystanders.borrow().is_empty() {
                 self.0.dns.publish(identity.addr);
             }
-            let (node, _) = self.start_node(&identity, None).await;
+            let (node, _) = self.start_node(&identity, None, None).await;
             self.0.bystanders.borrow_mut().push(node.clone());
             replica::wait_until_ready(&node).await;
         }
@@ -217,7 +217,7 @@ impl TestCluster {
     ) -> Vec<Replica> {
         let mut replicas = Vec::new();
         for (identity, application) in new {
-            replicas.push(self.launch(identity, application, fault).await);
+            replicas.push(self.launch(identity, application, fault, None).await);
         }
         let end_dial_fault = async {
             if fault == Some(StartupFault::Dial) {
@@ -238,15 +238,21 @@ impl TestCluster {
         identity: Identity,
         application: Application,
         fault: Option<StartupFault>,
+        release_fault: Option<ReleaseFault>,
     ) -> Replica {
         self.0.dns.publish(identity.addr);
-        let (node, clock) = self.start_node(&identity, fault).await;
+        let (node, clock) = self.start_node(&identity, fault, release_fault).await;
         let replica = Replica::start(identity, node, clock, self.0.dns.clone(), application);
         self.0.replicas.borrow_mut().push(replica.clone());
         replica
     }
 
-    async fn start_node(&self, identity: &Identity, fault: Option<StartupFault>) -> (Cluster, WallClock) {
+    async fn start_node(
+        &self,
+        identity: &Identity,
+        fault: Option<StartupFault>,
+        release_fault: Option<ReleaseFault>,
+    ) -> (Cluster, WallClock) {
         let TestClusterState { seed, network, dns, configure, .. } = &*self.0;
         if fault == Some(StartupFault::Dial) {
             let blocked = Link { refuse: true, ..Link::default() };
@@ -262,7 +268,10 @@ impl TestCluster {
             .seeds(environment::SERVICE_NAME)
             .arbiter(Arbiter::current())
             .rng_seed(seed.wrapping_mul(1 << 24).wrapping_add(identity.number.into()));
-        let builder = (configure.borrow())(builder);
+        let mut builder = (configure.borrow())(builder);
+        if let Some(fault) = release_fault {
+            builder = fault.misconfigure(builder, &clock);
+        }
         match builder.start().await {
             Ok(node) => (node, clock),
             Err(error) => panic!("{} cannot start: {error}", identity.name),

@@ -40,6 +40,7 @@ pub(crate) use self::serving::{Joiner, serve};
 use crate::actor_messages::{PushPull, ToDelegates, ToState};
 use crate::joining::advertise::route;
 use crate::metrics::{DropReason, up};
+use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::public_types::JoinError;
 use crate::runtime::{InboxRefusal, LogLine, Subject, log, now};
 use crate::security::mismatch::{labelled, refused};
@@ -229,7 +230,7 @@ fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) 
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(ref fault) => {
             count(node, &failure);
-            JoinError::Tls(addr, fault.to_string())
+            tls_error(addr, fault)
         }
         failure => JoinError::Unreachable(addr, failure.to_string()),
     }
@@ -245,7 +246,7 @@ fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamErr
         StreamError::OtherWire => JoinError::Refused(Refusal::Wire),
         StreamError::Refused(refusal) => JoinError::Refused(refusal),
         StreamError::Timeout => JoinError::Timeout,
-        StreamError::Tls(fault) => JoinError::Tls(addr, fault.to_string()),
+        StreamError::Tls(fault) => tls_error(addr, &fault),
         StreamError::Wire(WireError::Tls) => {
             JoinError::Tls(addr, "the peer uses TLS, but this node does not".into())
         }
@@ -253,6 +254,14 @@ fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamErr
             JoinError::NoAnswer(addr)
         }
         failure => JoinError::Garbled(addr, failure.to_string()),
+    }
+}
+
+fn tls_error(addr: SocketAddr, fault: &TlsFault) -> JoinError {
+    match fault.kind {
+        // A proxy without a backend closes the connection, whereas a peer that refuses sends an alert.
+        TlsFaultKind::Cut => JoinError::NoAnswer(addr),
+        _ => JoinError::Tls(addr, fault.to_string()),
     }
 }
 

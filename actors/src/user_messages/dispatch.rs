@@ -10,11 +10,13 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 
+use super::established::{self, IsEstablished};
 use super::fingerprints::{DESCRIBE, describe};
 use crate::actor_messages::ToDelegates;
 use crate::handlers::route::{Route, unserved};
 use crate::handlers::{HandlerRegistration, HandlerTable, Handlers, IncomingMessage, StartedUpload};
 use crate::node_context::NodeLocal;
+use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::Body;
 use crate::runtime::Core;
 
@@ -33,6 +35,9 @@ impl HandlerTable {
     pub(crate) fn without_handler(&self, core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
         if arrived.name.kind == DESCRIBE {
             return describe(arrived);
+        }
+        if arrived.name.kind == IsEstablished::KIND {
+            return established::respond(core, arrived);
         }
         self.remove_if_stopped(arrived.name);
         unserved(core, arrived)

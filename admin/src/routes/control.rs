@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::time::Duration;
 
+use actix_memberlist::JoinState;
 use actix_memberlist::internal::DRAIN_TAG;
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, block};
@@ -55,6 +56,20 @@ pub(super) async fn join(admin: Data<AdminState>, asked: Json<Seeds>) -> Answer 
     let failed: BTreeMap<_, _> =
         joined.failed.iter().map(|(seed, error)| (seed.clone(), error.to_string())).collect();
     answer(&admin, json!({ "reached": reached, "failed": failed }))
+}
+
+/// Lets the node become ready without its seeds.
+pub(super) async fn bootstrap(admin: Data<AdminState>) -> Answer {
+    admin.node.bootstrap();
+    let outcome = match admin.node.join_state() {
+        // The bootstrap takes effect when the first attempt to reach the seeds has ended.
+        state if state.is_ready() || state == JoinState::Joining => Ok(state),
+        state => {
+            Err(Refused::conflict(format!("a bootstrap cannot help, because the node's state is: {state}")))
+        }
+    };
+    let (state, view) = (logged("bootstrap", outcome)?, admin.node.view());
+    answer(&admin, json!({ "members": view.alive_count(), "joined": state.is_ready() }))
 }
 
 /// Leaves the cluster and notifies the application through [`Admin::left`](crate::Admin::left).

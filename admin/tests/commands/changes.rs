@@ -69,3 +69,20 @@ fn unsaved_tags_fail_the_command_and_are_saved_later() {
     let _agent = start();
     assert_eq!(tags(), json!({ "role": "db" }));
 }
+
+#[test]
+fn bootstrap_makes_an_agent_ready_whose_seed_is_unreachable() {
+    let dir = TestDir::new("bootstrap");
+    let _agent = Agent::start(&dir, "n1", "127.0.0.1:0", &["--join", "127.0.0.1:1"]);
+    wait_until(|| Some(dir.log("n1")).filter(|log| !log.contains("failed to join any seed")));
+    assert_eq!(dir.json("n1", &["info"])["ready"], false);
+    let (code, printed) = run(&dir, "n1", &["bootstrap"]);
+    assert!(
+        code == 0 && printed.starts_with("the node no longer waits for its seeds; members: 1"),
+        "{printed}"
+    );
+    assert_eq!(dir.json("n1", &["info"])["ready"], true);
+
+    let _agent = Agent::start(&dir, "n2", "127.0.0.1:0", &["--join", "127.0.0.1:1", "--bootstrap"]);
+    wait_until(|| Some(dir.json("n2", &["info"])).filter(|info| info["ready"] != true));
+}

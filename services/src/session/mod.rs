@@ -19,10 +19,11 @@
 //!
 //! # Guarantees
 //!
-//! - When `save`, `update` or `delete` returns `Ok`, every reachable replica has the change. A replica is
-//!   unreachable if the failure detector suspects it or has declared it dead. A replica is also unreachable
-//!   if a write to it timed out and it has confirmed nothing since. `update_ttl` waits for the other replicas
-//!   in only two cases: the call shortens the TTL, or the session expires within [`SessionOptions::timeout`].
+//! - When `save`, `update` or `delete` returns `Ok`, every reachable, synced replica has the change. A replica
+//!   is unreachable if the failure detector suspects it or has declared it dead. A replica is also unreachable
+//!   if it has left a write unconfirmed for five seconds, until it has caught up. `update_ttl` waits for the
+//!   other replicas in only two cases: the call shortens the TTL, or the session expires within
+//!   [`SessionOptions::timeout`].
 //! - A logout by [`Session::purge`](actix_session::Session::purge) is final. It is recorded in a set of
 //!   revocations that outlives every session. Therefore, no `update` or `update_ttl` revives the session, on
 //!   any replica or after a partition. Such a call returns `Ok` and has no effect, as if it had come just
@@ -51,8 +52,11 @@
 //!   are lost. A logout also revokes a key that was issued on the other side within the last
 //!   [`SessionOptions::ttl`], if the middleware comes from [`middleware`](ClusterSessionStore::middleware).
 //! - **Broken link between two replicas:** the failure detector suspects neither, because probes pass through
-//!   a third replica. On both, the first write waits for [`SessionOptions::timeout`] and fails. Later writes
-//!   succeed, and reach the other replica through the periodic repair of shared maps.
+//!   a third replica. On both, the first login and the first logout wait for five seconds. All writes succeed,
+//!   and reach the other replica through the periodic repair of shared maps.
+//! - **Slow replica:** each write takes one round trip to that replica.
+//! - **Replica with a smaller budget or a wrong clock:** when it cannot accept the sessions of its peers, it is
+//!   unsynced. Writes on the other replicas do not wait for it.
 //! - **All replicas stop:** all sessions are lost, because the store has no file.
 //! - **Unsynced replica:** every call waits for the local copy to sync, and fails after
 //!   [`SessionOptions::timeout`]. Pass the store to

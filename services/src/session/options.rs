@@ -97,8 +97,8 @@ impl SessionOptions {
     /// - Waiting for the local copy of the sessions to sync.
     /// - Waiting for the other replicas to confirm a write.
     ///
-    /// The default is 10 s. If detecting a crashed replica takes longer than this timeout, writes fail just
-    /// after a crash.
+    /// The default is 10 s. A write waits for an unresponsive replica for up to five seconds, so with a
+    /// shorter timeout, writes can fail just after a crash.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }

@@ -12,7 +12,7 @@ use actix_web::cookie::Key;
 use actix_web::cookie::time::Duration as Ttl;
 use tokio::time::timeout;
 
-use super::confirmation::Confirmations;
+use super::confirmation::confirm;
 use super::cookie_key::CookieKey;
 use super::error::ErrorLog;
 use super::key::{self, SessionId};
@@ -35,7 +35,6 @@ pub struct ClusterSessionStore {
     /// login.
     deletion: Option<Arc<PendingDeletion>>,
     cookie_key: Arc<CookieKey>,
-    confirmations: Arc<Confirmations>,
     errors: Arc<ErrorLog>,
 }
 
@@ -71,7 +70,6 @@ impl ClusterSessionStore {
             revoked,
             deletion: None,
             cookie_key: Arc::new(cookie_key),
-            confirmations: Arc::default(),
             errors: Arc::default(),
         })
     }
@@ -174,9 +172,7 @@ impl ClusterSessionStore {
     }
 
     async fn confirm_sessions(&self) -> Result<(), SessionError> {
-        self.confirmations
-            .wait(&self.node, self.options.timeout, async |within| self.sessions.flush(within).await)
-            .await
+        confirm(&self.node, self.options.timeout, async |within| self.sessions.flush(within).await).await
     }
 
     /// Writes the state of a session, and returns the session key that the client should use.
@@ -246,9 +242,7 @@ impl ClusterSessionStore {
             ShareError::Full { .. } => SessionError::Revoke(error),
             _ => write_error(error),
         })?;
-        self.confirmations
-            .wait(&self.node, self.options.timeout, async |within| self.revoked.flush(within).await)
-            .await
+        confirm(&self.node, self.options.timeout, async |within| self.revoked.flush(within).await).await
     }
 }
 

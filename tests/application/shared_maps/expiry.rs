@@ -45,8 +45,13 @@ fn expired_entry_does_not_return_from_a_holder_with_a_longer_ttl_or_none() {
             assert_eq!(map_metrics(node).holders_without_ttl, ["n001".into()]);
         }
 
+        // A holder that is cut off does not count when the new holder chooses its cutoff.
+        world.network.unplug(addr(1));
+        soon(&world, secs(60), || world.nodes[0].view().alive_count() == 1).await;
         let long = open_with(&join(&mut world).await, ttl(3600)).await;
         assert_eq!((long.sync_state(), long.get(&1)), (SyncState::Synced, None));
+        world.network.plug_in(addr(1));
+        world.all_see(3, secs(120)).await;
         world.nodes[0].leave(secs(5)).await.unwrap();
         endless.insert(2, 2).unwrap();
         sleep(secs(600)).await;

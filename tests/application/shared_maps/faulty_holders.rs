@@ -65,7 +65,7 @@ fn node_whose_clock_falls_a_year_behind_still_gets_removals() {
         clock.step_backwards(YEAR);
         right.remove(&1).unwrap();
         right.insert(2, 2).unwrap();
-        assert_eq!(right.flush(secs(1)).await.missing, [(world.id(1), MissingReason::Deferred)]);
+        assert_eq!(right.flush(secs(1)).await.unsynced, [world.id(1)]);
         assert!(on_behind.is_empty() && !log.with("clock differs").is_empty());
         clock.step_forwards(YEAR);
         soon(&world, secs(60), || on_behind.to_vec() == [(2, 2)]).await;
@@ -84,7 +84,7 @@ fn wrong_clock_expires_nothing_on_other_holders_and_heals_when_it_is_corrected()
             let map = open_with(&node, ttl(1000)).await;
             assert_eq!(map.sync_state(), SyncState::Unsynced);
             right.insert(2, 2).unwrap();
-            assert!(!right.flush(secs(1)).await.is_complete());
+            assert_eq!(right.flush(secs(1)).await.unsynced, [world.id(1)]);
             let late = open_with(&join(&mut world).await, ttl(1000)).await;
             sleep(secs(100)).await;
             assert_eq!((right.len(), late.len(), map.len()), (2, 2, 0));

@@ -61,9 +61,10 @@ fn flush_does_not_wait_for_an_unreachable_holder() {
 }
 
 #[test]
-fn write_that_a_full_holder_drops_is_missing_until_it_has_capacity() {
+fn write_that_a_full_holder_of_an_earlier_release_drops_is_missing_until_it_has_capacity() {
     Log::of(async |log| {
-        let world = World::cluster(4, Config::lan(), 2).await;
+        let mut world = World::cluster(4, Config::lan(), 1).await;
+        world.add(world.builder(1).max_wire_version(4).seeds(addr(0))).await;
         let large = open_with(&world.nodes[0], ttl(200)).await;
         let small = open_with(&world.nodes[1], ttl(200).max_bytes(10_000)).await;
         (0..1000).for_each(|key| large.insert(key, key).unwrap());

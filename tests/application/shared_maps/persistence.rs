@@ -156,6 +156,57 @@ fn empty_file_still_proves_that_an_old_entry_was_removed() {
 }
 
 #[test]
+fn restart_after_a_long_isolation_keeps_its_own_writes_and_restores_no_removed_entry() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (_other, on_other) = start(&world, 1, &[], MapOptions::new()).await;
+        let (isolated, map) = start(&world, 0, &[1], in_file(&disk)).await;
+        map.insert(1, 1).unwrap();
+        assert!(map.flush(secs(5)).await.is_complete());
+        sleep(secs(1)).await;
+        world.network.partition(&[addr(0)], &[addr(1)]);
+        on_other.remove(&1).unwrap();
+        map.insert(2, 2).unwrap();
+        sleep(secs(2 * RETENTION)).await;
+        isolated.shutdown().await;
+
+        world.network.heal();
+        let (_node, map) = start(&world, 0, &[1], in_file(&disk)).await;
+        sleep(secs(60)).await;
+        assert_eq!((map.to_vec(), on_other.to_vec()), (vec![(2, 2)], vec![(2, 2)]));
+    });
+}
+
+#[test]
+fn write_survives_if_the_holder_that_missed_it_starts_first_and_runs_alone() {
+    // The second delay makes the first holder's own file outdated.
+    for delay in [10, 2 * RETENTION] {
+        paused(async {
+            let (world, disks) = (new_world(), [(); 3].map(|()| MemoryStore::new()));
+            let (first, on_first) = start(&world, 0, &[], in_file(&disks[0])).await;
+            let (writer, on_writer) = start(&world, 1, &[0], in_file(&disks[1])).await;
+            let (third, _) = start(&world, 2, &[0], in_file(&disks[2])).await;
+            on_first.insert(1, 1).unwrap();
+            first.leave(secs(5)).await.unwrap();
+            first.shutdown().await;
+            sleep(secs(delay)).await;
+            on_writer.insert(2, 2).unwrap();
+            assert!(on_writer.flush(secs(5)).await.is_complete());
+            for node in [writer, third] {
+                node.leave(secs(5)).await.unwrap();
+                node.shutdown().await;
+            }
+
+            let (_first, on_first) = start(&world, 0, &[], in_file(&disks[0])).await;
+            sleep(secs(2 * RETENTION)).await;
+            let (_writer, on_writer) = start(&world, 1, &[0], in_file(&disks[1])).await;
+            sleep(secs(60)).await;
+            assert!([on_first, on_writer].iter().all(|map| map.to_vec() == [(1, 1), (2, 2)]), "{delay}");
+        });
+    }
+}
+
+#[test]
 fn empty_holder_of_an_earlier_release_does_not_erase_an_old_file() {
     paused(async {
         let (world, disk) = (new_world(), MemoryStore::new());

@@ -110,8 +110,8 @@ async fn both_sides_of_a_partition_accept_logins_and_merge_them(cluster: TestClu
 }
 
 #[cluster_test]
-async fn a_change_that_a_healthy_replica_does_not_confirm_fails_and_still_replicates(cluster: TestCluster) {
-    let [a, b] = start(&cluster).await;
+async fn a_change_that_is_not_confirmed_within_the_timeout_fails_and_still_replicates(cluster: TestCluster) {
+    let [a, b] = start_with(&cluster, SessionOptions::new().timeout(secs(3))).await;
     let (updated, deleted) = (login(&a, "ann").await, login(&a, "ann").await);
     let (node, peer) = (cluster.node(0), cluster.node(1));
     // Probes still pass, so the failure detector has no suspicion.
@@ -141,11 +141,13 @@ async fn a_change_that_a_healthy_replica_does_not_confirm_fails_and_still_replic
 }
 
 #[cluster_test(seeds = 5)]
-async fn writes_resume_while_the_path_between_two_of_three_replicas_is_cut(cluster: TestCluster) {
+async fn no_write_fails_while_the_path_between_two_of_three_replicas_is_cut(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
-    let ended = login(&a, "ann").await;
+    let (ended, first) = (login(&a, "ann").await, login(&a, "ann").await);
     cluster.partition(&[0], &[2]);
-    assert!(matches!(cause(a.save(state("bob"), &TTL).await), SessionError::Unconfirmed { .. }));
+    let cut_at = Instant::now();
+    tokio::join!(login(&a, "bob"), a.delete(&first)).1.unwrap();
+    assert_eq!(cut_at.elapsed().as_secs(), 5);
 
     let resumed_at = Instant::now();
     let kept = login(&a, "bob").await;

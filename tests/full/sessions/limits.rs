@@ -61,8 +61,9 @@ async fn expired_sessions_free_their_memory_after_twice_the_ttl(cluster: TestClu
 }
 
 #[cluster_test]
-async fn a_login_fails_if_another_replica_has_no_room_for_it(cluster: TestCluster) {
+async fn a_login_fails_if_a_replica_of_an_earlier_release_has_no_room_for_it(cluster: TestCluster) {
     let [large] = start(&cluster).await;
+    cluster.configure(|builder| builder.max_wire_version(4));
     cluster.start(1, app_with(SessionOptions::new().max_bytes(SMALL_BUDGET))).await;
     let (keys, error) = fill(&large).await;
     assert!(matches!(error, SessionError::Unconfirmed { reason: MissingReason::Full, .. }), "{error}");

@@ -12,6 +12,7 @@ use actix_web::cookie::time::Duration as Ttl;
 use futures_util::FutureExt;
 use serde_json::{Map, Value};
 
+mod bad_replicas;
 mod browser;
 mod cookie_key;
 mod cost;

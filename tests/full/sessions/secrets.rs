@@ -15,7 +15,7 @@ fn contains_part_of(key: &SessionKey, bytes: &[u8]) -> bool {
 fn debug_errors_and_logs_contain_no_key_and_no_state() {
     Log::during(|log| {
         TestCluster::run(1, async |cluster| {
-            let options = SessionOptions::new().max_session_bytes(100).max_bytes(16 << 10);
+            let options = SessionOptions::new().max_session_bytes(100).max_bytes(16 << 10).timeout(secs(3));
             let [a, b] = start_with(&cluster, options).await;
             let (key, ended) = (login(&a, SECRET).await, login(&a, SECRET).await);
             b.delete(&ended).await.unwrap();

@@ -22,11 +22,11 @@ macro_rules! replication_methods {
             /// that has the value open). If the value is persisted, also waits until the writes are saved to
             /// its file.
             ///
-            /// After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder sees
-            /// these writes or later writes.
+            /// After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder whose
+            /// copy is synced sees these writes or later writes.
             ///
-            /// The timeout is `within`. The flush does not wait for a holder that is unreachable. It also
-            /// skips a holder if this node's last request to that holder failed. Writes continue to replicate
+            /// The timeout is `within`. The flush does not wait for a holder that is unreachable, suspect or
+            /// unsynced, or that has left writes unconfirmed for five seconds. Writes continue to replicate
             /// after an incomplete or cancelled flush.
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {

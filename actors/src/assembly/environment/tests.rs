@@ -25,6 +25,7 @@ fn each_variable_reaches_its_setting() {
         (KEYRING_FILE, "keys"),
         (REJOIN_FILE, "members"),
         (PRESET, "WAN"),
+        (BOOTSTRAP, "true"),
     ];
     let plan = builder(&all).unwrap().plan;
     assert_eq!((&*plan.name, &*plan.labels.own), ("web-1", "shop"));
@@ -32,7 +33,7 @@ fn each_variable_reaches_its_setting() {
     assert_eq!(plan.advertise.unwrap().ip().to_string(), "10.0.0.1");
     assert_eq!(plan.sources[0].fixed(), ["10.0.0.2:7001", "web.example"]);
     assert_eq!(plan.keyring.unwrap().list(), [SECRET.parse::<Key>().unwrap()]);
-    assert!(plan.keyring_file.is_some() && plan.store.is_some());
+    assert!(plan.keyring_file.is_some() && plan.store.is_some() && plan.bootstraps);
     assert_eq!(*plan.config, Config::wan());
 }
 

@@ -6,11 +6,13 @@ use std::time::Duration;
 use memberlist_protocol::internal::Backoff;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::environment::WallClock;
 use super::replica::{self, Application, Replica};
 use super::{Deploy, DeployOrder, TestCluster};
+use crate::network::Network;
 use crate::network::memory::Link;
 use crate::runtime::after;
-use crate::{Cluster, LeaveReport};
+use crate::{Cluster, ClusterBuilder, Key, LeaveReport};
 
 /// The initial and maximum delay before the platform restarts a process that has exited.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
@@ -57,6 +59,28 @@ pub enum ReleaseFault {
     BlocksAfter(Duration),
     /// All traffic to and from the replica has this round-trip time.
     Slow(Duration),
+    /// The replica's wall clock is ahead by this much.
+    ClockAhead(Duration),
+    /// The replica's wall clock is behind by this much.
+    ClockBehind(Duration),
+    /// The replica has an encryption key that no other replica has.
+    WrongKey,
+}
+
+impl ReleaseFault {
+    /// Applies the faults that a node has from its start.
+    pub(super) fn misconfigure(self, builder: ClusterBuilder, clock: &WallClock) -> ClusterBuilder {
+        match self {
+            Self::ClockAhead(offset) => clock.set(clock.time_of_day() + offset),
+            Self::ClockBehind(offset) => clock.set(clock.time_of_day() - offset),
+            Self::WrongKey => {
+                let key = Key::from_bytes(b"a key that no other replica has.");
+                return builder.key(key.unwrap_or_else(|error| panic!("the wrong key is invalid: {error}")));
+            }
+            Self::CrashesAfter(_) | Self::BlocksAfter(_) | Self::Slow(_) => {}
+        }
+        builder
+    }
 }
 
 impl TestCluster {
@@ -104,7 +128,7 @@ impl TestCluster {
                 self.0.network.set_outward(identity.addr, Some(link.clone()));
                 self.0.network.set_inward(identity.addr, Some(link));
             }
-            let replica = self.launch(identity.clone(), app.clone(), None).await;
+            let replica = self.launch(identity.clone(), app.clone(), None, deploy.fault).await;
             if timeout_at(rollback, run_until_exit(&replica, deploy.fault)).await.is_err() {
                 return Some(replica.terminate(deploy.grace_period).await);
             }
@@ -131,6 +155,6 @@ async fn run_until_exit(replica: &Replica, fault: Option<ReleaseFault>) {
             sleep(time).await;
             replica.block(Duration::MAX).await;
         }
-        Some(ReleaseFault::Slow(_)) | None => pending().await,
+        _ => pending().await,
     }
 }

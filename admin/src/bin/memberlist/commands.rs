@@ -101,6 +101,8 @@ pub(crate) enum NodeCommand {
         #[arg(required = true)]
         seeds: Vec<String>,
     },
+    /// Make the node ready although its seeds are unreachable or refuse it; this may found a second cluster
+    Bootstrap,
     /// Leave the cluster gracefully; an agent then exits
     Leave,
     /// Mark a dead member as permanently gone
@@ -197,6 +199,15 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         NodeCommand::Join { seeds } => {
             let answer = node.post("/v1/join", &json!({ "seeds": seeds })).await?;
             print_object(&answer, json, |answer| format!("joined {}", names(&answer["reached"])))
+        }
+        NodeCommand::Bootstrap => {
+            let answer = node.post("/v1/bootstrap", &json!({})).await?;
+            print_object(&answer, json, |answer| match answer["joined"] == true {
+                true => format!("the node no longer waits for its seeds; members: {}", answer["members"]),
+                false => {
+                    "the node stops waiting for its seeds after its first attempt to reach them".to_owned()
+                }
+            })
         }
         NodeCommand::Leave => {
             let answer = node.post("/v1/leave", &json!({})).await?;

@@ -70,6 +70,10 @@ pub(crate) struct Options {
     #[arg(long, env = "MEMBERLIST_TCP_ONLY", value_name = "BOOL", value_parser = parse::switch)]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     tcp_only: Option<bool>,
+    /// Become ready even if the seeds are unreachable or refuse this node. Use this for one start only
+    #[arg(long, env = "MEMBERLIST_BOOTSTRAP", value_name = "BOOL", value_parser = parse::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    bootstrap: Option<bool>,
     /// Allow listening on a non-loopback address without encryption
     #[arg(long)]
     plaintext: bool,
@@ -198,6 +202,7 @@ impl Settings {
             builder = builder.plaintext();
         }
         builder = builder.tcp_only(options.tcp_only.unwrap_or(file.tcp_only));
+        builder = builder.bootstrap(options.bootstrap.unwrap_or(false));
         let seeds = CurrentSeeds::new(join);
         let tls = file.tls.and_then(|files| {
             let add = |error: TlsError| match &error {

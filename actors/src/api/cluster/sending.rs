@@ -1,0 +1,131 @@
+//! The methods of `Cluster` that address peers and send to all of them.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use memberlist_protocol::membership::{NodeId, canonical};
+
+use super::Cluster;
+use crate::actor_messages::{AfterPing, ToDetector};
+use crate::api::fanout::Select;
+use crate::api::peer::Peer;
+use crate::public_types::SendError;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{self, NoResult, PeerMessage};
+use crate::send_queues::datagrams::{Target, UntypedDatagram};
+use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
+
+impl Cluster {
+    /// Returns a handle to the member instance identified by `id`. Returns `None` if that instance is neither
+    /// alive nor suspect, or if `id` identifies this node.
+    pub fn peer(&self, id: &NodeId) -> Option<Peer> {
+        let is_peer = self.with_view(|view| {
+            view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
+                && view.local().id != *id
+        });
+        is_peer.then(|| Peer::new(id.clone(), self.node().clone()))
+    }
+
+    /// Returns a [`Peer`] that refers to this node. With this handle, the same code can send messages to both
+    /// local and remote members.
+    ///
+    /// Messages go to the local handlers without a network connection. Ordering, delivery results and
+    /// backpressure are the same as for a remote peer.
+    pub fn loopback(&self) -> Peer {
+        Peer::new(self.with_view(|view| view.local().id.clone()), self.node().clone()).at(0)
+    }
+
+    /// Returns a handle to every other member that is alive or suspect.
+    pub fn peers(&self) -> Vec<Peer> {
+        self.peers_of(&Select::Others)
+    }
+
+    /// Sends untyped bytes in one datagram to the node at `addr`, like `SendToAddress` in HashiCorp
+    /// memberlist. The target need not be a member. Prefer [`Peer::cast`].
+    ///
+    /// The target's [`serve_bytes`](Self::serve_bytes) handlers receive the bytes. Delivery is at most once
+    /// and unordered.
+    ///
+    /// With encryption, this node first pings the address to identify the instance there. It then encrypts
+    /// the bytes for that instance only, so that a recorded datagram cannot be replayed to other nodes. If
+    /// the ping times out, the bytes are dropped and counted as `memberlist_dropped{reason="nobody_there"}`.
+    ///
+    /// # Errors
+    /// Returns [`SendError::TooLarge`] if the bytes do not fit into a datagram. May also return
+    /// [`SendError::NotAllowed`], [`SendError::Full`] or [`SendError::Stopped`].
+    #[doc(hidden)]
+    pub fn send_to_address(&self, addr: SocketAddr, bytes: Bytes) -> Result<(), SendError> {
+        let (node, addr) = (self.node(), canonical(addr));
+        if !node.config.allows(addr.ip()) {
+            return Err(SendError::NotAllowed(addr));
+        }
+        let to = Target { addr, id: None, run: NodeId::ANY_RUN };
+        node.datagrams.check(&to, "", bytes.len(), node.longest_datagram())?;
+        if node.datagrams.check(&to, "", bytes.len(), node.max_broadcast.load(Relaxed)).is_err()
+            && let Some(peer) =
+                self.peers().into_iter().find(|peer| peer.member().is_some_and(|m| m.addr == addr))
+        {
+            // Use the link, because not every network path can carry a datagram of this size.
+            return peer.send_bytes(bytes).map(drop);
+        }
+        // In HashiCorp's wire protocol, a packet is encrypted for the whole cluster rather than for one node.
+        if node.credentials.encrypts() && node.config.wire.encrypts_for_one_receiver() {
+            let ask = ToDetector::Ping {
+                target: Box::new((NodeId::anybody(), addr)),
+                then: Box::new(AfterPing::Send(UntypedDatagram { to, bytes })),
+            };
+            return node.mailboxes.detector.command(ask).map_err(SendError::from);
+        }
+        node.cast(&to, &bytes)
+    }
+
+    /// Broadcasts untyped bytes to the [`serve_bytes`](Self::serve_bytes) handlers of all other members, like
+    /// a user broadcast in HashiCorp memberlist.
+    ///
+    /// Prefer `Topic::publish` or [`broadcast`](Self::broadcast). The documentation of `broadcast` describes
+    /// the delivery guarantees.
+    ///
+    /// # Errors
+    /// - [`SendError::TooLarge`] if the payload exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size), or the broadcast's names are too
+    ///   long.
+    /// - [`SendError::Full`] if the node is overloaded.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    #[doc(hidden)]
+    pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
+        self.node().broadcast("", b)
+    }
+
+    /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.
+    ///
+    /// The usual way to publish to many nodes is `Topic::publish` in `actix-memberlist-services`. Prefer
+    /// `broadcast` to send small notifications to every node, if an occasional loss is acceptable. Broadcasts
+    /// have no responses, so the message's result type must be `()`. Use [`Cluster::ask_all`] for queries.
+    ///
+    /// Each member receives the message at most once. Delivery is highly probable but not guaranteed, and it
+    /// is unordered. Local handlers do not receive the message. The message's [`LANE`](PeerMessage::LANE) is
+    /// ignored, and a newer broadcast never replaces an older one.
+    ///
+    /// A message of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
+    /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of
+    /// that ring. A larger message is sent to each member over its link. At most 256 large broadcasts,
+    /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
+    /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`.
+    ///
+    /// # Errors
+    /// - [`SendError::TooLarge`] if the message exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size).
+    /// - [`SendError::Encode`] if the message cannot be encoded.
+    /// - [`SendError::Full`] if the node is overloaded.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<BroadcastSent, SendError> {
+        let (node, bytes) = (self.node(), peer_message::encode(msg)?);
+        if node.view.borrow().alive_count() <= 1 {
+            // The broadcast will be delivered to members that are not known yet. Those members may not
+            // support type fingerprints.
+            return node.broadcast(M::KIND, Broadcast::new(bytes));
+        }
+        node.broadcast_checked(&MessageType::of::<M>(), bytes)
+    }
+}

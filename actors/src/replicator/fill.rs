@@ -1,0 +1,174 @@
+//! Decides when this node's copy of a map becomes synced, and when it stops being synced.
+//!
+//! Flushes on other nodes do not wait for an unsynced copy, so that a broken node cannot delay or fail them.
+//! A copy therefore becomes synced in three steps. It fetches all entries, asks the other holders to wait for
+//! it from now on, and fetches the writes that they have made in the meantime. One more pull from each holder
+//! performs the last two steps.
+
+use std::time::Duration;
+
+use memberlist_protocol::membership::NodeId;
+use tokio::time::timeout_at;
+
+use super::budget::Writer;
+use super::clocks::ClockSkew;
+use super::holders::{Holder, Presence};
+use super::pull::GREETING_TIMEOUT;
+use super::replication::Replication;
+use super::wire::{GetLimit, Profile};
+use crate::public_types::{MissingReason, SyncState};
+use crate::runtime::{LogLine, after, log, logs};
+
+/// How long a filled copy waits for its last pulls. An unresponsive holder must not keep the copy unsynced.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The progress of fetching a map's entries from its other holders.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fill {
+    Incomplete,
+    /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
+    Since(u64),
+    /// Peers may rely on the copy. The application may do so once the peers know that.
+    Complete,
+}
+
+impl Replication {
+    pub(super) fn is_filled(&self) -> bool {
+        self.fill.get() == Fill::Complete
+    }
+
+    /// Returns whether this copy has received all entries that it should have from synced holders.
+    pub(super) fn has_source(&self) -> bool {
+        match self.fill.get() {
+            Fill::Incomplete => false,
+            Fill::Since(cutoff) => self.is_lowest_cutoff(cutoff),
+            Fill::Complete => true,
+        }
+    }
+
+    /// Returns false if a synced holder may have writes from before `cutoff` that this copy would keep.
+    /// Otherwise one holder with a short TTL would pass its cutoff on to all later holders.
+    fn is_lowest_cutoff(&self, cutoff: u64) -> bool {
+        if cutoff <= self.replica.update(|contents, _| contents.map.expired_before()) {
+            return true;
+        }
+        let holders = self.holders.borrow();
+        let may_have_older_writes = |holder: &Holder| match holder.expired_before {
+            Some(other) => other < cutoff,
+            // Only a sample of many holders is asked.
+            None => {
+                holder.is_required() && !holder.is_legacy && !holder.has_other_types && !holders.are_many()
+            }
+        };
+        let mut reachable = holders.all.values().filter(|holder| holder.presence == Presence::Reachable);
+        !reachable.any(may_have_older_writes)
+    }
+
+    /// Records and returns the expiry cutoff of a synced peer whose clock agrees with this node's clock.
+    pub(super) fn learn_cutoff(&self, from: &NodeId, peer: &Profile) -> u64 {
+        let cutoff = self.replica.update(|contents, now| {
+            // The peer's clock may be slightly ahead, which must not shorten the life of entries here.
+            let age = peer.clock.saturating_sub(peer.expired_before);
+            let cutoff = peer.expired_before.min(now.saturating_sub(age));
+            // The map's file may be from a release with a shorter TTL that was rolled back.
+            if !self.is_filled() {
+                contents.map.reset_expired_before(cutoff);
+            }
+            cutoff
+        });
+        if let Some(mut holder) = self.holder(from) {
+            holder.expired_before = Some(cutoff);
+        }
+        cutoff
+    }
+
+    /// Records that this copy has received all writes of a synced holder from `cutoff` onwards.
+    pub(super) fn record_fill(&self, cutoff: u64) {
+        match self.fill.get() {
+            Fill::Incomplete => self.fill.set(Fill::Since(cutoff)),
+            Fill::Since(known) => self.fill.set(Fill::Since(known.min(cutoff))),
+            // This copy started empty, and has now met an older copy.
+            Fill::Complete if self.replica.sync_state().is_synced() => {
+                if self.is_lowest_cutoff(cutoff) {
+                    self.inherit_cutoff(cutoff);
+                }
+                self.replica.status.modify(|status| status.sync_state = SyncState::Synced);
+            }
+            Fill::Complete => {}
+        }
+        // Only the search completes a fill, and this pull may have had another cause.
+        let search = &mut self.search.borrow_mut().job;
+        if !search.is_running() {
+            search.reset_backoff();
+        }
+    }
+
+    /// Keeps entries that have expired on all other holders from coming back after the TTL was raised.
+    fn inherit_cutoff(&self, cutoff: u64) {
+        self.replica.update(|contents, _| {
+            contents.revision += u64::from(cutoff > contents.map.expired_before());
+            self.replica.account(contents, |contents| contents.expire(cutoff));
+        });
+    }
+
+    /// Notifies the other holders that this copy is complete, and then reports `state` to the application.
+    pub(super) async fn become_synced(&self, state: SyncState) {
+        if let Fill::Since(cutoff) = self.fill.replace(Fill::Complete) {
+            self.inherit_cutoff(cutoff);
+        }
+        self.holders.borrow_mut().all.values_mut().for_each(|holder| holder.pull.reset_backoff());
+        self.replica.schedule();
+        let deadline = after(NOTICE_TIMEOUT).into();
+        let is_pending = |holder: &Holder| holder.is_notice_due() && holder.presence == Presence::Reachable;
+        while self.holders.borrow().all.values().any(is_pending)
+            && timeout_at(deadline, self.progress.notified()).await.is_ok()
+        {}
+        if self.is_filled() {
+            self.replica.status.modify(|status| status.sync_state = state);
+        }
+    }
+
+    /// Makes this copy unsynced if it has refused the writes of the synced peer `from` through its own fault.
+    ///
+    /// At most one of two holders is at fault. Otherwise two full copies that meet after a partition would
+    /// both become unsynced, and the map would be unusable everywhere.
+    pub(super) async fn lose_sync_if_at_fault(
+        &self,
+        from: &NodeId,
+        peer: &Profile,
+        skew: Option<ClockSkew>,
+        reason: MissingReason,
+    ) {
+        let is_at_fault = match reason {
+            MissingReason::Full => self.has_lower_limit_than(from).await,
+            MissingReason::TooLarge => (self.node.max_message() as u64) < peer.max_message,
+            MissingReason::Deferred | MissingReason::Expired => {
+                skew.is_some_and(|skew| skew.is_from_own_step)
+            }
+            MissingReason::Timeout | MissingReason::OtherTypes => false,
+        };
+        if is_at_fault && self.fill.replace(Fill::Incomplete) == Fill::Complete {
+            self.replica.status.modify(|status| status.sync_state = SyncState::Unsynced);
+            self.search.borrow_mut().job.reset_backoff();
+            let (name, peer) = (&*self.replica.name, logs::node(from));
+            let line = LogLine::MapUnsynced.of(self.subject());
+            log!(self.node, line, warn, name, %peer, %reason, "a shared value is no longer synced because it refuses a holder's writes");
+        }
+    }
+
+    async fn has_lower_limit_than(&self, id: &NodeId) -> bool {
+        let can_ask = self.holder(id).is_some_and(|holder| holder.reports_sync);
+        if !can_ask {
+            return false;
+        }
+        let limit = self.node.ask(id, &GetLimit { name: self.name() }, GREETING_TIMEOUT).await;
+        limit.ok().flatten().is_some_and(|limit| (self.replica.limit(Writer::Peer) as u64) < limit)
+    }
+}
+
+impl Holder {
+    /// Returns whether the peer's flushes leave this node out until it is greeted again.
+    pub(super) fn is_notice_due(&self) -> bool {
+        self.needs_sync_notice && self.reports_sync
+    }
+}

@@ -1,0 +1,90 @@
+//! Logins on healthy replicas, beside one replica that is misconfigured or slow.
+
+use std::time::Duration;
+
+use actix_memberlist::testing::{FailedDeploy, ReleaseFault};
+use actix_memberlist::{SyncState, cluster_test};
+use futures_util::future::join_all;
+use memberlist_tests::{ms, secs};
+use tokio::time::{Instant, sleep};
+
+use super::*;
+
+/// Runs a bad release for 40 s, and `traffic` from the 15th second on, when that release has opened its store.
+async fn beside_bad_release<T>(
+    cluster: &TestCluster,
+    options: SessionOptions,
+    fault: Option<ReleaseFault>,
+    traffic: impl Future<Output = T>,
+) -> T {
+    let mut deploy = FailedDeploy::default();
+    (deploy.fault, deploy.duration) = (fault, secs(40));
+    let release = async move |node| ClusterSessionStore::open_with(&node, options.clone()).await;
+    let traffic = async {
+        sleep(secs(15)).await;
+        traffic.await
+    };
+    tokio::join!(cluster.failed_deploy(&deploy, release), traffic).1
+}
+
+/// Logs in ten users a second for 20 s, and passes each key to `check`. Returns the longest duration of a login.
+async fn log_in_steadily(stores: &[ClusterSessionStore], check: impl AsyncFn(SessionKey)) -> Duration {
+    let log_in = async |number: usize| {
+        sleep(ms(100 * number as u64)).await;
+        let (start, key) = (Instant::now(), login(&stores[number % stores.len()], "ann").await);
+        let duration = start.elapsed();
+        check(key).await;
+        duration
+    };
+    join_all((0..200).map(log_in)).await.into_iter().max().unwrap()
+}
+
+#[cluster_test(seeds = 4)]
+async fn a_replica_with_a_small_budget_or_a_wrong_clock_fails_no_login(cluster: TestCluster) {
+    let (options, fault) = match cluster.seed() % 4 {
+        0 => (SessionOptions::new().max_bytes(1), None),
+        1 => (SessionOptions::new().max_bytes(20_000), None),
+        2 => (SessionOptions::new(), Some(ReleaseFault::ClockBehind(secs(7200)))),
+        _ => (SessionOptions::new(), Some(ReleaseFault::ClockAhead(secs(7200)))),
+    };
+    let stores: [_; 3] = start(&cluster).await;
+    login(&stores[0], "bob").await;
+    let check = async |key| {
+        for store in &stores {
+            assert_eq!(load(store, &key).await, Some(state("ann")));
+        }
+        stores[0].delete(&key).await.unwrap();
+        login(&stores[1], "eve").await;
+    };
+    let traffic = async {
+        let slowest = log_in_steadily(&stores, check).await;
+        assert_eq!(cluster.app::<ClusterSessionStore>(3).sync_state(), SyncState::Unsynced);
+        slowest
+    };
+    let slowest = beside_bad_release(&cluster, options, fault, traffic).await;
+    assert!(slowest < ms(100), "{slowest:?} of virtual time");
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_login_takes_one_round_trip_to_a_slow_replica_and_is_there_when_it_returns(cluster: TestCluster) {
+    let [store, ..] = start::<3>(&cluster).await;
+    let check = async |key| {
+        assert_eq!(ready_stores(&cluster).len(), 4);
+        assert_everywhere(&cluster, &key, Some("ann"));
+    };
+    let (stores, fault) = ([store], Some(ReleaseFault::Slow(ms(400))));
+    let slowest =
+        beside_bad_release(&cluster, SessionOptions::new(), fault, log_in_steadily(&stores, check)).await;
+    assert!((ms(400)..ms(420)).contains(&slowest), "{slowest:?} of virtual time");
+}
+
+#[cluster_test(seeds = 5)]
+async fn sessions_survive_a_deploy_beside_a_canary_with_a_short_ttl(cluster: TestCluster) {
+    let [store, _] = start(&cluster).await;
+    let key = login(&store, "ann").await;
+    cluster.run_for(secs(60)).await;
+    let options = SessionOptions::new().ttl(secs(10));
+    beside_bad_release(&cluster, options, None, cluster.start(1, app)).await;
+    cluster.rolling_deploy(app).await;
+    assert_everywhere(&cluster, &key, Some("ann"));
+}
