@@ -1,8 +1,8 @@
 //! Randomized deploys of bad releases. Each seed selects a cluster, a release and the course of its rollout.
 //!
-//! The healthy replicas lose no cart and fail no request. The only exception is a key that was assigned to a
-//! replica that crashed or hung, because a cart has no second copy. A replica that never becomes ready runs no
-//! job.
+//! The healthy replicas lose no cart and no login, and fail no request. The only exception is a key that was
+//! assigned to a replica that crashed or hung, because a cart has no second copy. A replica that never becomes
+//! ready runs no job.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -10,8 +10,8 @@ use std::panic::catch_unwind;
 use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use actix_memberlist::Cluster;
 use actix_memberlist::testing::{Deploy, FailedDeploy, ReleaseFault, Replica, StartupFault, TestCluster};
+use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{Keyed, Run, Schedule, Services};
 use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::log::Log;
@@ -22,19 +22,25 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::campaign::{KEYS, Load, send_traffic};
+use super::logins::{self, Logins};
 use super::service::{fail_startup, healthy, never_ready, serve};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 
 /// The number of seeds if `BAD_RELEASE_SEEDS` is not set. Consecutive seeds have different kinds of release.
-const SEEDS: u64 = if cfg!(feature = "full") { 14 } else { 7 };
+const SEEDS: u64 = if cfg!(feature = "full") { 24 } else { 12 };
 
 const JOB_PERIOD: u64 = 5;
+const CLOCK_ERROR: Duration = secs(2 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum NewRelease {
     FailsAtStartup(Duration),
     NeverReady,
     Has(ReleaseFault),
+    /// Has this budget for logins, in bytes. It is too small either from the start, or after some time.
+    SmallBudget(usize),
+    /// Lets logins expire after this time.
+    ShortTtl(Duration),
     /// Cannot connect to its peers at first, and already sends requests to keys.
     JoinsLate,
     /// Is healthy, and runs beside the old release, which is then drained.
@@ -61,6 +67,11 @@ impl Scenario {
             NewRelease::Has(ReleaseFault::BlocksAfter(time)),
             NewRelease::JoinsLate,
             NewRelease::Green,
+            NewRelease::SmallBudget(rng.random_range(1000..30_000)),
+            NewRelease::ShortTtl(secs(1) + time),
+            NewRelease::Has(ReleaseFault::ClockAhead(CLOCK_ERROR)),
+            NewRelease::Has(ReleaseFault::ClockBehind(CLOCK_ERROR)),
+            NewRelease::Has(ReleaseFault::WrongKey),
         ];
         let (release, mut deploy) = (releases[seed as usize % releases.len()], FailedDeploy::default());
         deploy.fault = if let NewRelease::Has(fault) = release { Some(fault) } else { None };
@@ -69,15 +80,26 @@ impl Scenario {
         Self { is_fenced: rng.random(), replicas: *[2, 2, 3, 3, 5].choose(rng).unwrap(), release, deploy }
     }
 
+    fn is_never_ready(&self) -> bool {
+        use ReleaseFault::{ClockAhead, ClockBehind, WrongKey};
+        matches!(
+            self.release,
+            NewRelease::FailsAtStartup(_)
+                | NewRelease::NeverReady
+                | NewRelease::Has(ClockAhead(_) | ClockBehind(_) | WrongKey)
+        )
+    }
+
     fn crashes_or_hangs(&self) -> bool {
         matches!(self.deploy.fault, Some(ReleaseFault::CrashesAfter(_) | ReleaseFault::BlocksAfter(_)))
     }
 }
 
-/// The shop with a scheduled job, and what the test has observed.
+/// The shop with a scheduled job and logins, and what the test has observed.
 struct Trial {
     cluster: TestCluster,
     shop: Rc<Shop>,
+    logins: Rc<Logins>,
     /// The occurrences that have run, in seconds since 1970.
     occurrences: RefCell<Vec<u64>>,
     /// The replicas of the bad release, and the keys that were ever assigned to them.
@@ -86,8 +108,16 @@ struct Trial {
 }
 
 impl Trial {
-    async fn start_app(self: Rc<Self>, node: Cluster) -> Keyed {
-        let (services, trial) = (Services::start(&node).await.unwrap(), self.clone());
+    /// Starts the application. Only the bad release has `login_options`.
+    async fn start_app(self: Rc<Self>, node: Cluster, login_options: Option<MapOptions>) -> Keyed {
+        let carts = self.clone().start_work(&node).await;
+        self.logins.open(&node, login_options).await;
+        carts
+    }
+
+    /// Starts the jobs and the carts.
+    async fn start_work(self: Rc<Self>, node: &Cluster) -> Keyed {
+        let (services, trial) = (Services::start(node).await.unwrap(), self.clone());
         let record = move |run: Run| {
             trial
                 .occurrences
@@ -113,7 +143,7 @@ impl Trial {
 
     fn healthy_release(self: &Rc<Self>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
         let trial = self.clone();
-        healthy(async move |node| trial.clone().start_app(node).await)
+        healthy(async move |node| trial.clone().start_app(node, None).await)
     }
 
     async fn roll_out(self: &Rc<Self>, scenario: &Scenario) {
@@ -124,7 +154,12 @@ impl Trial {
             _ => {
                 let app = async move |node: Cluster| {
                     trial.bad_replicas.borrow_mut().push(node.clone());
-                    let app = trial.clone().start_app(node.clone());
+                    let options = match release {
+                        NewRelease::SmallBudget(bytes) => logins::options().max_bytes(bytes),
+                        NewRelease::ShortTtl(ttl) => logins::options().ttl(ttl),
+                        _ => logins::options(),
+                    };
+                    let app = trial.clone().start_app(node.clone(), Some(options));
                     match release {
                         NewRelease::FailsAtStartup(time) => return fail_startup(&node, time, app).await,
                         NewRelease::NeverReady => never_ready(&node),
@@ -140,9 +175,10 @@ impl Trial {
     async fn join_late(self: &Rc<Self>) {
         let (trial, mut deploy) = (self.clone(), Deploy::default());
         deploy.startup_fault = Some(StartupFault::Dial);
-        let app = async move |node| {
-            let carts = trial.clone().start_app(node).await;
+        let app = async move |node: Cluster| {
+            let carts = trial.clone().start_work(&node).await;
             (0..KEYS).for_each(|key| _ = spawn(trial.shop.add(&carts, key, Work::Quick)));
+            trial.logins.open(&node, None).await;
             carts
         };
         self.cluster.deploy(&deploy, healthy(app)).await;
@@ -202,7 +238,7 @@ impl Trial {
 
     fn check_jobs(&self, scenario: &Scenario) {
         assert_eq!(self.shop.ledger.borrow().running_jobs, 1, "the singleton does not run");
-        if matches!(scenario.release, NewRelease::FailsAtStartup(_) | NewRelease::NeverReady) {
+        if scenario.is_never_ready() {
             let starts: u64 = self.bad_replicas.borrow().iter().map(job_starts).sum();
             assert_eq!(starts, 0, "a replica that was never ready has run a job");
         }
@@ -220,14 +256,17 @@ fn job_starts(node: &Cluster) -> u64 {
 
 async fn run(cluster: TestCluster) {
     let scenario = Scenario::draw(cluster.seed());
-    let (occurrences, bad_replicas, exposed_keys) = Default::default();
+    let (logins, occurrences, bad_replicas, exposed_keys) = Default::default();
     let shop = Shop::new(scenario.is_fenced);
-    let trial = Rc::new(Trial { cluster: cluster.clone(), shop, occurrences, bad_replicas, exposed_keys });
+    let trial =
+        Rc::new(Trial { cluster: cluster.clone(), shop, logins, occurrences, bad_replicas, exposed_keys });
     cluster.start(scenario.replicas, trial.healthy_release()).await;
     trial.shop.fill(&cluster, KEYS).await;
+    trial.logins.fill(&cluster).await;
 
     let is_on = Rc::new(Cell::new(true));
     spawn(send_traffic(cluster.clone(), trial.shop.clone(), Load::Steady, is_on.clone()));
+    spawn(trial.logins.clone().send_traffic(cluster.clone(), is_on.clone()));
     if scenario.crashes_or_hangs() {
         spawn(trial.clone().watch_placement(is_on.clone()));
     }
@@ -237,6 +276,7 @@ async fn run(cluster: TestCluster) {
     sleep(LATEST_ALARM + secs(if scenario.crashes_or_hangs() { 35 } else { 1 })).await;
     trial.check_carts(&scenario).await;
     trial.check_jobs(&scenario);
+    trial.logins.audit(&cluster);
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod harness;
 mod jobs;
 mod ledger;
 mod load;
+mod logins;
 mod missed_gossip;
 mod moves;
 #[cfg(feature = "full")]

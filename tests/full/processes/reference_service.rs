@@ -127,6 +127,8 @@ fn carts_move_on_drain_and_before_the_server_stops_so_a_kill_then_loses_none() {
         "{members}"
     );
 
+    // Each of these keeps one of the replica's servers from stopping.
+    let _streams = (deployment.open_event_stream(&stopping), stopping.begin_endless_request());
     stopping.begin_shutdown();
     wait_until("the handoff of the stopping replica", || stopping.carts() == 0);
     drop((stopping, drained));

@@ -1,5 +1,6 @@
 //! Starts and stops the replicas, and collects their output.
 
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -98,6 +99,14 @@ impl Deployment {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// Opens the stream of membership events that the live page reads.
+    pub fn open_event_stream(&self, replica: &Replica) -> Connection<UnixStream> {
+        let mut connection = Connection::over(UnixStream::connect(self.socket(replica.identity)).unwrap());
+        let response = connection.begin("GET", "/v1/events", "", 0, "").unwrap();
+        assert_eq!(response.header("content-type"), Some("text/event-stream"), "{response:?}");
+        connection
+    }
+
     /// Returns the scheduled times of the runs that have finished, in ascending order.
     pub fn finished_jobs(&self) -> Vec<u64> {
         let time = |line: &String| line.strip_prefix("job finished ").unwrap().parse().unwrap();
@@ -141,6 +150,14 @@ impl Replica {
         let line =
             metrics.lines().find_map(|line| line.strip_prefix("memberlist_keyed_states{name=\"cart\"} "));
         line.unwrap().parse().unwrap()
+    }
+
+    /// Begins a request whose body never arrives.
+    pub fn begin_endless_request(&self) -> Connection {
+        let mut connection = Connection::open(&self.http_addr).unwrap();
+        let response = connection.begin("PUT", "/flags/late", "expect: 100-continue\r\n", 10, "").unwrap();
+        assert_eq!(response.status, 100);
+        connection
     }
 
     pub fn begin_shutdown(&mut self) {
