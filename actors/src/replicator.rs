@@ -27,6 +27,7 @@ use crate::runtime::{Reply, Timer, Wakeup, Wakeups, after, join_all};
 use crate::supervisor::Child;
 
 mod absences;
+mod blame;
 mod broadcasts;
 mod budget;
 mod clocks;

@@ -50,6 +50,8 @@ async fn only_replica_stays_ready_beside_a_release_that_it_cannot_join(cluster: 
         cluster.run_for(secs(50)).await;
         assert!(matches!(node.join_state(), JoinState::Alone { failed, .. } if !failed.is_empty()));
         assert_eq!((node.readiness(), cluster.replica(1).is_ready()), (Readiness::Ready, false));
+        let cell = node.shared_cell_with::<u8>("late", MapOptions::new()).await.unwrap();
+        assert!(cell.sync_state().is_synced());
     };
     tokio::join!(cluster.failed_deploy(&deploy, async |_| Ok::<_, ()>(())), check);
 }

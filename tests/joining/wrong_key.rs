@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 
+use actix_memberlist::network::memory::Link;
 use actix_memberlist::{
     Cluster, ClusterBuilder, Config, JoinState, Key, MapOptions, Resolver, Resolving, SyncState,
 };
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, addr, paused, secs, seed};
+use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;
 
 const OLD: u8 = 1;
@@ -49,7 +50,13 @@ fn nodes_with_a_changed_key_stay_unready_while_nodes_with_the_old_key_join() {
         Log::of(async |log| {
             let mut world = World::new(1, Config::lan());
             start(&mut world, &[OLD, OLD], has_list).await;
+            // The refusals arrive long after the new nodes have reached each other.
+            let set_latency = |world: &World, link: Option<Link>| {
+                (0..2).for_each(|old| world.network.set_inward(addr(old), link.clone()));
+            };
+            set_latency(&world, Some(Link { latency: ms(200)..ms(200), ..Link::default() }));
             start(&mut world, &[NEW, NEW], has_list).await;
+            set_latency(&world, None);
             assert_eq!(ready(&world), [true, true, false, false]);
             assert_eq!(world.nodes[2].view().alive_count(), 2);
             assert_eq!(sync_state(&world.nodes[2]).await, SyncState::Unsynced);

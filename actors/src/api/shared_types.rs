@@ -194,7 +194,7 @@ fn registrations(replicator: Addr<Replicator>) -> [Registration; 11] {
         without_sender(&to, PeerCall::Fetch),
         without_sender(&to, PeerCall::Push),
         without_sender(&to, PeerCall::Confirm),
-        without_sender(&to, PeerCall::GetLimit),
+        without_sender(&to, PeerCall::GetLimits),
         with_sender(&to, PeerCall::Announce),
         with_sender(&to, PeerCall::Changes),
         Registration::variant(to.clone(), |from| {

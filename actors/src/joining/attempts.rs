@@ -91,8 +91,10 @@ impl Attempts {
         inner.is_bootstrapped = inner.reported != Some(JoinState::Joined);
     }
 
-    pub(crate) fn is_bootstrapped(&self) -> bool {
-        lock(&self.0).is_bootstrapped()
+    /// Returns true if the node is a cluster of its own, whatever its seeds respond.
+    pub(crate) fn is_founder(&self) -> bool {
+        let inner = lock(&self.0);
+        inner.is_bootstrapped() || inner.is_first_node && !inner.was_joined
     }
 
     pub(crate) fn is_cluster_established(&self) -> bool {

@@ -13,7 +13,7 @@ use memberlist_protocol::snapshot::Peer;
 use memberlist_protocol::sync::reconnect::SeedIdentity;
 use rand::seq::SliceRandom;
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::actor_messages::{PushPull, ToState, ToTransport};
 use crate::joining::JoiningNode;
@@ -41,6 +41,10 @@ const MAX_SLOW_ATTEMPTS: usize = 256;
 /// Maximum number of addresses tried per host name. A name may resolve to the whole cluster, and dialling
 /// every member is unnecessary.
 const MAX_ADDRS: usize = 64;
+
+/// How long a join waits for slow addresses of a seed if it has reached only nodes that were never ready. One of
+/// those addresses may be the running cluster, and may refuse this node. The time allows for a lost SYN packet.
+const LATE_REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state shared by all connection attempts of one join operation.
 struct Joining {
@@ -116,23 +120,41 @@ impl Joining {
             }
             result
         };
-        let reached = any_reached(addrs.into_iter().map(&attempt)).await?;
+        let reached = any_reached(addrs.into_iter().map(&attempt), self.wait_for_slow_addresses()).await?;
         if let Some(refusal) = lock(&refusal).take() {
             lock(&self.partial_refusal).get_or_insert(refusal);
         }
         Ok(reached)
     }
 
+    /// Gives the remaining addresses of a seed time to respond, after one address has been reached.
+    async fn wait_for_slow_addresses(&self) {
+        sleep(SLOW_ATTEMPT_THRESHOLD).await;
+        let deadline = Instant::now() + LATE_REFUSAL_TIMEOUT.min(self.node.config.join_timeout / 4);
+        if timeout_at(deadline, self.heeds_refusals()).await == Ok(true) {
+            sleep_until(deadline).await;
+        }
+    }
+
+    /// Returns true if a refusal would keep this node from counting as joined.
+    async fn heeds_refusals(&self) -> bool {
+        let attempts = &self.node.attempts;
+        if self.requester == JoinRequester::Program || attempts.is_cluster_established() {
+            return false;
+        }
+        let is_established = Box::pin(has_established_peer(&self.node)).await;
+        if is_established {
+            attempts.set_cluster_established();
+        }
+        !is_established
+    }
+
     /// Records the outcome of the join. `found` is true if the node can stop searching, unless it was refused.
     async fn record(&self, found: bool, mut failed: Vec<(String, JoinError)>) {
         let (node, partial_refusal) = (&self.node, lock(&self.partial_refusal).take());
         let is_refused = partial_refusal.is_some() || failed.iter().any(|(_, error)| is_refusal(error));
-        if is_refused && self.requester != JoinRequester::Program && !node.attempts.is_cluster_established() {
-            if has_established_peer(node).await {
-                node.attempts.set_cluster_established();
-            } else {
-                failed.extend(partial_refusal);
-            }
+        if is_refused && self.heeds_refusals().await {
+            failed.extend(partial_refusal);
         }
         node.attempts.record(node, self.requester, found, failed);
     }
@@ -352,9 +374,10 @@ async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
 
 /// Waits for the connection attempts to all addresses of one seed, and returns the nodes that were reached.
 /// If all attempts failed, returns the most informative error. Once one attempt has succeeded, the remaining
-/// attempts get only a short time to finish.
+/// attempts may run only until `grace_period` completes.
 async fn any_reached(
     attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinError>>>,
+    grace_period: impl Future<Output = ()>,
 ) -> Result<Vec<NodeId>, JoinError> {
     let reached = Mutex::new(Vec::new());
     let one = Notify::new();
@@ -367,7 +390,7 @@ async fn any_reached(
     let outcomes = tokio::select! {
         biased;
         outcomes = join_all(attempts) => outcomes,
-        () = async { one.notified().await; sleep(SLOW_ATTEMPT_THRESHOLD).await } => Vec::new(),
+        () = async { one.notified().await; grace_period.await } => Vec::new(),
     };
     let reached = ignore_poison(reached.into_inner());
     if !reached.is_empty() {

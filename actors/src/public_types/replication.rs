@@ -16,8 +16,8 @@ pub enum SyncState {
     /// The local copy may be missing entries. This happens if the node has not joined its cluster, a member
     /// has not responded, or some received entries were rejected. The node keeps trying to sync.
     ///
-    /// A synced copy returns to this state if it rejects writes because its limits are lower than the
-    /// writer's, or because its clock was set to a wrong time.
+    /// A synced copy returns to this state if it rejects writes because its limits are lower than those
+    /// of most other copies, or because its clock differs from theirs.
     Unsynced,
 }
 
@@ -43,7 +43,8 @@ pub struct FlushReport {
     /// not wait for them.
     pub unreachable: Vec<NodeId>,
     /// The nodes whose copy is [unsynced](SyncState::Unsynced) and has not confirmed the writes. The flush did
-    /// not wait for them. Such a copy fetches the writes before it becomes synced.
+    /// not wait for them. Such a copy fetches the writes before it becomes synced, unless it cannot reach
+    /// this node at that time.
     pub unsynced: Vec<NodeId>,
     /// The error from saving a persisted value to its file, if any.
     pub save_error: Option<String>,

@@ -17,7 +17,7 @@ pub(super) struct ClockReading {
 }
 
 impl ClockReading {
-    pub(super) fn of(replica: &Replica) -> Self {
+    fn of(replica: &Replica) -> Self {
         Self { wall: replica.now(), monotonic: now() }
     }
 
@@ -31,9 +31,22 @@ impl ClockReading {
 /// A difference between two clocks that exceeds the tolerance.
 #[derive(Clone, Copy)]
 pub(super) struct ClockSkew {
-    pub(super) is_peer_ahead: bool,
+    /// By how much the peer's clock is ahead, in microseconds.
+    ahead: i128,
+    tolerance: i128,
     /// Whether the clocks would agree if this node's clock had not been set since it last agreed with a peer.
-    pub(super) is_from_own_step: bool,
+    /// It is `None` if this node's clock has never agreed with a peer.
+    pub(super) is_from_own_step: Option<bool>,
+}
+
+impl ClockSkew {
+    /// Returns whether a third clock is closer to the peer's clock than to this node's clock. Returns `None` if
+    /// it agrees with neither.
+    pub(super) fn sides_with_peer(self, own: u64, third: u64) -> Option<bool> {
+        let ahead = i128::from(third) - i128::from(own);
+        let (from_own, from_peer) = (ahead.abs(), (ahead - self.ahead).abs());
+        (from_own.min(from_peer) <= self.tolerance).then_some(from_peer < from_own)
+    }
 }
 
 impl Replication {
@@ -46,16 +59,16 @@ impl Replication {
         let ttl = self.replica.ttl().into_iter().chain(peer.ttl).min();
         let tolerance = i128::from(ttl.unwrap_or(u64::MAX).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW));
         if ahead.abs() <= tolerance {
-            self.agreed_clock.set(own);
+            // A clock that is already far off must not become the reference for later steps.
+            if ahead.abs() <= tolerance / 2 {
+                self.agreed_clock.set(Some(own));
+            }
             return None;
         }
         let (name, peer_name, seconds_ahead) = (&*self.replica.name, logs::node(from), ahead / 1_000_000);
         let line = LogLine::MapClock.of(self.subject_with(from));
         log!(self.node, line, warn, name, peer = %peer_name, seconds_ahead, "a holder's clock differs from this node's");
-        let ahead_without_step = ahead + own.step_since(self.agreed_clock.get());
-        Some(ClockSkew {
-            is_peer_ahead: ahead > 0,
-            is_from_own_step: ahead_without_step.abs() <= tolerance / 2,
-        })
+        let is_explained = |agreed| (ahead + own.step_since(agreed)).abs() <= tolerance / 2;
+        Some(ClockSkew { ahead, tolerance, is_from_own_step: self.agreed_clock.get().map(is_explained) })
     }
 }

@@ -1,4 +1,4 @@
-//! Decides when this node's copy of a map becomes synced, and when it stops being synced.
+//! Decides when this node's copy of a map becomes synced.
 //!
 //! Flushes on other nodes do not wait for an unsynced copy, so that a broken node cannot delay or fail them.
 //! A copy therefore becomes synced in three steps. It fetches all entries, asks the other holders to wait for
@@ -10,17 +10,17 @@ use std::time::Duration;
 use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
-use super::budget::Writer;
-use super::clocks::ClockSkew;
 use super::holders::{Holder, Presence};
-use super::pull::GREETING_TIMEOUT;
 use super::replication::Replication;
-use super::wire::{GetLimit, Profile};
-use crate::public_types::{MissingReason, SyncState};
-use crate::runtime::{LogLine, after, log, logs};
+use super::wire::Profile;
+use crate::public_types::SyncState;
+use crate::runtime::{after, now};
 
 /// How long a filled copy waits for its last pulls. An unresponsive holder must not keep the copy unsynced.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long pulls from a holder must fail before its unknown expiry cutoff is disregarded.
+const CUTOFF_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress of fetching a map's entries from its other holders.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,8 +56,10 @@ impl Replication {
         let may_have_older_writes = |holder: &Holder| match holder.expired_before {
             Some(other) => other < cutoff,
             // Only a sample of many holders is asked.
+            None if holders.are_many() || holder.is_legacy || holder.has_other_types => false,
             None => {
-                holder.is_required() && !holder.is_legacy && !holder.has_other_types && !holders.are_many()
+                holder.is_required()
+                    && holder.pulls_fail_since.is_none_or(|since| now() < since + CUTOFF_TIMEOUT)
             }
         };
         let mut reachable = holders.all.values().filter(|holder| holder.presence == Presence::Reachable);
@@ -126,43 +128,6 @@ impl Replication {
         if self.is_filled() {
             self.replica.status.modify(|status| status.sync_state = state);
         }
-    }
-
-    /// Makes this copy unsynced if it has refused the writes of the synced peer `from` through its own fault.
-    ///
-    /// At most one of two holders is at fault. Otherwise two full copies that meet after a partition would
-    /// both become unsynced, and the map would be unusable everywhere.
-    pub(super) async fn lose_sync_if_at_fault(
-        &self,
-        from: &NodeId,
-        peer: &Profile,
-        skew: Option<ClockSkew>,
-        reason: MissingReason,
-    ) {
-        let is_at_fault = match reason {
-            MissingReason::Full => self.has_lower_limit_than(from).await,
-            MissingReason::TooLarge => (self.node.max_message() as u64) < peer.max_message,
-            MissingReason::Deferred | MissingReason::Expired => {
-                skew.is_some_and(|skew| skew.is_from_own_step)
-            }
-            MissingReason::Timeout | MissingReason::OtherTypes => false,
-        };
-        if is_at_fault && self.fill.replace(Fill::Incomplete) == Fill::Complete {
-            self.replica.status.modify(|status| status.sync_state = SyncState::Unsynced);
-            self.search.borrow_mut().job.reset_backoff();
-            let (name, peer) = (&*self.replica.name, logs::node(from));
-            let line = LogLine::MapUnsynced.of(self.subject());
-            log!(self.node, line, warn, name, %peer, %reason, "a shared value is no longer synced because it refuses a holder's writes");
-        }
-    }
-
-    async fn has_lower_limit_than(&self, id: &NodeId) -> bool {
-        let can_ask = self.holder(id).is_some_and(|holder| holder.reports_sync);
-        if !can_ask {
-            return false;
-        }
-        let limit = self.node.ask(id, &GetLimit { name: self.name() }, GREETING_TIMEOUT).await;
-        limit.ok().flatten().is_some_and(|limit| (self.replica.limit(Writer::Peer) as u64) < limit)
     }
 }
 

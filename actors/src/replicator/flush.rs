@@ -67,7 +67,8 @@ impl Replication {
             let has_dropped_writes = holder.dropped_expired_at.is_some_and(|time| time >= start);
             if holder.confirmed >= position && !has_dropped_writes {
                 report.confirmed.push(id.clone());
-            } else if !holder.is_required() {
+            } else if !holder.is_required() && !holder.is_stalled() {
+                // The notice of a stalled holder may be lost, so such a holder may be synced by now.
                 report.unsynced.push(id.clone());
             } else if has_dropped_writes {
                 report.missing.push((id.clone(), MissingReason::Expired));

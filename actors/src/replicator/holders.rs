@@ -62,6 +62,8 @@ pub(super) struct Holder {
     pub(super) is_suspect: bool,
     /// Whether the peer's copy is synced, or `None` if the peer has not yet described its copy.
     pub(super) is_synced: Option<bool>,
+    /// Whether the peer's copy was synced while this node's copy was not.
+    pub(super) was_synced_first: bool,
     /// Whether this node has described its own copy to the peer as unsynced, and has not corrected that yet.
     pub(super) needs_sync_notice: bool,
     /// The expiry cutoff of the peer's copy, or `None` until the peer has responded to a greeting. It is
@@ -86,8 +88,8 @@ pub(super) struct Holder {
     /// `pulls_fail_since`, records the same for the opposite direction: failed fetches of the peer's writes.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
-    /// When this node sent the first request that the peer left unanswered. It is reset once the peer has all
-    /// writes that were sent to it.
+    /// When this node sent the first request that the peer left unanswered. It is reset once the peer has
+    /// confirmed or refused all writes that were sent to it.
     pub(super) unanswered_since: Option<Instant>,
     /// The last time that the peer discarded this node's writes as already expired. A pull ignores expired
     /// writes, so it cannot detect this loss. The time is therefore recorded separately.
@@ -106,6 +108,7 @@ impl Holder {
             reports_sync: false,
             is_suspect: false,
             is_synced: None,
+            was_synced_first: false,
             needs_sync_notice: false,
             expired_before: None,
             has_other_types: false,
@@ -190,9 +193,8 @@ impl Holder {
 
     /// Records that a request that was sent at `sent` has failed.
     pub(super) fn fail(&mut self, reason: MissingReason, sent: Instant) {
-        if reason == MissingReason::Timeout {
-            self.unanswered_since.get_or_insert(sent);
-        }
+        self.unanswered_since =
+            self.unanswered_since.or(Some(sent)).filter(|_| reason == MissingReason::Timeout);
         self.failure = Some(reason);
         self.lacks_writes_since.get_or_insert_with(now);
     }

@@ -7,7 +7,7 @@ use memberlist_protocol::membership::NodeId;
 
 use super::Replicator;
 use super::legacy::{Changes, HandOver, Pull};
-use super::wire::{Announce, Confirm, Fetch, GetLimit, Greet, Push};
+use super::wire::{Announce, Confirm, Fetch, GetLimits, Greet, Push};
 use crate::public_types::peer_message::PeerMessage;
 use crate::send_queues::answers::HandlerResult;
 
@@ -19,7 +19,7 @@ pub(crate) enum PeerCall {
     Fetch(Fetch),
     Push(Push),
     Confirm(Confirm),
-    GetLimit(GetLimit),
+    GetLimits(GetLimits),
     Announce(NodeId, Announce),
     Changes(NodeId, Changes),
     /// The sender is `None` if its address cannot be verified.
@@ -64,7 +64,7 @@ impl Handler<PeerCall> for Replicator {
             PeerCall::Fetch(fetch) => Response::pending::<Fetch>(self.on_fetch(fetch), max),
             PeerCall::Push(push) => Response::ready::<Push>(self.on_push(push), max),
             PeerCall::Confirm(confirm) => Response::pending::<Confirm>(self.on_confirm(confirm), max),
-            PeerCall::GetLimit(request) => Response::ready::<GetLimit>(self.on_get_limit(&request), max),
+            PeerCall::GetLimits(request) => Response::ready::<GetLimits>(self.on_get_limits(&request), max),
             PeerCall::Announce(from, announce) => {
                 self.on_announce(&from, &announce);
                 Response::ready::<Announce>((), max)

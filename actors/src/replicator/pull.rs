@@ -93,7 +93,7 @@ impl Replication {
             && let Err(PullError::Refused(reason)) = result
         {
             if greeting.profile.is_synced {
-                self.lose_sync_if_at_fault(from, &greeting.profile, skew, reason).await;
+                self.lose_sync_if_at_fault(from, skew, reason).await;
             }
             // A flush on the peer may be waiting for this pull, and must not fail because of the refusal.
             if !self.is_filled() {
@@ -124,6 +124,7 @@ impl Replication {
         }
         if let Some(mut holder) = self.holder(from) {
             holder.needs_sync_notice |= !greet.profile.is_synced;
+            holder.was_synced_first = peer.is_synced && (holder.was_synced_first || !self.is_filled());
             holder.expired_before = Some(u64::MAX);
             // The peer's own greetings may have overtaken this response, and waiting in vain is the safe error.
             if peer.is_synced || holder.is_synced.is_none() {
@@ -189,10 +190,6 @@ impl Replication {
         }
         self.merge_history(peer.history, provisional_before.is_some());
         if is_filling && peer.is_synced {
-            // This copy would defer every new write of the peer, so it cannot stay in sync.
-            if skew.is_some_and(|skew| skew.is_peer_ahead) && !self.replica.options.accepts_future_writes {
-                return Err(PullError::Refused(MissingReason::Deferred));
-            }
             self.record_fill(sent.expired_before.max(cutoff.unwrap_or(0)));
         }
         Ok(())

@@ -65,8 +65,8 @@ pub(super) struct Replication {
     pub(super) holders: RefCell<Holders>,
     pub(super) search: RefCell<Search>,
     pub(super) fill: Cell<Fill>,
-    /// This node's clock when it last agreed with the clock of a peer, or else when the map was opened.
-    pub(super) agreed_clock: Cell<ClockReading>,
+    /// This node's clock when it last agreed with the clock of a peer.
+    pub(super) agreed_clock: Cell<Option<ClockReading>>,
     /// The state of the map's file. It is set once the file has been read.
     pub(super) file: OnceCell<FileState>,
     /// Limits the number of peers from which the map's entries are fetched concurrently.
@@ -122,7 +122,7 @@ impl Replication {
             holders: RefCell::new(holders),
             search: RefCell::default(),
             fill: Cell::new(Fill::Incomplete),
-            agreed_clock: Cell::new(ClockReading::of(&replica)),
+            agreed_clock: Cell::new(None),
             file: OnceCell::new(),
             pulls: Semaphore::new(MAX_PULLS as usize),
             next_repair: Cell::new(after(node.config.push_pull_interval)),

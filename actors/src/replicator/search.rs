@@ -22,7 +22,7 @@ use super::transfer::PullError;
 use super::wire::Announce;
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
 use crate::public_types::peer_message::{self, PeerMessage};
-use crate::public_types::{JoinState, ShareError, SyncState};
+use crate::public_types::{JoinState, MissingReason, ShareError, SyncState};
 use crate::runtime::{after, join_all, logs, now};
 use crate::user_messages::own_broadcasts::Broadcast;
 
@@ -70,6 +70,10 @@ const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 #[derive(Default)]
 struct Findings {
     has_failures: bool,
+    /// The number of holders whose entries were fetched.
+    fetched: usize,
+    /// The number of unsynced holders whose clock differs from this node's clock.
+    skewed: usize,
     other_types: Option<ShareError>,
 }
 
@@ -178,7 +182,7 @@ impl Replication {
         let attempts = &self.node.joining.attempts;
         let view = self.node.view();
         match attempts.state(&view) {
-            JoinState::Alone { .. } if attempts.is_bootstrapped() => true,
+            JoinState::Alone { .. } if attempts.is_founder() => true,
             JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
                 !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
             }
@@ -248,6 +252,8 @@ impl Replication {
                 Ok(None) | Err(_) => break,
             }
         }
+        // At a first start, the holders whose clocks are in the majority proceed without the rest.
+        findings.has_failures |= findings.skewed > findings.fetched;
         // A holder that is not yet in this node's view may be the only holder with the entries.
         findings.has_failures |= self.holders.borrow().all.values().any(|holder| !holder.is_member());
         findings
@@ -286,7 +292,13 @@ impl Replication {
 
     fn record_answer(&self, id: &NodeId, result: Result<(), PullError>, findings: &mut Findings) {
         match result {
-            Ok(()) | Err(PullError::NotOpen | PullError::OtherTypes { is_open: false, .. }) => {}
+            Ok(()) => findings.fetched += 1,
+            Err(PullError::Refused(MissingReason::Expired))
+                if self.holder(id).is_some_and(|holder| !holder.is_required()) =>
+            {
+                findings.skewed += 1;
+            }
+            Err(PullError::NotOpen | PullError::OtherTypes { is_open: false, .. }) => {}
             Err(PullError::OtherTypes { why, is_open: true }) => {
                 let (holder, why) = (logs::node(id).to_string(), logs::text(why).to_string());
                 findings.other_types = Some(ShareError::OtherTypes { name: self.name(), holder, why });

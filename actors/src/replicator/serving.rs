@@ -8,11 +8,12 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::native;
 
 use super::Replicator;
-use super::budget::Writer;
 use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
-use super::wire::{Announce, Confirm, Fetch, Fetched, GetLimit, Greet, Greeting, Instance, Push, Receipt};
+use super::wire::{
+    Announce, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance, Limits, Push, Receipt,
+};
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
@@ -109,8 +110,8 @@ impl Replicator {
         }))
     }
 
-    pub(super) fn on_get_limit(&self, request: &GetLimit) -> Option<u64> {
-        Some(self.find(&request.name)?.replica.limit(Writer::Peer) as u64)
+    pub(super) fn on_get_limits(&self, request: &GetLimits) -> Option<Limits> {
+        self.find(&request.name).filter(|map| map.is_filled()).map(|map| map.limits())
     }
 
     pub(super) fn on_changes(&self, from: &NodeId, msg: Changes) {

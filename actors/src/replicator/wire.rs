@@ -149,16 +149,24 @@ impl PeerMessage for Confirm {
     const KIND: &'static str = "memberlist.map.confirm/1";
 }
 
-/// Asks for the size, in bytes, up to which the responder's copy of the map accepts writes from peers. The
-/// response is `None` if the member does not have the map open. Requires wire version 5.
+/// Asks which writes the responder's copy of the map accepts. The response is `None` unless the member has a
+/// synced copy. Requires wire version 5.
 #[derive(Message, Serialize, Deserialize)]
-#[rtype(result = "Option<u64>")]
-pub(crate) struct GetLimit {
+#[rtype(result = "Option<Limits>")]
+pub(crate) struct GetLimits {
     pub(super) name: String,
 }
 
-impl PeerMessage for GetLimit {
-    const KIND: &'static str = "memberlist.map.limit/1";
+impl PeerMessage for GetLimits {
+    const KIND: &'static str = "memberlist.map.limits/1";
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Limits {
+    /// The size in bytes up to which the copy accepts writes from peers.
+    pub(super) max_bytes: u64,
+    pub(super) max_message: u64,
+    pub(super) clock: u64,
 }
 
 /// The response to [`Push`] and [`Confirm`].

@@ -28,9 +28,8 @@ fn holder_that_has_never_synced_delays_and_fails_no_flush() {
     {
         with_cluster(1, Config::lan(), 2, async |mut world| {
             let maps = open_all(&world, options.clone().max_bytes(1 << 20)).await;
-            if clock_error == 0 {
-                (0..100).for_each(|key| maps[0].insert(key, key).unwrap());
-            }
+            (0..100).for_each(|key| maps[0].insert(key, key).unwrap());
+            assert!(maps[0].flush(secs(5)).await.is_complete());
             let clock = WallClock::new(&world.network);
             clock.step_backwards(secs(clock_error));
             world.add(world.builder(2).network(clock).seeds(seed(0))).await;
@@ -93,6 +92,65 @@ fn holder_that_outgrows_its_smaller_budget_is_unsynced_until_the_entries_fit() {
         soon(&world, secs(220), || small.sync_state() == SyncState::Synced).await;
         maps[0].insert(1, 1).unwrap();
         assert_eq!(maps[0].flush(secs(5)).await.confirmed.len(), 2);
+    });
+}
+
+#[test]
+fn new_holder_with_a_larger_budget_fails_only_its_own_flushes() {
+    for old_holders in [1, 3] {
+        with_cluster(9, Config::lan(), old_holders, async |mut world| {
+            let maps = open_all(&world, MapOptions::new().max_bytes(10_000)).await;
+            let large = open_with(&join(&mut world).await, MapOptions::new()).await;
+            (0..1000).for_each(|key| large.insert(key, key).unwrap());
+            assert_eq!(large.flush(secs(5)).await.missing.len(), old_holders);
+            sleep(secs(120)).await;
+            assert!(maps.iter().all(|map| map.sync_state().is_synced()));
+        });
+    }
+}
+
+#[test]
+fn new_holder_with_a_smaller_budget_gives_way_to_a_single_old_holder() {
+    with_cluster(10, Config::lan(), 1, async |mut world| {
+        let old = open_with(&world.nodes[0], MapOptions::new()).await;
+        open_with(&join(&mut world).await, MapOptions::new().max_bytes(10_000)).await;
+        (0..1000).for_each(|key| old.insert(key, key).unwrap());
+        let report = old.flush(secs(5)).await;
+        assert!(report.is_complete() && report.unsynced == [world.id(1)], "{report:?}");
+    });
+}
+
+#[test]
+fn one_wrong_clock_is_outvoted_at_a_first_start_and_after_it_has_drifted() {
+    for is_wrong_at_start in [true, false] {
+        with_cluster(11, Config::lan(), 2, async |mut world| {
+            let clock = WallClock::new(&world.network);
+            clock.step_backwards(secs(if is_wrong_at_start { 7200 } else { 0 }));
+            world.add(world.builder(2).network(clock.clone()).seeds(seed(0))).await;
+            world.all_see(3, secs(10)).await;
+            let maps = join_all(world.nodes.iter().map(|node| open_with(node, ttl(DAY)))).await;
+            for key in 0..12 {
+                clock.step_backwards(secs(600));
+                sleep(secs(60)).await;
+                maps[0].insert(key, key).unwrap();
+                let report = maps[0].flush(secs(5)).await;
+                assert!(report.is_complete(), "{key}: {report:?}");
+            }
+            assert_eq!(
+                Vec::from_iter(maps.iter().map(|map| map.sync_state().is_synced())),
+                [true, true, false]
+            );
+        });
+    }
+}
+
+#[test]
+fn holder_that_does_not_respond_does_not_keep_a_raised_ttl_unsynced() {
+    with_cluster(12, Config::lan(), 2, async |mut world| {
+        open_all(&world, ttl(3600)).await[0].insert(1, 1).unwrap();
+        world.network.partition(&[addr(1)], &[addr(2)]);
+        let new = open_with(&join(&mut world).await, ttl(7200)).await;
+        soon(&world, secs(40), || new.sync_state() == SyncState::Synced && new.len() == 1).await;
     });
 }
 
