@@ -102,6 +102,29 @@ fn job_leaves_each_replica_on_which_it_fails_twice() {
     });
 }
 
+#[test]
+fn replica_that_joins_during_a_partition_does_not_erase_the_completion_on_the_other_side() {
+    in_mode(false, Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(3));
+        cluster.start(2, app.release()).await;
+        skip_to(&cluster, origin + HOUR - secs(5)).await;
+        sleep_until(&cluster, origin + HOUR + secs(1)).await;
+        let runner = cluster.replica(app.runner(&cluster));
+        cluster.network().unplug(runner.addr());
+        let others = (1..=3).map(|number| format!("replica-{number}"));
+        app.broken.replace(others.filter(|name| name != runner.node().view().local().name()).collect());
+        sleep(secs(30)).await;
+        cluster.start(1, app.release()).await;
+        sleep(secs(60)).await;
+        assert!(runners(&app).contains(&"replica-3".to_owned()), "{:?}", runners(&app));
+
+        cluster.network().plug_in(runner.addr());
+        sleep(MINUTE * 20).await;
+        assert_eq!(app.attempts().iter().filter(|attempt| attempt.is_complete).count(), 1);
+    });
+}
+
 /// Kills the replica of each run for `duration`. A killed replica is replaced after `restart_delay`.
 async fn crash_each_run(cluster: &TestCluster, app: &Rc<App>, duration: Duration, restart_delay: Duration) {
     let (end, mut crashes) = (cluster.now() + duration, app.attempts().len());

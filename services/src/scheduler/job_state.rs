@@ -9,7 +9,7 @@ use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
 use super::builder::JobSettings;
 use super::monitor::Monitor;
-use super::record::{Record, State};
+use super::record::Record;
 use super::schedule::Schedule;
 use super::store::{Store, Version};
 use super::time::{Millis, millis};
@@ -86,9 +86,7 @@ impl Job {
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;
         if let Some(record) = &record {
             self.has_seen_record.set(true);
-            let open =
-                record.latest.filter(|latest| matches!(latest.state, State::Running | State::Unfinished));
-            self.open_occurrence.set(open.map(|open| open.time));
+            self.open_occurrence.set(record.open_occurrence());
             self.show(record);
             self.monitor.compare_clock(record, self.now().ok()?);
         }

@@ -181,6 +181,12 @@ impl Record {
         self.latest.map_or(self.since, |latest| latest.time.max(self.since))
     }
 
+    /// Returns the time of the latest occurrence, unless it is completed or skipped.
+    pub(super) fn open_occurrence(&self) -> Option<Millis> {
+        let open = self.latest.filter(|latest| matches!(latest.state, State::Running | State::Unfinished));
+        open.map(|open| open.time)
+    }
+
     /// Records the start of a run.
     pub(super) fn start(&mut self, time: Millis, spans_downtime: bool) -> Occurrence {
         let earlier = self.latest.filter(|latest| latest.time == time);

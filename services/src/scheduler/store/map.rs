@@ -91,9 +91,11 @@ impl MapStore {
             let view = self.node()?.view();
             for (writer @ (name, run), old) in &map.to_vec() {
                 // A dead member may only be partitioned, and a removal would erase what it has written since.
-                let may_write = view
-                    .get(name)
-                    .is_some_and(|member| member.id.run() == *run && member.state != MemberState::Left);
+                // This node does not know the members that died before it joined. Such a member may have
+                // completed the occurrence that is still open here.
+                let may_write = view.get(name).map_or(record.open_occurrence().is_some(), |member| {
+                    member.id.run() == *run && member.state != MemberState::Left
+                });
                 if !may_write && record.clone().merge(old.0.clone()) == *record {
                     map.remove(writer)?;
                 }
