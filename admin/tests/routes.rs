@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 const TOKEN: &str = "0123456789abcdef0123";
 
 /// All routes that need a token.
-const GUARDED: [(&str, &str); 22] = [
+const GUARDED: [(&str, &str); 23] = [
     ("GET", "/metrics"),
     ("GET", "/v1/info"),
     ("GET", "/v1/members"),
@@ -29,6 +29,7 @@ const GUARDED: [(&str, &str); 22] = [
     ("GET", "/v1/doctor"),
     ("GET", "/v1/keys"),
     ("POST", "/v1/join"),
+    ("POST", "/v1/bootstrap"),
     ("POST", "/v1/leave"),
     ("POST", "/v1/force-leave"),
     ("POST", "/v1/drain"),

@@ -32,6 +32,9 @@ s/"not done: 0 of 5 nodes follow; not n2, n4\\n"/"failed: 0 of 5 nodes acknowled
 # Messages of other crates.
 s/"its host is silent"/"its host is unresponsive"/
 
+# These tests start a node of the current build, and expect the CLI to show that node's wire version.
+/own/s/wire 4/wire 5/
+
 # A test fixture, which is not part of the released API.
 s/loopback::PATIENCE;/loopback::WAIT_LIMIT as PATIENCE;/
 

@@ -78,7 +78,7 @@ impl Cluster {
     /// change the label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
     ///
     /// # Errors
-    /// Returns a [`ConfigError`](crate::ConfigError) if there are more than 16 labels, or if a label does not
+    /// Returns a [`ConfigError`] if there are more than 16 labels, or if a label does not
     /// fit into the space reserved in packets. The reserved space is 32 bytes. If a longer label was
     /// configured at startup, the space equals the length of the longest such label. No label may exceed 255
     /// bytes.
