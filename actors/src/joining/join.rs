@@ -42,8 +42,8 @@ const MAX_SLOW_ATTEMPTS: usize = 256;
 /// every member is unnecessary.
 const MAX_ADDRS: usize = 64;
 
-/// How long a join waits for slow addresses of a seed if it has reached only nodes that were never ready. One of
-/// those addresses may be the running cluster, and may refuse this node. The time allows for a lost SYN packet.
+/// How long a join waits for slow addresses of a seed if it has reached only nodes that were never ready. A slow
+/// address may belong to the running cluster, and may refuse this node. The time allows for a lost SYN packet.
 const LATE_REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state shared by all connection attempts of one join operation.

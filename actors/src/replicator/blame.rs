@@ -12,10 +12,9 @@ use rand::seq::IteratorRandom;
 
 use super::budget::Writer;
 use super::clocks::ClockSkew;
-use super::fill::Fill;
 use super::holders::{MAX_DIRECT, Presence};
 use super::pull::GREETING_TIMEOUT;
-use super::replication::Replication;
+use super::replication::{Fill, Replication};
 use super::wire::{GetLimits, Limits};
 use crate::public_types::{MissingReason, SyncState};
 use crate::runtime::{LogLine, join_all, log, logs};

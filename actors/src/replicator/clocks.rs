@@ -1,20 +1,11 @@
 //! Compares this node's wall clock with the clock of another holder of a map.
 
-use std::time::Instant;
-
 use memberlist_protocol::membership::NodeId;
 
 use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE, Replica};
-use super::replication::Replication;
+use super::replication::{ClockReading, Replication};
 use super::wire::Profile;
 use crate::runtime::{LogLine, log, logs, now};
-
-/// The wall clock and the monotonic clock at the same moment.
-#[derive(Clone, Copy)]
-pub(super) struct ClockReading {
-    wall: u64,
-    monotonic: Instant,
-}
 
 impl ClockReading {
     fn of(replica: &Replica) -> Self {

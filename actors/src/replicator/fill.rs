@@ -11,7 +11,7 @@ use memberlist_protocol::membership::NodeId;
 use tokio::time::timeout_at;
 
 use super::holders::{Holder, Presence};
-use super::replication::Replication;
+use super::replication::{Fill, Replication};
 use super::wire::Profile;
 use crate::public_types::SyncState;
 use crate::runtime::{after, now};
@@ -21,16 +21,6 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long pulls from a holder must fail before its unknown expiry cutoff is disregarded.
 const CUTOFF_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The progress of fetching a map's entries from its other holders.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fill {
-    Incomplete,
-    /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
-    Since(u64),
-    /// Peers may rely on the copy. The application may do so once the peers know that.
-    Complete,
-}
 
 impl Replication {
     pub(super) fn is_filled(&self) -> bool {

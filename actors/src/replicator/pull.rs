@@ -7,11 +7,10 @@ use std::time::Duration;
 use memberlist_protocol::membership::NodeId;
 
 use super::clocks::ClockSkew;
-use super::fill::Fill;
 use super::history::History;
 use super::job::Turn;
 use super::legacy::{Pull, Pulled};
-use super::replication::{MAX_PULLS, Replication};
+use super::replication::{Fill, MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
 use super::wire::{Fetch, Fetched, Greet, Greeting, Profile};
 use crate::metrics::DropReason;

@@ -11,9 +11,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
 use tokio::sync::{Notify, Semaphore};
 
-use super::clocks::ClockReading;
 use super::file_state::FileState;
-use super::fill::Fill;
 use super::holders::{Holder, Holders};
 use super::job::{Attempt, Job, Turn};
 use super::replica::Replica;
@@ -100,6 +98,23 @@ pub(super) struct Search {
     /// 0.1.2 is queried repeatedly until the `Instant` in its entry.
     pub(super) unasked: SortedMap<NodeId, Instant>,
     pub(super) greetings: Job,
+}
+
+/// The progress of fetching a map's entries from its other holders.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fill {
+    Incomplete,
+    /// The copy has a synced holder's writes from this time onwards. The time is an expiry cutoff.
+    Since(u64),
+    /// Peers may rely on the copy. The application may do so once the peers know that.
+    Complete,
+}
+
+/// The wall clock and the monotonic clock at the same moment.
+#[derive(Clone, Copy)]
+pub(super) struct ClockReading {
+    pub(super) wall: u64,
+    pub(super) monotonic: Instant,
 }
 
 /// A guard that makes Replicator process the map again when a task finishes or panics.

@@ -14,10 +14,9 @@ use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::fill::Fill;
 use super::holders::{Holder, MAX_DIRECT};
 use super::job::Turn;
-use super::replication::Replication;
+use super::replication::{Fill, Replication};
 use super::transfer::PullError;
 use super::wire::Announce;
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};

@@ -1,4 +1,4 @@
-//! One holder with a small budget, a short TTL, a wrong clock or a slow network does not hurt the others.
+//! One holder with a small budget, a short TTL, a wrong clock or a slow network does not affect its peers.
 
 use std::cell::Cell;
 
