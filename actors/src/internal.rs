@@ -8,5 +8,11 @@ pub use memberlist_protocol::internal::{
 };
 
 pub use crate::api::readiness::{eligibility, readiness};
+pub use crate::public_types::peer_message::{decode_value, encode_value};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 pub use crate::runtime::clock::{is_paused, now};
+
+/// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
+pub fn max_message_size(node: &crate::Cluster) -> usize {
+    node.node().config.max_message_size
+}

@@ -242,6 +242,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its rejoin file"
           runbook: "memberlist monitor, then check the disk"
+      - alert: MemberlistUnprotectedStates
+        # Backups are restored within seconds of a deploy or a crash. A service of one replica cannot have any.
+        expr: |
+          sum by (job, name) (memberlist_keyed_unprotected_states) > 0
+          and on (job) count by (job) (up) > 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} states of the keyed actors {{ $labels.name }} of {{ $labels.job }} have no backup"
+          runbook: "memberlist doctor, then start or reconnect a second replica that hosts these actors"
       - alert: MemberlistJobOverdue
         # Every replica exports this gauge from the shared record. The label `name` is the scheduled job.
         expr: max by (job, name) (memberlist_schedule_overdue_seconds) > 0

@@ -39,6 +39,7 @@ mod compare;
 pub(crate) mod failed;
 pub(crate) mod finding;
 mod jobs;
+mod keyed;
 mod kind;
 pub(crate) mod local;
 mod maps;

@@ -424,3 +424,22 @@ tests:
               summary: "The scheduled job restarted of m skipped occurrences because of downtime: 2"
               runbook: *repeat_skipped
       - { eval_time: 13m, alertname: MemberlistJobSkipped, exp_alerts: [] }
+
+  - name: states without a backup are reported after a while, unless the service has one replica
+    interval: 1m
+    input_series:
+      - { series: 'up{job="m", instance="h1"}', values: "1x40" }
+      - { series: 'up{job="m", instance="h2"}', values: "1x40" }
+      - { series: 'up{job="laptop", instance="h3"}', values: "1x40" }
+      - { series: 'memberlist_keyed_unprotected_states{job="m", instance="h1", name="cart"}', values: "0x3 70x9 0x30" }
+      - { series: 'memberlist_keyed_unprotected_states{job="m", instance="h2", name="room"}', values: "0x5 9 0x30" }
+      - { series: 'memberlist_keyed_unprotected_states{job="laptop", instance="h3", name="cart"}', values: "5x40" }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MemberlistUnprotectedStates
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: cart }
+            exp_annotations:
+              summary: 70 states of the keyed actors cart of m have no backup
+              runbook: memberlist doctor, then start or reconnect a second replica that hosts these actors
+      - { eval_time: 20m, alertname: MemberlistUnprotectedStates, exp_alerts: [] }

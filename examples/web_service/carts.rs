@@ -1,4 +1,4 @@
-//! One keyed actor for each user's cart. A cart survives a deploy, but not a crash of the replica that hosts it.
+//! One keyed actor for each user's cart. A cart survives deploys, and the crash of any one replica.
 
 use std::time::Duration;
 
@@ -15,8 +15,12 @@ use crate::shop::{ASK_TIMEOUT, http_error};
 /// A cart is dropped after this time without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// The total length of a cart's items. The limit keeps the cart small enough to be handed over.
+/// The total length of a cart's items. The whole cart is sent to its backup after each change.
 const MAX_BYTES: usize = 256 << 10;
+
+/// Anyone can create carts, so these limits keep each replica's carts and backups well below 512 MiB.
+const MAX_CARTS: usize = 200_000;
+const MAX_TOTAL_BYTES: usize = 64 << 20;
 
 /// Adds an item. The result is all items, or `None` if the cart is full.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -29,10 +33,8 @@ struct AddItem(String);
 #[peer_message(kind = "shop.ListItems/1")]
 struct ListItems;
 
-/// The actor of one user, and also the state that moves with it.
-#[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-#[peer_message(kind = "shop.Cart/1")]
+/// The actor of one user. It is saved as JSON, so a later release can add fields.
+#[derive(Default, Serialize, Deserialize)]
 struct Cart {
     items: Vec<String>,
 }
@@ -70,8 +72,11 @@ impl Carts {
             .handles::<AddItem>()
             .handles::<ListItems>()
             .idle(IDLE_TIMEOUT)
-            // With `Json`, a later release can add fields to the cart.
-            .hand_over(|cart| Json(std::mem::take(cart)), |cart, Json(saved)| *cart = saved)
+            .keep_state()
+            // The release that had no backups has handed carts off under this KIND.
+            .state_kind("shop.Cart/1")
+            .max_keys(MAX_CARTS)
+            .max_state_bytes(MAX_TOTAL_BYTES)
             .start()?;
         node.add_readiness_check(&carts);
         Ok(Self(carts))

@@ -1,16 +1,18 @@
 //! Randomized deploys of bad releases. Each seed selects a cluster, a release and the course of its rollout.
 //!
-//! The healthy replicas lose no cart and no login, and fail no request. The only exception is a key that was
-//! assigned to a replica that crashed or hung, because a cart has no second copy. A replica that never becomes
-//! ready runs no job.
+//! No cart and no login is lost, and no stopped cart comes back. The only requests that may fail are those in
+//! flight at a replica that crashes, hangs or has an outage. A replica that never becomes ready runs no job.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 use std::rc::Rc;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
-use actix_memberlist::testing::{Deploy, FailedDeploy, ReleaseFault, Replica, StartupFault, TestCluster};
+use actix_memberlist::testing::{Deploy, FailedDeploy, ReleaseFault, StartupFault, TestCluster};
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{Keyed, Run, Schedule, Services};
 use memberlist_tests::campaign::{seeds, spawn};
@@ -21,13 +23,14 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
-use super::campaign::{KEYS, Load, send_traffic};
+use super::campaign::KEYS;
 use super::logins::{self, Logins};
+use super::outages::{Outage, Traffic, roll};
 use super::service::{fail_startup, healthy, never_ready, serve};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 
 /// The number of seeds if `BAD_RELEASE_SEEDS` is not set. Consecutive seeds have different kinds of release.
-const SEEDS: u64 = if cfg!(feature = "full") { 24 } else { 12 };
+const SEEDS: u64 = if cfg!(feature = "full") { 36 } else { 18 };
 
 const JOB_PERIOD: u64 = 5;
 const CLOCK_ERROR: Duration = secs(2 * 3600);
@@ -45,6 +48,8 @@ enum NewRelease {
     JoinsLate,
     /// Is healthy, and runs beside the old release, which is then drained.
     Green,
+    /// Is healthy, but one replica has an outage this long after the deploy has begun.
+    Interrupted(Outage, Duration),
 }
 
 #[derive(Debug)]
@@ -53,12 +58,16 @@ struct Scenario {
     replicas: usize,
     release: NewRelease,
     deploy: FailedDeploy,
+    has_slow_requests: bool,
 }
 
 impl Scenario {
     fn draw(seed: u64) -> Self {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
         let time = ms(rng.random_range(0..8000));
+        let replicas = *[2, 2, 3, 3, 5].choose(rng).unwrap();
+        let moment = ms(rng.random_range(0..replicas as u64 * 9000));
+        let (long, short) = (time * 3, time / 4);
         let releases = [
             NewRelease::FailsAtStartup(time),
             NewRelease::NeverReady,
@@ -72,12 +81,18 @@ impl Scenario {
             NewRelease::Has(ReleaseFault::ClockAhead(CLOCK_ERROR)),
             NewRelease::Has(ReleaseFault::ClockBehind(CLOCK_ERROR)),
             NewRelease::Has(ReleaseFault::WrongKey),
+            NewRelease::Interrupted(Outage::Killed, moment),
+            NewRelease::Interrupted(Outage::Unplugged(long), moment),
+            NewRelease::Interrupted(Outage::Paused(long), moment),
+            NewRelease::Interrupted(Outage::Killed, moment / 4),
+            NewRelease::Interrupted(Outage::Unplugged(short), moment),
+            NewRelease::Interrupted(Outage::Paused(short), moment),
         ];
         let (release, mut deploy) = (releases[seed as usize % releases.len()], FailedDeploy::default());
         deploy.fault = if let NewRelease::Has(fault) = release { Some(fault) } else { None };
         deploy.duration = ms(rng.random_range(25_000..45_000));
         (deploy.keeps_name, deploy.evicts_old_replica) = (rng.random(), rng.random_ratio(2, 3));
-        Self { is_fenced: rng.random(), replicas: *[2, 2, 3, 3, 5].choose(rng).unwrap(), release, deploy }
+        Self { is_fenced: rng.random(), replicas, release, deploy, has_slow_requests: rng.random_ratio(1, 3) }
     }
 
     fn is_never_ready(&self) -> bool {
@@ -88,6 +103,11 @@ impl Scenario {
                 | NewRelease::NeverReady
                 | NewRelease::Has(ClockAhead(_) | ClockBehind(_) | WrongKey)
         )
+    }
+
+    /// An outage also costs the logins and the jobs on its replica, so such a scenario has only the carts.
+    fn has_outage(&self) -> bool {
+        matches!(self.release, NewRelease::Interrupted(..))
     }
 
     fn crashes_or_hangs(&self) -> bool {
@@ -102,14 +122,16 @@ struct Trial {
     logins: Rc<Logins>,
     /// The occurrences that have run, in seconds since 1970.
     occurrences: RefCell<Vec<u64>>,
-    /// The replicas of the bad release, and the keys that were ever assigned to them.
     bad_replicas: RefCell<Vec<Cluster>>,
-    exposed_keys: RefCell<BTreeSet<String>>,
+    traffic: Rc<Traffic>,
 }
 
 impl Trial {
     /// Starts the application. Only the bad release has `login_options`.
     async fn start_app(self: Rc<Self>, node: Cluster, login_options: Option<MapOptions>) -> Keyed {
+        if self.shop.has_no_job.get() {
+            return self.start_carts(&node).await;
+        }
         let carts = self.clone().start_work(&node).await;
         self.logins.open(&node, login_options).await;
         carts
@@ -136,7 +158,11 @@ impl Trial {
             }
         };
         job.unwrap().detach();
-        let carts = self.shop.app(Release::Plain)(node.clone()).await;
+        self.start_carts(node).await
+    }
+
+    async fn start_carts(&self, node: &Cluster) -> Keyed {
+        let carts = self.shop.app(Release::Kept)(node.clone()).await;
         node.add_readiness_check(&carts);
         carts
     }
@@ -151,9 +177,23 @@ impl Trial {
         match release {
             NewRelease::JoinsLate => self.join_late().await,
             NewRelease::Green => self.switch_to_green(scenario.replicas).await,
+            NewRelease::Interrupted(outage, moment) => {
+                let interrupt = async {
+                    sleep(moment).await;
+                    let rng = &mut Xoshiro256PlusPlus::seed_from_u64(!self.cluster.seed());
+                    self.traffic.inflict(&self.cluster, outage, rng).await;
+                };
+                tokio::join!(biased; roll(&self.cluster, || self.healthy_release()), interrupt);
+            }
             _ => {
+                let is_faulty = scenario.crashes_or_hangs();
                 let app = async move |node: Cluster| {
                     trial.bad_replicas.borrow_mut().push(node.clone());
+                    trial
+                        .traffic
+                        .faulty
+                        .borrow_mut()
+                        .extend(is_faulty.then(|| node.view().local().id.clone()));
                     let options = match release {
                         NewRelease::SmallBudget(bytes) => logins::options().max_bytes(bytes),
                         NewRelease::ShortTtl(ttl) => logins::options().ttl(ttl),
@@ -197,43 +237,33 @@ impl Trial {
         assert_eq!(runs(), before, "a drained replica has run a job");
         for replica in &blue {
             let running = replica.node().metrics().jobs["sweep"].running;
-            assert_eq!((replica.app::<Keyed>().stats().unwrap().states, running), (0, 0), "{replica:?}");
+            assert_eq!((replica.app::<Keyed>().stats().unwrap().keys, running), (0, 0), "{replica:?}");
             self.cluster.kill(0).await;
-        }
-    }
-
-    async fn watch_placement(self: Rc<Self>, is_on: Rc<Cell<bool>>) {
-        while is_on.get() {
-            let bad = self.bad_replicas.borrow().last().map(|node| node.view().local().id.clone());
-            let observer = self.cluster.replicas().into_iter().find(Replica::is_ready);
-            if let (Some(_), Some(observer)) = (&bad, observer) {
-                let (carts, keys) = (observer.app::<Keyed>(), (0..KEYS).map(|key| format!("user-{key}")));
-                self.exposed_keys.borrow_mut().extend(keys.filter(|key| carts.at(key).node() == bad));
-            }
-            sleep(ms(100)).await;
         }
     }
 
     async fn check_carts(&self, scenario: &Scenario) {
         let (lost, counted) = (self.shop.audit(&self.cluster, KEYS).await, counted_losses(&self.cluster));
-        let (ledger, exposed) = (self.shop.ledger.borrow(), self.exposed_keys.borrow());
-        let is_spared = |text: &&String| !exposed.contains(text.split(':').next().unwrap());
-        let (wrongly_lost, failed): (Vec<_>, Vec<_>) = (
-            ledger.lost_keys.iter().filter(is_spared).collect(),
-            ledger.failed_requests.iter().filter(is_spared).collect(),
-        );
-        assert!(
-            wrongly_lost.is_empty(),
-            "{} carts were lost, such as {}",
-            wrongly_lost.len(),
-            wrongly_lost[0]
-        );
+        // The audit has created the closed carts again, and the statistics follow with a delay.
+        sleep(secs(1)).await;
+        let (ledger, faulty) = (self.shop.ledger.borrow(), self.traffic.faulty.borrow());
+        assert_eq!(lost, 0, "carts were lost, such as {}", ledger.lost_keys[0]);
+        let unexcused = ledger
+            .unknown_outcomes
+            .iter()
+            .filter(|request| !request.hosts.iter().any(|host| faulty.contains(host)));
+        let failed: Vec<_> = unexcused.map(|request| &request.text).chain(&ledger.failed_requests).collect();
         assert!(failed.is_empty(), "{} requests failed, such as {}", failed.len(), failed[0]);
-        // A process that crashes cannot count its own losses.
-        assert!(
-            counted == lost || scenario.crashes_or_hangs() && counted < lost,
-            "{counted} of {lost} losses"
-        );
+        // A replica that is cut off from its only peer continues alone. It gets no requests, but its timers
+        // change carts, and those changes are counted as lost.
+        let may_split = scenario.replicas == 2
+            && matches!(scenario.release, NewRelease::Interrupted(Outage::Unplugged(_), _));
+        assert!(counted == 0 || may_split && !scenario.is_fenced, "{counted} states were counted as lost");
+        let replicas = self.cluster.replicas();
+        let stats: Vec<_> = replicas.iter().map(|replica| replica.app::<Keyed>().stats().unwrap()).collect();
+        let (keys, backups) =
+            stats.iter().fold((0, 0), |sums, stats| (sums.0 + stats.keys, sums.1 + stats.backups));
+        assert_eq!((keys, backups), (KEYS, if replicas.len() > 1 { KEYS } else { 0 }), "{stats:?}");
     }
 
     fn check_jobs(&self, scenario: &Scenario) {
@@ -256,27 +286,32 @@ fn job_starts(node: &Cluster) -> u64 {
 
 async fn run(cluster: TestCluster) {
     let scenario = Scenario::draw(cluster.seed());
-    let (logins, occurrences, bad_replicas, exposed_keys) = Default::default();
+    let (logins, occurrences, bad_replicas, traffic) = Default::default();
     let shop = Shop::new(scenario.is_fenced);
-    let trial =
-        Rc::new(Trial { cluster: cluster.clone(), shop, logins, occurrences, bad_replicas, exposed_keys });
+    shop.ledger.borrow_mut().has_backups = true;
+    shop.has_no_job.set(scenario.has_outage());
+    let trial = Rc::new(Trial { cluster: cluster.clone(), shop, logins, occurrences, bad_replicas, traffic });
     cluster.start(scenario.replicas, trial.healthy_release()).await;
     trial.shop.fill(&cluster, KEYS).await;
-    trial.logins.fill(&cluster).await;
 
     let is_on = Rc::new(Cell::new(true));
-    spawn(send_traffic(cluster.clone(), trial.shop.clone(), Load::Steady, is_on.clone()));
-    spawn(trial.logins.clone().send_traffic(cluster.clone(), is_on.clone()));
-    if scenario.crashes_or_hangs() {
-        spawn(trial.clone().watch_placement(is_on.clone()));
+    if !scenario.has_outage() {
+        trial.logins.fill(&cluster).await;
+        spawn(trial.logins.clone().send_traffic(cluster.clone(), is_on.clone()));
     }
+    trial.traffic.is_slow.set(scenario.has_slow_requests);
+    spawn(trial.traffic.clone().run(cluster.clone(), trial.shop.clone()));
     sleep(secs(2)).await;
     trial.roll_out(&scenario).await;
     is_on.set(false);
-    sleep(LATEST_ALARM + secs(if scenario.crashes_or_hangs() { 35 } else { 1 })).await;
+    trial.traffic.is_over.set(true);
+    sleep(LATEST_ALARM + secs(if scenario.crashes_or_hangs() || scenario.has_outage() { 20 } else { 3 }))
+        .await;
     trial.check_carts(&scenario).await;
-    trial.check_jobs(&scenario);
-    trial.logins.audit(&cluster);
+    if !scenario.has_outage() {
+        trial.check_jobs(&scenario);
+        trial.logins.audit(&cluster);
+    }
 }
 
 #[test]
@@ -298,6 +333,13 @@ fn bad_releases_cost_the_healthy_replicas_no_state_and_no_request() {
         }
         has_failed
     };
-    let failed: Vec<_> = seeds.filter(has_failed).collect();
+    let (next, failed) = (AtomicU64::new(seeds.start), Mutex::new(Vec::new()));
+    let work = || {
+        let own = std::iter::repeat_with(|| next.fetch_add(1, Relaxed)).take_while(|seed| *seed < seeds.end);
+        own.filter(has_failed).for_each(|seed| failed.lock().unwrap().push(seed));
+    };
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
+    let failed = failed.into_inner().unwrap();
     assert!(failed.is_empty(), "BAD_RELEASE_SEED: {failed:?}");
 }

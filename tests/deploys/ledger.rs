@@ -1,41 +1,79 @@
 //! The record of a run, which is kept outside the replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
+
+use actix_memberlist::NodeId;
 
 /// A cart that was created without a predecessor's state. Its number stays the same when it moves.
 pub struct CartRecord {
     pub key: String,
-    /// The items whose addition was acknowledged.
-    pub items: Vec<u64>,
+    /// The items whose addition was acknowledged, or that a response has shown.
+    pub items: BTreeSet<u64>,
     pub alarm_due: SystemTime,
     pub alarms: u32,
+    /// Whether any response has come from this cart.
+    pub is_seen: bool,
+    /// Whether the cart has handled a request to stop. `closed` is the number of the first request after the
+    /// response to that request.
+    pub may_be_closed: bool,
+    pub closed: Option<u64>,
+}
+
+/// A failed request that an actor may have handled.
+pub struct UnknownOutcome {
+    pub text: String,
+    /// The replicas to which the request may have been sent.
+    pub hosts: Vec<NodeId>,
 }
 
 #[derive(Default)]
 pub struct Ledger {
+    /// Whether the carts have backups. A crash may then repeat a timer, and lose a cart that no caller has seen.
+    pub has_backups: bool,
     pub carts: Vec<CartRecord>,
     pub running_jobs: u32,
     pub job_starts: u32,
     /// The keys of the carts that the last comparison did not find.
     pub lost_keys: Vec<String>,
     pub failed_requests: Vec<String>,
+    /// With backups, these are kept apart from `failed_requests`.
+    pub unknown_outcomes: Vec<UnknownOutcome>,
+    /// For each key, the replica that has last begun a slow request for it.
+    pub busy_hosts: BTreeMap<String, NodeId>,
     pub violations: Vec<String>,
 }
 
 impl Ledger {
+    /// Records that the cart `number` has responded to `request`, and has shown these items.
+    pub fn saw(&mut self, request: u64, number: u64, items: impl IntoIterator<Item = u64>) {
+        let cart = &mut self.carts[number as usize];
+        cart.is_seen = true;
+        cart.items.extend(items);
+        if cart.closed.is_some_and(|closed| closed <= request) {
+            self.violations.push(format!("{} has come back after it was stopped", cart.key));
+        }
+    }
+
     /// Compares the carts that exist at the end, by number, with the record. Returns the number of lost carts.
     pub fn compare(&mut self, survivors: &BTreeMap<u64, Vec<u64>>, now: SystemTime) -> u64 {
         self.lost_keys.clear();
-        for (number, CartRecord { key, items, alarm_due, alarms }) in (0..).zip(&self.carts) {
+        for (number, cart) in (0..).zip(&self.carts) {
+            let CartRecord { key, items, alarm_due, alarms, .. } = cart;
             let Some(actual) = survivors.get(&number) else {
-                self.lost_keys.push(key.clone());
+                if !cart.may_be_closed && (cart.is_seen || !self.has_backups) {
+                    self.lost_keys.push(key.clone());
+                }
                 continue;
             };
-            for item in items.iter().filter(|item| actual.iter().filter(|other| other == item).count() != 1) {
-                self.violations.push(format!("item {item} is not exactly once in {key}"));
+            let count = |item: &u64| actual.iter().filter(|other| *other == item).count();
+            for item in items.iter().chain(actual).filter(|item| count(item) != 1) {
+                self.violations.push(format!("item {item} is {} times in {key}", count(item)));
             }
-            if *alarm_due < now && *alarms != 1 {
+            if cart.closed.is_some() {
+                self.violations.push(format!("{key} has come back after it was stopped"));
+            }
+            if *alarm_due < now && (*alarms == 0 || *alarms > 1 && !self.has_backups) {
                 self.violations.push(format!("the timer of {key} fired {alarms} times"));
             }
         }

@@ -1,6 +1,7 @@
 //! Keyed actors, jobs and shared values during deploys, on `TestCluster`.
 
 mod bad_releases;
+mod busy_keys;
 mod campaign;
 #[cfg(feature = "full")]
 mod conflicts;
@@ -8,11 +9,13 @@ mod conflicts;
 mod eligibility;
 mod harness;
 mod jobs;
+mod kept_states;
 mod ledger;
 mod load;
 mod logins;
 mod missed_gossip;
 mod moves;
+mod outages;
 #[cfg(feature = "full")]
 mod readiness;
 mod schedule_ledger;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{FailedDeploy, ReleaseFault, TestCluster};
 use actix_memberlist::{Cluster, JoinState, MapOptions, Readiness, ReadinessCheck, SharedMap, cluster_test};
 use actix_memberlist_services::{Keyed, Services};
 use memberlist_tests::{ms, secs};
 
-use super::shop::{Release, Shop, Work};
+use super::shop::{Release, Shop};
 
 #[cluster_test]
 async fn check_delays_readiness_until_it_has_passed_once(cluster: TestCluster) {
@@ -88,16 +89,10 @@ async fn new_host_is_ready_only_when_it_has_received_its_keys(cluster: TestClust
     cluster.start(2, app()).await;
     shop.fill(&cluster, 100).await;
 
-    // The old hosts cannot hand off a key while its actor is busy.
-    let carts = cluster.app::<Keyed>(0);
-    let requests =
-        futures_util::future::join_all((0..100).map(|key| shop.add(&carts, key, Work::Slow(secs(2)))));
-    let third_host = async {
-        cluster.run_for(ms(50)).await;
-        cluster.start(1, app()).await;
-        cluster.app::<Keyed>(2).stats().unwrap()
-    };
-    let (_, stats) = tokio::join!(requests, third_host);
+    // The handoff then takes longer than the interval of the readiness probe.
+    cluster.network().set_default(Link { latency: ms(200)..ms(200), ..Link::default() });
+    cluster.start(1, app()).await;
+    let stats = cluster.app::<Keyed>(2).stats().unwrap();
     assert!(stats.waiting_slots == 0 && stats.open_slots > 200 && stats.states > 10, "{stats:?}");
 }
 

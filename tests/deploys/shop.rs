@@ -1,13 +1,14 @@
 //! The application of the deploy tests: carts that exist only in memory and have a timer, and one job.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use actix::prelude::*;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{AskError, Cause, Cluster, Json, NotSent, PeerMessage, SendError};
+use actix_memberlist::{AskError, Cause, Cluster, Json, NodeId, NotSent, PeerMessage, SendError};
 use actix_memberlist_services::{
     ActorKey, Keyed, KeyedBuilder, KeyedError, MemoryLeaseStore, NotHandled, Services,
 };
@@ -16,9 +17,9 @@ use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::ledger::{CartRecord, Ledger};
+use super::ledger::{CartRecord, Ledger, UnknownOutcome};
 
 /// The timer of each cart is due this long after the cart was created, at the latest.
 pub const LATEST_ALARM: Duration = secs(15);
@@ -41,6 +42,11 @@ pub struct Add(u64, Work);
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(u64, Vec<u64>)")]
 struct Look;
+
+/// Stops the cart for good, and returns its number.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u64")]
+struct Close;
 
 /// The first state type. `alarm` is in milliseconds since 1970, and 0 after the timer has fired.
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
@@ -81,6 +87,8 @@ pub enum Release {
     /// Adds an optional field. This release also migrates the states of `Plain`.
     JsonWithNote,
     OtherLimits,
+    /// Uses `keep_state`, with the state of `Json`.
+    Kept,
 }
 
 /// The settings that all replicas of a run share, and their ledger.
@@ -92,6 +100,8 @@ pub struct Shop {
     pub hosting_delay: Cell<Duration>,
     /// The number of upcoming job runs that will panic.
     pub job_panics: Cell<u32>,
+    /// Whether the replicas run no job. Without a lease store, an outage can make a job run twice.
+    pub has_no_job: Cell<bool>,
     pub ledger: RefCell<Ledger>,
     next_item: Cell<u64>,
 }
@@ -107,7 +117,9 @@ impl Shop {
         async move |node| {
             let services = Services::start(&node).await.unwrap();
             let (carts, delay) = (shop.carts(&services, &node, release), shop.hosting_delay.get());
-            spawn(shop.clone().run_job(services.clone()));
+            if !shop.has_no_job.get() {
+                spawn(shop.clone().run_job(services.clone()));
+            }
             if delay.is_zero() {
                 return carts.start().unwrap();
             }
@@ -126,9 +138,20 @@ impl Shop {
                 services.fenced(lease_store.clone()).keyed("cart", async move |key, _| new_cart(key))
             }
         };
-        let carts = carts.handles::<Add>().handles::<Look>().idle(secs(86_400)).resume_after_move();
+        let carts = carts
+            .handles::<Add>()
+            .handles::<Look>()
+            .handles::<Close>()
+            .idle(secs(86_400))
+            .resume_after_move();
         match release {
             Release::Plain => carts.hand_over(Cart::save, Cart::restore),
+            Release::Kept => carts
+                .keep_state_with(
+                    |cart| cart.saved.clone(),
+                    |cart, saved| saved.into_iter().for_each(|saved| cart.restore(saved)),
+                )
+                .state_kind(Saved::KIND),
             Release::OtherLimits => {
                 carts.hand_over(Cart::save, Cart::restore).idle(secs(7200)).stop_within(secs(20))
             }
@@ -171,11 +194,49 @@ impl Shop {
 
     /// Adds a new item to a cart, and records the outcome.
     pub fn add(self: &Rc<Self>, carts: &Keyed, key: usize, work: Work) -> impl Future<Output = ()> + use<> {
-        let (shop, item) = (self.clone(), self.next_item.replace(self.next_item.get() + 1));
-        carts.at(&format!("user-{key}")).ask(&Add(item, work), secs(30)).map(move |result| {
-            let mut ledger = shop.ledger.borrow_mut();
+        let item = self.next_item.replace(self.next_item.get() + 1);
+        self.ask(carts, key, Add(item, work), move |ledger, number| ledger.saw(item, number, [item]))
+    }
+
+    /// Reads a cart. What it shows must never be lost.
+    pub fn look(self: &Rc<Self>, carts: &Keyed, key: usize) -> impl Future<Output = ()> + use<> {
+        let request = self.next_item.replace(self.next_item.get() + 1);
+        self.ask(carts, key, Look, move |ledger, (number, items)| ledger.saw(request, number, items))
+    }
+
+    pub fn close(self: &Rc<Self>, carts: &Keyed, key: usize) -> impl Future<Output = ()> + use<> {
+        let (shop, request) = (self.clone(), self.next_item.replace(self.next_item.get() + 1));
+        self.ask(carts, key, Close, move |ledger, number| {
+            ledger.saw(request, number, []);
+            ledger.carts[number as usize].closed = Some(shop.next_item.get());
+        })
+    }
+
+    fn ask<M: PeerMessage + Sync, R: FnOnce(&mut Ledger, M::Result)>(
+        self: &Rc<Self>,
+        carts: &Keyed,
+        key: usize,
+        request: M,
+        record: R,
+    ) -> impl Future<Output = ()> + use<M, R> {
+        let (shop, key) = (self.clone(), format!("user-{key}"));
+        let cart = carts.at(&key);
+        let response = cart.ask(&request, secs(30));
+        async move {
+            let (mut response, mut hosts) = (pin!(response), Vec::<NodeId>::new());
+            let result = loop {
+                hosts.extend(
+                    cart.node().into_iter().chain(shop.ledger.borrow().busy_hosts.get(&key).cloned()),
+                );
+                hosts.dedup();
+                if let Ok(result) = timeout(ms(50), &mut response).await {
+                    break result;
+                }
+            };
+            hosts.extend(cart.node());
+            let ledger = &mut *shop.ledger.borrow_mut();
             match result {
-                Ok(number) => ledger.carts[number as usize].items.push(item),
+                Ok(result) => record(ledger, result),
                 // The caller's own replica is shutting down. A real service finishes its requests before it
                 // leaves.
                 Err(
@@ -185,9 +246,12 @@ impl Shop {
                         | AskError::NotSent(NotSent::Never(Cause::Stopped)),
                     )),
                 ) => {}
-                Err(error) => ledger.failed_requests.push(format!("user-{key}: {error}")),
+                Err(error) if ledger.has_backups && error.is_outcome_unknown() => {
+                    ledger.unknown_outcomes.push(UnknownOutcome { text: format!("{key}: {error}"), hosts });
+                }
+                Err(error) => ledger.failed_requests.push(format!("{key}: {error}")),
             }
-        })
+        }
     }
 
     /// Creates the first `keys` carts.
@@ -278,9 +342,12 @@ impl Actor for Cart {
             let alarm_due = now + LATEST_ALARM / 16 * (1 + number as u32 % 16);
             ledger.carts.push(CartRecord {
                 key: self.key.to_string(),
-                items: Vec::new(),
+                items: BTreeSet::new(),
                 alarm_due,
                 alarms: 0,
+                is_seen: false,
+                may_be_closed: false,
+                closed: None,
             });
             let alarm = alarm_due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
             Saved { number, alarm, items: Vec::new() }
@@ -308,6 +375,8 @@ impl Handler<Add> for Cart {
             Work::Quick => {}
             Work::Blocking(time) => block_thread(time),
             Work::Slow(time) => {
+                let host = self.node.view().local().id.clone();
+                self.shop.ledger.borrow_mut().busy_hosts.insert(self.key.to_string(), host);
                 return ActorResponse::r#async(
                     sleep(time).into_actor(self).map(move |(), cart, _| add(cart)),
                 );
@@ -323,6 +392,17 @@ impl Handler<Look> for Cart {
     fn handle(&mut self, _: Look, _: &mut Context<Self>) -> Self::Result {
         let Saved { number, items, .. } = self.save();
         MessageResult((number, items))
+    }
+}
+
+impl Handler<Close> for Cart {
+    type Result = u64;
+
+    fn handle(&mut self, _: Close, ctx: &mut Context<Self>) -> u64 {
+        let number = self.state().number;
+        self.shop.ledger.borrow_mut().carts[number as usize].may_be_closed = true;
+        ctx.stop();
+        number
     }
 }
 

@@ -19,7 +19,7 @@ const MAX_NAMES: usize = 256;
 pub struct KeyedMetrics {
     /// The number of slots (shards of the key space) that this node owns, by state: `open` or `waiting`.
     pub slots: BTreeMap<&'static str, u64>,
-    /// The number of keys that have an actor or pending requests.
+    /// The number of keys that have an actor or pending requests, or a state that `keep_state` has saved.
     pub keys: u64,
     /// The number of requests that are queued or being handled.
     pub requests: u64,
@@ -32,6 +32,12 @@ pub struct KeyedMetrics {
     /// The number of actor states that another node could not deserialize after this node handed them off.
     /// The receiving node reports these states as lost.
     pub refused_states: u64,
+    /// The number of states that this node owns with `keep_state`, and that have no backup.
+    pub unprotected_states: u64,
+    /// The number of states of which this node holds a backup.
+    pub backups: u64,
+    /// The size of all states that `keep_state` has saved on this node, including backups.
+    pub state_bytes: u64,
 }
 
 /// The metrics of one job on one node.

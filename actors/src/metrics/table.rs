@@ -414,11 +414,16 @@ metrics_table! {
     { Gauge "memberlist_keyed_slots" "" ["name", "state"] "slots of keyed actors that this node owns" }
     = part(&metrics.keyed, |keyed| &keyed.slots);
     {
-        Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor or pending requests"
+        Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor, a kept state or pending requests"
         Gauge "memberlist_keyed_requests" "" ["name"] "requests to keyed actors that are queued or being handled"
         Gauge "memberlist_keyed_states" "" ["name"] "states of keyed actors that a crash would lose"
         Counter "memberlist_keyed_refused_states" "" ["name"] "handed-off states that the new owner could not read"
     } = part(&metrics.keyed, |keyed| [keyed.keys, keyed.requests, keyed.states, keyed.refused_states]);
+    {
+        Gauge "memberlist_keyed_unprotected_states" "" ["name"] "kept states that have no backup"
+        Gauge "memberlist_keyed_backups" "" ["name"] "kept states of which this node holds a backup"
+        Gauge "memberlist_keyed_state_bytes" "bytes" ["name"] "size of the kept states and backups on this node"
+    } = part(&metrics.keyed, |keyed| [keyed.unprotected_states, keyed.backups, keyed.state_bytes]);
     { Counter "memberlist_keyed_events" "" ["name", "event"] "starts, moves and failures of keyed actors" }
     = part(&metrics.keyed, |keyed| &keyed.events);
     { Counter "memberlist_keyed_lost_states" "" ["name", "reason"] "states of keyed actors that were lost" }

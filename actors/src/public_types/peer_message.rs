@@ -223,6 +223,25 @@ fn keep_buffer(bytes: Vec<u8>) {
     }
 }
 
+/// Encodes any value as [`encode`] would encode a message, and passes the bytes to `then`.
+///
+/// # Errors
+/// Returns the reason if the value cannot be encoded.
+pub fn encode_value(value: &impl Serialize, then: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+    let mut bytes = take_buffer();
+    let result = codec::encode_payload(value, &mut bytes).map(|()| then(&bytes));
+    keep_buffer(bytes);
+    result
+}
+
+/// Decodes a value that was encoded with [`encode_value`].
+///
+/// # Errors
+/// Returns the reason if the bytes are not a valid `T`.
+pub fn decode_value<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    catch(|| codec::decode_payload(bytes))?.map_err(|error| error.to_string())
+}
+
 /// Encodes a message into a reusable buffer, and passes the bytes to `then`.
 pub(crate) fn encode_in<M: PeerMessage, T>(msg: &M, then: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
     check::<M>();

@@ -60,6 +60,8 @@ pub(crate) enum Kind {
     JobRecordAhead,
     /// The processes of consecutive runs of a scheduled job have died.
     JobCrashes,
+    /// States that `keep_state` should protect have no backup.
+    UnprotectedStates,
     /// A shared map cannot be saved.
     MapFile,
     MapFull,
@@ -189,6 +191,9 @@ impl Kind {
             Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable lease store.",
             Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
             Self::JobCrashes => "Check whether the job runs out of memory or aborts the process.",
+            Self::UnprotectedStates => {
+                "Host these actors with `keep_state` on a second replica that is reachable."
+            }
             Self::MapFile => "Check free space and permissions. The node's log has the error.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
             Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
@@ -240,6 +245,7 @@ mod tests {
             (Kind::JobOverdue, "job_overdue"),
             (Kind::JobRecordAhead, "job_record_ahead"),
             (Kind::JobCrashes, "job_crashes"),
+            (Kind::UnprotectedStates, "unprotected_states"),
             (Kind::MapFile, "map_file"),
             (Kind::MapFull, "map_full"),
             (Kind::MapDiffers, "map_differs"),

@@ -11,7 +11,7 @@ use super::paths::{MIN_MISSED_PINGS, Over};
 use super::reach::Reach;
 use super::recent::{Counters, RECENT_WINDOW};
 use super::warnings::NodeState;
-use super::{jobs, maps, network, pings, raft, refusals, warnings};
+use super::{jobs, keyed, maps, network, pings, raft, refusals, warnings};
 use crate::clock::now;
 use crate::state::AdminState;
 
@@ -159,6 +159,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     let metrics = node.metrics();
     found.extend(network::findings(own, &metrics, &sources));
     found.extend(jobs::findings(&metrics.schedules, node.now()));
+    found.extend(keyed::findings(&metrics.keyed, node.view().alive_count()));
     found.extend(maps::findings(&metrics.maps));
     found.extend(raft::findings(node));
     if let Some(lines) = admin.logs.get() {

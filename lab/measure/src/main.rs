@@ -48,6 +48,14 @@
 //! `redis` compares keyed actors, topics and shared maps with Redis, and requires `redis-server`. It always
 //! uses the default settings, and runs both with and without encryption.
 //!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload keyed --count 200000
+//! cargo run --release -p memberlist-measure -- --workload keyed_leave --entries 200000
+//! ```
+//!
+//! `keyed` compares requests to keyed actors with and without a backup. `keyed_leave` measures the memory of
+//! idle keys, and the leave of a host that owns `--entries` keys.
+//!
 //! CPU time and memory are measured for the whole process. If the receiver is a child process, the CPU time
 //! per message includes both processes.
 
@@ -66,6 +74,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 mod bare;
+mod kept_states;
 #[cfg(target_os = "linux")]
 mod large;
 mod messages;
@@ -82,7 +91,7 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for each step.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|keyed|keyed_leave (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
@@ -175,7 +184,14 @@ fn options() -> Result<Options, lexopt::Error> {
         }
     }
     let known = ["converge", "steady", "broadcast", "leave", "crash", "all", versus_redis::WORKLOAD];
-    let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS, &shared_map::WORKLOADS].concat();
+    let known = [
+        &known[..],
+        &messages::WORKLOADS,
+        &registry::WORKLOADS,
+        &shared_map::WORKLOADS,
+        &kept_states::WORKLOADS,
+    ]
+    .concat();
     #[cfg(target_os = "linux")]
     let (known, children) = (
         [&known[..], &[large::WORKLOAD]].concat(),
@@ -183,14 +199,16 @@ fn options() -> Result<Options, lexopt::Error> {
     );
     #[cfg(not(target_os = "linux"))]
     let children = [receiver::WORKLOAD, shared_map::flush::HOLDER_WORKLOAD];
-    let children = [&children[..], &versus_redis::CHILD_WORKLOADS].concat();
+    let children = [&children[..], &versus_redis::CHILD_WORKLOADS, &[kept_states::HOST_WORKLOAD]].concat();
     if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
         return Err(format!("unknown workload {:?}; expected one of {known:?}", options.workload).into());
     }
     if options.nodes < 2 {
         return Err("--nodes must be at least 2".into());
     }
-    if options.workload == versus_redis::WORKLOAD && (options.rounds == 0 || options.count == 0) {
+    let has_rounds =
+        options.workload == versus_redis::WORKLOAD || kept_states::WORKLOADS.contains(&&*options.workload);
+    if has_rounds && (options.rounds == 0 || options.count == 0) {
         return Err("--rounds and --count must be at least 1".into());
     }
     if options.workload == versus_redis::WORKLOAD && options.size > versus_redis::MAX_SIZE {
@@ -244,6 +262,10 @@ async fn run(options: &Options) -> Result<bool, Error> {
     }
     if options.workload == shared_map::flush::HOLDER_WORKLOAD {
         return shared_map::flush::hold(options).await.map(|()| true);
+    }
+    if kept_states::WORKLOADS.contains(&&*options.workload) || options.workload == kept_states::HOST_WORKLOAD
+    {
+        return kept_states::run(options).await;
     }
     if options.workload == versus_redis::WORKLOAD
         || versus_redis::CHILD_WORKLOADS.contains(&&*options.workload)

@@ -96,7 +96,7 @@ fn compare(ours: &[Figures], theirs: &[Figures], index: usize) -> Value {
 }
 
 /// Sorts `values`, which must not be empty, and returns their median.
-fn median(values: &mut [f64]) -> f64 {
+pub(crate) fn median(values: &mut [f64]) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
@@ -121,7 +121,10 @@ async fn measure(system: &impl System, options: &Options) -> Result<Figures, Err
 }
 
 /// Makes one call at a time, and returns the median duration in microseconds.
-async fn median_latency(count: u64, call: impl AsyncFn(u64) -> Result<(), Error>) -> Result<f64, Error> {
+pub(crate) async fn median_latency(
+    count: u64,
+    call: impl AsyncFn(u64) -> Result<(), Error>,
+) -> Result<f64, Error> {
     let mut durations = Vec::new();
     for number in 0..count {
         let start = Instant::now();
@@ -131,7 +134,10 @@ async fn median_latency(count: u64, call: impl AsyncFn(u64) -> Result<(), Error>
     Ok(median(&mut durations))
 }
 
-async fn concurrently(count: u64, call: impl AsyncFn(u64) -> Result<(), Error>) -> Result<(), Error> {
+pub(crate) async fn concurrently(
+    count: u64,
+    call: impl AsyncFn(u64) -> Result<(), Error>,
+) -> Result<(), Error> {
     let caller = async |first| {
         for number in (first..count).step_by(CONCURRENT_CALLS as usize) {
             call(number).await?;
@@ -142,7 +148,7 @@ async fn concurrently(count: u64, call: impl AsyncFn(u64) -> Result<(), Error>) 
 }
 
 /// Returns the calls per second of `work`, which makes `count` calls.
-async fn rate(count: u64, work: impl Future<Output = Result<(), Error>>) -> Result<f64, Error> {
+pub(crate) async fn rate(count: u64, work: impl Future<Output = Result<(), Error>>) -> Result<f64, Error> {
     let start = Instant::now();
     work.await?;
     Ok(count as f64 / start.elapsed().as_secs_f64())
@@ -150,7 +156,10 @@ async fn rate(count: u64, work: impl Future<Output = Result<(), Error>>) -> Resu
 
 /// Starts this program with another workload, and returns the process and the first line that it prints. The
 /// process exits when its standard input is closed.
-async fn start_child(workload: &str, configure: impl FnOnce(&mut Command)) -> Result<(Child, String), Error> {
+pub(crate) async fn start_child(
+    workload: &str,
+    configure: impl FnOnce(&mut Command),
+) -> Result<(Child, String), Error> {
     let mut command = Command::new(std::env::current_exe()?);
     configure(command.args(["--workload", workload]));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;

@@ -5,10 +5,11 @@
 //! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
 //! in time is dropped.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -19,10 +20,13 @@ use tokio::task::unconstrained;
 use tokio::time::sleep;
 
 use super::clock;
+use super::copies::Copies;
 use super::envelope::Queue;
 use super::key::{ActorKey, FencingToken, StopReason};
+use super::late_state::LateState;
 use super::messages::HandedState;
 use super::permit::Permit;
+use super::placement::Slot;
 use super::slot::Loss;
 use super::turns;
 
@@ -42,6 +46,55 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 /// was too busy to poll the actor in time. Three polls are needed: one to run the handlers, one to collect
 /// their results, and one to save the state.
 const FINAL_POLLS: u8 = 3;
+
+/// With more running actors than this, a host unloads the quiet actors whose states it keeps.
+const MAX_LOADED: usize = 10_000;
+
+/// How long an actor must have had no request before it is unloaded.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// The activation that this thread is polling.
+    static CURRENT: Cell<Option<Arc<Activation>>> = const { Cell::new(None) };
+}
+
+/// What all activations of a host share.
+pub(super) struct HostShared {
+    pub(super) limits: Limits,
+    /// The number of activations. `with_state` counts those whose state would be lost if they were dropped.
+    pub(super) running: AtomicCell<usize>,
+    pub(super) with_state: AtomicCell<usize>,
+    /// The store, if the actors use `keep_state`.
+    pub(super) copies: Option<Arc<Copies>>,
+}
+
+/// Whether an actor may be stopped to save memory, while the store keeps its state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Unloading {
+    Never,
+    Allowed,
+    Due,
+}
+
+/// A guard that marks an actor as waiting for the response of another keyed actor.
+pub(super) struct NestedRequest(Arc<Activation>);
+
+impl NestedRequest {
+    /// Returns `None` if the caller is not a keyed actor.
+    pub(super) fn begin() -> Option<Self> {
+        let current = CURRENT.take()?;
+        CURRENT.set(Some(current.clone()));
+        current.nested_requests.fetch_add(1);
+        Some(Self(current))
+    }
+}
+
+impl Drop for NestedRequest {
+    fn drop(&mut self) {
+        self.0.nested_requests.fetch_sub(1);
+    }
+}
 
 /// The timeouts of an actor.
 #[derive(Clone, Copy)]
@@ -64,23 +117,26 @@ pub(super) enum Ending {
     /// The actor failed to start, or stopped before it handled its first request. Contains the reason.
     Failed(String),
     Panicked(String),
+    /// The actor was dropped because its state could not be saved.
+    Unsaved(String),
 }
 
 /// The state shared between a host and the task of one actor, which may run on another thread.
 pub(super) struct Activation {
     pub(super) key: ActorKey,
+    pub(super) slot: Slot,
     pub(super) token: Option<FencingToken>,
     pub(super) queue: Arc<Queue>,
     pub(super) permit: Arc<Permit>,
     /// The actor's state while it is being handed off. Before the actor starts, this is the state received
     /// from the key's previous actor. After the actor stops, this is the state that it saved.
-    pub(super) state: Mutex<Option<HandedState>>,
+    pub(super) state: Mutex<Option<Box<HandedState>>>,
+    /// Set if the slot was released while this actor was still busy.
+    pub(super) late: OnceLock<Arc<LateState>>,
     /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
     /// so, dropping that state is reported as a loss.
     has_state: AtomicCell<bool>,
-    /// The number of activations on this host that have actor state. All activations on the host share this
-    /// counter.
-    host_states: Arc<AtomicCell<usize>>,
+    pub(super) host: Arc<HostShared>,
     /// The reason why the actor's state cannot be handed off. Set only if the reason is known before the
     /// actor ends.
     loss: Mutex<Option<(Loss, String)>>,
@@ -94,6 +150,13 @@ pub(super) struct Activation {
     pub(super) has_begun: AtomicCell<bool>,
     /// The number of requests that the actor has started handling but has not answered yet.
     pub(super) unanswered: AtomicCell<usize>,
+    /// The number of unanswered requests that were begun after the actor was asked to stop.
+    pub(super) unanswered_late: AtomicCell<u32>,
+    nested_requests: AtomicCell<u32>,
+    /// Whether the actor has been polled since it was asked to stop.
+    pub(super) has_seen_stop: AtomicCell<bool>,
+    pub(super) has_failed_to_save: AtomicCell<bool>,
+    pub(super) unloading: AtomicCell<Unloading>,
     /// The total size of the actor's unanswered requests, in bytes. Only requests that the actor has started
     /// handling are counted. `latest_deadline` holds the latest deadline among those requests.
     pub(super) unanswered_bytes: AtomicCell<usize>,
@@ -109,28 +172,33 @@ pub(super) struct Activation {
     /// running at that time, it is dropped.
     lease_end: AtomicCell<Option<Instant>>,
     late_polls: AtomicCell<u8>,
-    limits: Limits,
     stop_by: AtomicCell<Option<Instant>>,
     waker: Mutex<Waker>,
 }
 
 impl Activation {
     pub(super) fn new(
-        key: ActorKey,
+        (slot, key): (Slot, ActorKey),
         token: Option<FencingToken>,
         queue: Arc<Queue>,
         permit: Arc<Permit>,
-        limits: Limits,
-        host_states: Arc<AtomicCell<usize>>,
+        host: Arc<HostShared>,
     ) -> Self {
         Self {
             key,
+            slot,
             token,
             queue,
             permit,
             state: Mutex::default(),
             has_state: AtomicCell::new(false),
-            host_states,
+            host,
+            late: OnceLock::new(),
+            unanswered_late: AtomicCell::new(0),
+            nested_requests: AtomicCell::new(0),
+            has_seen_stop: AtomicCell::new(false),
+            has_failed_to_save: AtomicCell::new(false),
+            unloading: AtomicCell::new(Unloading::Never),
             loss: Mutex::default(),
             is_resumed: AtomicCell::new(false),
             is_open: AtomicCell::new(true),
@@ -144,7 +212,6 @@ impl Activation {
             panic: Mutex::default(),
             lease_end: AtomicCell::new(None),
             late_polls: AtomicCell::new(0),
-            limits,
             stop_by: AtomicCell::new(None),
             waker: Mutex::new(Waker::noop().clone()),
         }
@@ -160,7 +227,7 @@ impl Activation {
         match reason {
             // The state of an idle actor is dropped by design, and does not count as lost.
             StopReason::Idle => self.set_has_state(false),
-            StopReason::Moved => {}
+            StopReason::Moved | StopReason::Unloaded => {}
             StopReason::Replaced => self.invalidate_state(Loss::Conflict, String::new()),
             StopReason::Lost if self.permit.presence.is_revoked() => {
                 self.invalidate_state(Loss::HostStopped, String::new())
@@ -177,7 +244,7 @@ impl Activation {
     /// Sets the deadline by which a stopping actor must finish. Requests in progress may continue until that
     /// deadline.
     pub(super) fn limit_end(&self) {
-        let limit = self.limits.stop_within.unwrap_or_else(|| {
+        let limit = self.host.limits.stop_within.unwrap_or_else(|| {
             let awaited = self.latest_deadline.load().map(|at| at.saturating_duration_since(internal::now()));
             awaited.unwrap_or_default().clamp(STOP_TIMEOUT, MAX_DRAIN_TIME)
         });
@@ -204,8 +271,8 @@ impl Activation {
 
     pub(super) fn set_has_state(&self, has_state: bool) {
         // Count first, so that a concurrent call on another thread cannot take the count below zero.
-        self.host_states.fetch_add(usize::from(has_state));
-        self.host_states.fetch_sub(usize::from(self.has_state.swap(has_state)));
+        self.host.with_state.fetch_add(usize::from(has_state));
+        self.host.with_state.fetch_sub(usize::from(self.has_state.swap(has_state)));
     }
 
     pub(super) fn has_lost_state(&self) -> bool {
@@ -220,8 +287,10 @@ impl Activation {
         match (lock(&self.loss).take(), lock(&self.state).take(), ending) {
             _ if !had_state => Ok(None),
             (Some(loss), ..) => Err(loss),
-            (None, Some(state), _) => Ok(Some(state)),
-            (None, None, Ending::Panicked(why) | Ending::Failed(why)) => Err((Loss::Panic, why.clone())),
+            (None, Some(state), _) => Ok(Some(*state)),
+            (None, None, Ending::Panicked(why) | Ending::Failed(why) | Ending::Unsaved(why)) => {
+                Err((Loss::Panic, why.clone()))
+            }
             (None, None, Ending::Late | Ending::Stopped) => Err((Loss::SlowActor, String::new())),
         }
     }
@@ -229,6 +298,34 @@ impl Activation {
     /// Returns whether the actor may start handling a new request now.
     pub(super) fn may_begin(&self, now: Instant) -> bool {
         self.is_open.load() && self.stop_by.load().is_none() && self.permit.may_begin_request(now)
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        self.key.stop_reason() == Some(StopReason::Moved)
+    }
+
+    /// Returns whether a moving actor still begins requests. It does while it waits for another keyed actor,
+    /// because that actor may need a response from this one. Only requests from before the move count, so that
+    /// steady traffic cannot keep the actor busy.
+    pub(super) fn serves_late(&self) -> bool {
+        self.is_moving()
+            && self.nested_requests.load() > 0
+            && self.unanswered.load() > self.unanswered_late.load() as usize
+    }
+
+    /// Decides whether the actor is to be unloaded. Returns when to decide again, if that is before `idle_at`.
+    fn check_unloading(&self, now: Instant, idle_at: Instant) -> Instant {
+        if self.unloading.load() == Unloading::Never {
+            return idle_at;
+        }
+        let (quiet_at, is_crowded) =
+            (self.last_active.load() + QUIET_TIME, self.host.running.load() > MAX_LOADED);
+        self.unloading.store(if is_crowded && quiet_at <= now { Unloading::Due } else { Unloading::Allowed });
+        if is_crowded {
+            idle_at.min(if now < quiet_at { quiet_at } else { now + QUIET_TIME })
+        } else {
+            idle_at
+        }
     }
 
     /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor
@@ -253,10 +350,10 @@ impl Activation {
             None if !self.is_started.load() => Some(self.last_active.load() + START_TIMEOUT)
                 .filter(|limit| now < *limit)
                 .ok_or_else(|| Ending::Failed(format!("the start timed out after {START_TIMEOUT:?}"))),
-            None if now < self.last_active.load() + self.limits.idle => {
-                Ok(self.last_active.load() + self.limits.idle)
+            None if now < self.last_active.load() + self.host.limits.idle => {
+                Ok(self.check_unloading(now, self.last_active.load() + self.host.limits.idle))
             }
-            None if has_work() => Ok(now + self.limits.idle),
+            None if has_work() => Ok(now + self.host.limits.idle),
             None => {
                 self.stop(StopReason::Idle);
                 Ok(self.stop_by.load().unwrap_or(now))
@@ -268,6 +365,7 @@ impl Activation {
     pub(super) async fn run(self: Arc<Self>, mut body: Body) -> Ending {
         let mut timer = pin!(sleep(START_TIMEOUT));
         let (mut armed, mut waker) = (None, Waker::noop().clone());
+        let mut this = Some(self.clone());
         let ending = poll_fn(|cx| {
             let is_new_waker = !waker.will_wake(cx.waker());
             if is_new_waker {
@@ -300,7 +398,10 @@ impl Activation {
             }
             self.poll_began.store(began);
             let was_started = self.is_started.load();
+            let (outer, was_stopping) = (CURRENT.replace(this.take()), self.is_stopping());
             let polled = catch(|| body.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)));
+            this = CURRENT.replace(outer);
+            self.has_seen_stop.store(was_stopping);
             turns::record_poll(began);
             if was_started != self.is_started.load() {
                 cx.waker().wake_by_ref();
@@ -318,9 +419,12 @@ impl Activation {
     fn ending(&self, result: Result<(), String>) -> Ending {
         let was_expected =
             self.key.stop_reason().is_some() || self.is_resumed.load() && self.is_started.load();
+        let is_unsaved = self.has_failed_to_save.load();
         match result {
             Ok(()) if self.has_begun.load() || was_expected => Ending::Stopped,
             Ok(()) => Ending::Failed("the actor stopped before its first message".into()),
+            Err(_) if is_unsaved && self.key.stop_reason() == Some(StopReason::Replaced) => Ending::Stopped,
+            Err(why) if is_unsaved && (self.has_begun.load() || was_expected) => Ending::Unsaved(why),
             Err(panic) if self.has_begun.load() || was_expected => Ending::Panicked(panic),
             Err(why) => Ending::Failed(why),
         }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::activation::NestedRequest;
 use super::answers::Answers;
 use super::clock::MAX_DURATION;
 use super::envelope::margin;
@@ -195,6 +196,7 @@ impl KeyedActor {
                 let request = Deliver::<M> { key: key.clone(), ticket, body: body.clone(), of: None };
                 async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
             };
+            let _nested = NestedRequest::begin();
             let result = route.ask(M::KIND, slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
             decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }

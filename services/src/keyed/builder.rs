@@ -7,27 +7,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
-use actix_memberlist::internal::is_paused;
-use actix_memberlist::{MessageType, PeerMessage, to_bytes};
+use actix_memberlist::internal::{encode_value, is_paused};
+use actix_memberlist::{Json, MessageType, PeerMessage, to_bytes};
 use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::activation::Limits;
-use super::actor::{ActorHooks, Begin, HandOver, Start, begin};
+use super::actor::{ActorHooks, Restore, Start};
 use super::address::Keyed;
 use super::clock::MAX_DURATION;
 use super::host::{self, HostSettings, OnLeave, RequestType};
 use super::hosts::Hosting;
+use super::keeping::{Encode, Keeping};
 use super::key::ActorKey;
 use super::messages::HandedState;
+use super::pump::{Begin, Handlers, Save, Saving, begin};
 use super::row::Fencing;
 use super::runner::{NewBody, Runner};
-use super::state_types::{KeyOnly, StateTypes};
+use super::state_types::{KeptState, KeyOnly, StateTypes};
 use super::workers::Workers;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 
 const DEFAULT_LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
+
+const DEFAULT_MAX_KEYS: usize = 1_000_000;
+const DEFAULT_MAX_STATE_BYTES: usize = 256 << 20;
 
 /// The maximum number of threads for the keyed actors of one name.
 const MAX_THREADS: usize = 256;
@@ -136,7 +143,7 @@ impl Services {
         // Requests refer to these handlers by index, so all threads must use the same list.
         let (services, handlers) = (self.clone(), builder.handlers.clone());
         let setup = move || {
-            ActorHooks { handlers: handlers.clone(), ..build(&services).into_hooks() }.into_new_body()
+            KeyedBuilder { handlers: handlers.clone(), ..build(&services) }.into_hooks().into_new_body()
         };
         let threads = threads.clamp(1, MAX_THREADS);
         builder.start_with(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
@@ -154,9 +161,27 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     served: Vec<RequestType>,
     start: Start<A>,
     handlers: Vec<Begin<A>>,
-    hand_over: Option<HandOver<A>>,
+    state: Option<(StateHook<A>, Restore<A>)>,
     state_types: StateTypes,
+    state_kind: &'static str,
+    backup_interval: Option<Duration>,
     resumes_after_move: bool,
+    max_keys: usize,
+    max_state_bytes: usize,
+}
+
+/// The callback that reads an actor's state.
+enum StateHook<A> {
+    HandOver(Save<A>),
+    Keep(Encode<A>),
+}
+
+fn restoring<A, S: 'static>(restore: impl Fn(&mut A, S) + 'static) -> Restore<A> {
+    Box::new(move |actor, state| {
+        if let Ok(state) = state.downcast() {
+            restore(actor, *state);
+        }
+    })
 }
 
 impl<A: Actor<Context = Context<A>>> fmt::Debug for KeyedBuilder<A> {
@@ -175,7 +200,11 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             served: Vec::new(),
             start,
             handlers: Vec::new(),
-            hand_over: None,
+            state: None,
+            state_kind: KeptState::KIND,
+            backup_interval: None,
+            max_keys: DEFAULT_MAX_KEYS,
+            max_state_bytes: DEFAULT_MAX_STATE_BYTES,
             state_types: StateTypes::default(),
             resumes_after_move: false,
         }
@@ -205,20 +234,115 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Sets how long an actor may take to stop. In this time, the actor must finish the requests that it has
     /// begun and run `stopping`.
     ///
-    /// After this timeout the actor is dropped together with the futures of its handlers. Its state is lost
-    /// unless it was already saved.
+    /// After this timeout the actor is dropped together with the futures of its handlers. With
+    /// [`hand_over`](Self::hand_over), its state is then lost.
     ///
     /// By default an actor has three seconds. While a caller is still waiting for a result, that default is
     /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
-    /// lease in fenced placement. The other keys in the actor's slot (its shard of keys) keep their states,
-    /// but wait until the actor has stopped.
+    /// lease in fenced placement. Other keys do not wait for the actor.
     #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.limits.stop_within = Some(limit.min(MAX_DURATION));
         self
     }
 
-    /// Enables handoff, which transfers an actor's state to its successor in a planned move.
+    /// Limits the number of keys on this host. With [`keep_state`](Self::keep_state), the backups that the host
+    /// holds for its peers count too.
+    ///
+    /// At the limit, a request for a new key fails immediately with [`NotHandled::Start`](crate::NotHandled::Start).
+    /// Existing keys keep working, and the host still takes over the keys of its peers. The default is 1,000,000.
+    pub fn max_keys(mut self, max: usize) -> Self {
+        self.max_keys = max;
+        self
+    }
+
+    /// Limits the total size of the states that [`keep_state`](Self::keep_state) has saved on this host, including
+    /// backups. New keys are refused at this size, as with [`max_keys`](Self::max_keys).
+    ///
+    /// A state counts as its JSON text, its key and 64 more bytes. The default is 256 MiB.
+    pub fn max_state_bytes(mut self, max: usize) -> Self {
+        self.max_state_bytes = max;
+        self
+    }
+
+    /// Keeps the actor's state through deploys, and through the loss of any one replica.
+    ///
+    /// The actor is saved as JSON whenever it has run, and a second host holds a backup. A response waits until
+    /// the backup has every change before it. The key's next actor is the saved actor, which replaces the result
+    /// of the start function before [`Actor::started`] runs. After a panic, the actor continues from its last
+    /// saved state. If the actor has fields that cannot be saved, use [`keep_state_with`](Self::keep_state_with).
+    ///
+    /// A later release can add fields with `#[serde(default)]`. A host that cannot read a state keeps it, and
+    /// refuses the key's requests.
+    ///
+    /// The state is dropped when the actor stops itself, or after the [idle timeout](Self::idle). This is not
+    /// durable storage: two crashes in quick succession, or a stop of all replicas, lose states.
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist_services::prelude::*, serde::{Deserialize, Serialize}};
+    /// #[derive(Default, Serialize, Deserialize)]
+    /// struct Cart {
+    ///     items: Vec<String>,
+    /// }
+    /// # impl Actor for Cart { type Context = Context<Self>; }
+    ///
+    /// # fn example(services: Services) -> Result<(), ServicesError> {
+    /// let carts = services.keyed("cart", async |_key| Ok(Cart::default())).keep_state().start()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "backup", alias = "replication")]
+    pub fn keep_state(self) -> Self
+    where
+        A: Serialize + DeserializeOwned,
+    {
+        self.keep(Box::new(|actor, then| encode_value(&Json(actor), then)), |actor, saved: A| *actor = saved)
+    }
+
+    /// Works like [`keep_state`](Self::keep_state), for an actor that is more than its state.
+    ///
+    /// `save` is called whenever the actor has run. `restore` is called on a new actor after the start function,
+    /// and before [`Actor::started`].
+    pub fn keep_state_with<S: Serialize + DeserializeOwned + 'static>(
+        self,
+        save: impl Fn(&A) -> S + 'static,
+        restore: impl Fn(&mut A, S) + 'static,
+    ) -> Self {
+        self.keep(Box::new(move |actor, then| encode_value(&Json(save(actor)), then)), restore)
+    }
+
+    fn keep<S: DeserializeOwned + 'static>(
+        mut self,
+        encode: Encode<A>,
+        restore: impl Fn(&mut A, S) + 'static,
+    ) -> Self {
+        self.state_types.set_kept::<S>();
+        self.state = Some((StateHook::Keep(encode), restoring(restore)));
+        self
+    }
+
+    /// Sets the `KIND` under which [`keep_state`](Self::keep_state) saves states. The default is
+    /// `services.state/1`.
+    ///
+    /// If an earlier release has used `hand_over` with a [`Json`] state, pass that state's `KIND`. The states then
+    /// survive the deploy and its rollback. Later releases must keep the `KIND`.
+    pub fn state_kind(mut self, kind: &'static str) -> Self {
+        self.state_kind = kind;
+        self
+    }
+
+    /// Makes [`keep_state`](Self::keep_state) save an actor at most once per `interval`, which suits large states
+    /// and counters.
+    ///
+    /// Responses then do not wait for the backup. A crash or a panic loses the changes of the last `interval`,
+    /// although callers have seen them. A deploy loses nothing.
+    pub fn back_up_every(mut self, interval: Duration) -> Self {
+        self.backup_interval = Some(interval.min(MAX_DURATION));
+        self
+    }
+
+    /// Transfers an actor's state to its successor in a planned move, without a backup. Prefer
+    /// [`keep_state`](Self::keep_state), unless the state is cheap to lose and changes with every request.
     ///
     /// `save` is called on the old actor after its last request. `restore` is called on the new actor after
     /// the start function, and before [`Actor::started`].
@@ -238,17 +362,16 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         let kind: Arc<str> = S::KIND.into();
         let description = Bytes::copy_from_slice(MessageType::of::<S>().description());
         self.state_types.set_current::<S>();
-        self.hand_over = Some(HandOver {
-            save: Box::new(move |actor| {
-                let bytes = to_bytes(&save(actor)).map_err(|error| error.to_string())?;
-                Ok(HandedState { kind: kind.clone(), bytes, description: description.clone() })
-            }),
-            restore: Box::new(move |actor, state| {
-                if let Ok(state) = state.downcast() {
-                    restore(actor, *state);
-                }
-            }),
+        let save: Save<A> = Box::new(move |actor| {
+            let bytes = to_bytes(&save(actor)).map_err(|error| error.to_string())?;
+            Ok(HandedState {
+                kind: kind.clone(),
+                bytes,
+                description: description.clone(),
+                last_request: None,
+            })
         });
+        self.state = Some((StateHook::HandOver(save), restoring(restore)));
         self
     }
 
@@ -256,7 +379,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// saved. `convert` is applied to such a state before it is restored. `Old` must have the same `KIND` and
     /// fields as in that release.
     ///
-    /// `New` is usually the state type of [`hand_over`](Self::hand_over). It can also be the `Old` type of
+    /// `New` is usually the state type of `keep_state` or `hand_over`. It can also be the `Old` type of
     /// another migration, so conversions can form a chain. If you roll back, the states survive only if the
     /// earlier release can also read the new type.
     pub fn migrate_from<Old: PeerMessage, New: 'static>(
@@ -273,8 +396,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// after the state is restored.
     ///
     /// A host starts at most 64 moved actors concurrently, and retries a failed start every five seconds.
-    /// Without [`hand_over`](Self::hand_over), the actors are restarted without their state. No actor is
-    /// restarted after a crash, because the list of active keys is lost with the node.
+    /// Without `keep_state` or `hand_over`, the actors are restarted without their state. Only
+    /// [`keep_state`](Self::keep_state) also restarts them after a crash.
     pub fn resume_after_move(mut self) -> Self {
         self.resumes_after_move = true;
         self
@@ -308,6 +431,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         let (inner, name, fencing) = (self.inner.clone(), self.name.clone(), self.fencing.clone());
         let (limits, served, resumes_after_move) =
             (self.limits, self.served.clone(), self.resumes_after_move);
+        let keeps_state = matches!(self.state, Some((StateHook::Keep(_), _)));
+        let (max_keys, max_state_bytes) = (self.max_keys, keeps_state.then_some(self.max_state_bytes));
         let hooks = self.into_hooks();
         let settings = HostSettings {
             name: name.clone(),
@@ -315,8 +440,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             fencing,
             limits,
             served,
-            state_types: hooks.state_types.clone(),
+            state_types: hooks.handlers.state_types.clone(),
             resumes_after_move,
+            max_keys,
+            max_state_bytes,
             on_leave: OnLeave::HandOver,
             runner: runner(&name, hooks.into_new_body()),
         };
@@ -325,10 +452,22 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     }
 
     fn into_hooks(mut self) -> ActorHooks<A> {
-        if self.resumes_after_move && self.hand_over.is_none() {
+        if self.resumes_after_move && self.state.is_none() {
             self = self.hand_over(|_| KeyOnly, |_, KeyOnly| {});
         }
-        let Self { start, handlers, hand_over, state_types, .. } = self;
-        ActorHooks { start, handlers, hand_over, state_types: Rc::new(state_types) }
+        let Self { start, handlers, state, mut state_types, state_kind, backup_interval, .. } = self;
+        let (hook, restore) = state.unzip();
+        let saving = match hook {
+            None => Saving::Never,
+            Some(StateHook::HandOver(save)) => Saving::AtMove(save),
+            Some(StateHook::Keep(encode)) => {
+                Saving::Always(Keeping::new(encode, state_types.kept_format(state_kind), backup_interval))
+            }
+        };
+        ActorHooks {
+            start,
+            restore,
+            handlers: Rc::new(Handlers::new(handlers, saving, Rc::new(state_types))),
+        }
     }
 }

@@ -18,6 +18,11 @@ pub(super) fn from_monotonic(now: Instant) -> Instant {
     now + suspended()
 }
 
+/// Returns the time `age` before `now`, or `now` if the platform cannot represent that time.
+pub(super) fn before(now: Instant, age: Duration) -> Instant {
+    now.checked_sub(age.min(MAX_DURATION)).unwrap_or(now)
+}
+
 /// Returns how long the machine has been suspended since boot, which `Instant` excludes on Linux.
 #[cfg(target_os = "linux")]
 fn suspended() -> Duration {

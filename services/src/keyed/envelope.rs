@@ -100,6 +100,10 @@ impl Queue {
     pub(super) fn push(&self, envelope: Envelope) {
         let mut envelopes = lock(&self.envelopes);
         self.bytes.store(self.bytes() + envelope.body.len());
+        // Most keys never have a second request in their queue.
+        if envelopes.capacity() == 0 {
+            envelopes.reserve_exact(1);
+        }
         envelopes.push_back(envelope);
         self.len.store(envelopes.len());
     }

@@ -52,6 +52,8 @@ impl FencedCandidate {
             served: Vec::new(),
             state_types: Rc::default(),
             resumes_after_move: false,
+            max_keys: 1,
+            max_state_bytes: None,
             on_leave,
             runner: Runner::Local(Box::new(move |activation| {
                 Box::pin(offer_turn(activation, sender.clone()))

@@ -5,31 +5,34 @@
 //! the application's actors, unless those have [threads of their own](super::workers).
 
 use std::cell::RefCell;
-use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, MemberState, Stopped, Subscription};
+use actix_memberlist::{Cluster, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
 
 use self::announcement::Entries;
 pub(super) use self::announcement::Presence;
+use self::backups::Backups;
+use self::busy_keys::BusyKeys;
 use self::by_lease::ByLease;
 use self::by_view::ByView;
 use self::handoff::Handoffs;
 use self::keys::Keys;
 use self::leaving::Leaving;
-use self::partitions::{Partitions, Split};
+use self::partitions::Partitions;
 pub(super) use self::requests::RequestType;
 use self::resume::Resuming;
 use self::supervisor::HostSetup;
 pub(super) use self::supervisor::{HostHandle, start};
-use self::watchdog::{HUNG_TIMEOUT_BY_VIEW, watchdog};
-use super::activation::Limits;
+use self::takeover::Takeovers;
+use self::watchdog::{hung_timeout, watchdog};
+use super::activation::{HostShared, Limits};
 use super::clock;
+use super::copies::StoreServer;
 use super::hosts::{Hosting, Hosts};
 use super::key::StopReason;
 use super::permit::{Basis, Permit};
@@ -37,10 +40,9 @@ use super::placement::HostId;
 use super::reporter::Reporter;
 use super::row::Fencing;
 use super::runner::Runner;
-use super::slot::{Loss, Phase, PlacementMode};
+use super::slot::{Loss, PlacementMode};
 use super::slots::Slots;
 use super::state_types::StateTypes;
-use super::stats::KeyedStats;
 use crate::eligibility::Standing;
 use crate::registry::entry::check_name;
 use crate::registry::error::ServicesError;
@@ -48,6 +50,8 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 
 mod announcement;
+mod backups;
+mod busy_keys;
 mod by_lease;
 mod by_view;
 mod handoff;
@@ -55,10 +59,13 @@ mod keys;
 mod leaving;
 mod offer;
 mod partitions;
+mod releases;
+mod report;
 mod requests;
 mod resume;
 mod successors;
 mod supervisor;
+mod takeover;
 mod watchdog;
 
 /// The maximum time between two calls of [`Host::advance`].
@@ -81,6 +88,9 @@ pub(super) struct HostSettings {
     pub(super) served: Vec<RequestType>,
     pub(super) state_types: Rc<StateTypes>,
     pub(super) resumes_after_move: bool,
+    pub(super) max_keys: usize,
+    /// The limit for the node's store, or `None` if the actors do not use `keep_state`.
+    pub(super) max_state_bytes: Option<usize>,
     pub(super) on_leave: OnLeave,
     pub(super) runner: Runner,
 }
@@ -127,6 +137,10 @@ pub(super) struct Host {
     slots: Slots,
     keys: Keys,
     handoffs: Handoffs,
+    busy_keys: BusyKeys,
+    store: Option<Rc<StoreServer>>,
+    backups: Backups,
+    takeovers: Takeovers,
     resuming: Resuming,
     leaving: Option<Leaving>,
     /// The timer for the next call of `advance`.
@@ -137,7 +151,7 @@ impl Host {
     /// Creates a host and adds it to the registry. The host starts running when its actix context is first
     /// polled.
     fn new(
-        HostSetup { inner, settings, reporter, stop }: &HostSetup,
+        HostSetup { inner, settings, reporter, stop, store }: &HostSetup,
     ) -> Result<(Context<Self>, Self), ServicesError> {
         let HostSettings { name, hosting, fencing, served, on_leave, .. } = &**settings;
         let mut ctx = Context::new();
@@ -159,15 +173,11 @@ impl Host {
         );
 
         let presence = Presence::new(Entries { _host: entry, _handlers: handlers, offer: None });
-        let hung_timeout = fencing.as_ref().map_or(HUNG_TIMEOUT_BY_VIEW, |fencing| fencing.lease);
-        let watchdog = watchdog(
-            Arc::downgrade(&presence),
-            inner.clone(),
-            name.clone(),
-            *hosting,
-            hung_timeout,
-            reporter.borrow().write_off(),
-        );
+        // A store keeps its states while the host is out of service.
+        let write_off = store.is_none().then(|| reporter.borrow().write_off());
+        let limit = hung_timeout(settings);
+        let watchdog =
+            watchdog(Arc::downgrade(&presence), inner.clone(), name.clone(), *hosting, limit, write_off);
         inner.node.upgrade().ok_or(Stopped)?.spawn(watchdog)?;
 
         let (source, mode, basis) = match fencing.clone() {
@@ -184,6 +194,12 @@ impl Host {
         };
         let rule = hosting.rule();
         let hosts_changed = inner.write().host_changes(name);
+        let shared = HostShared {
+            limits: settings.limits,
+            running: AtomicCell::new(0),
+            with_state: AtomicCell::new(0),
+            copies: store.as_ref().map(|store| store.copies.clone()),
+        };
         let host = Self {
             inner: inner.clone(),
             settings: settings.clone(),
@@ -194,8 +210,12 @@ impl Host {
             partitions: Partitions::default(),
             source,
             permit: Arc::new(Permit { basis, presence, leave_deadline: AtomicCell::new(None) }),
-            slots: Slots::new(me, mode, rule),
-            keys: Keys::new(rule),
+            slots: Slots::new(me, mode, rule).with_recovery(store.is_some()),
+            keys: Keys::new(rule, shared),
+            busy_keys: BusyKeys::default(),
+            store: store.clone(),
+            backups: Backups::default(),
+            takeovers: Takeovers::default(),
             handoffs: Handoffs::default(),
             resuming: Resuming::default(),
             leaving: None,
@@ -211,7 +231,7 @@ impl Host {
         served: &[RequestType],
     ) -> Result<Vec<Subscription>, Stopped> {
         let requests = served.iter().map(|served| (served.serve)(node, number, host));
-        requests.chain(handoff::serve(node, number, host)).collect()
+        requests.chain(releases::serve(node, number, host)).collect()
     }
 
     /// Performs all pending work: updates the placement, hands off slots, starts and stops actors, and
@@ -234,7 +254,11 @@ impl Host {
             self.follow_view(&node, now, ctx);
             self.follow_lease_store(&node, now, ctx);
         }
+        self.recover(&node, now, ctx);
         self.take_steps(ctx);
+        self.protect(now, ctx);
+        self.discard_orphans(now);
+        self.follow_busy_keys(&node, now, ctx);
         self.ask_previous_owners(&node, now, ctx);
         self.send_updates(&node, now);
         self.sweep(now, ctx);
@@ -243,26 +267,6 @@ impl Host {
         self.follow_leave(is_member, now, ctx);
         self.publish();
         self.advance_at(now + TICK_INTERVAL, ctx);
-    }
-
-    /// Returns the number of actor states that would be lost if this host crashed.
-    fn held_states(&self) -> usize {
-        if self.settings.state_types.has_state() {
-            self.keys.with_state() + self.slots.held_states()
-        } else {
-            0
-        }
-    }
-
-    /// Returns whether this host is included in the placement and has finished taking over all of its slots
-    /// from their previous owners.
-    fn has_its_slots(&self) -> bool {
-        let me = &self.slots.me;
-        let is_placed = match &self.source {
-            Source::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
-            Source::Lease(by_lease) => by_lease.lease.end.is_some() && by_lease.lease.placement.lists(me),
-        };
-        is_placed && self.leaving.is_none() && self.slots.count(Phase::Waiting) == 0
     }
 
     fn expire_states(&mut self, now: Instant) {
@@ -279,42 +283,6 @@ impl Host {
         // lost.
         if self.settings.resumes_after_move {
             self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle, String::new);
-        }
-    }
-
-    /// Reports the actor states that were lost since the last call, and updates the host's statistics and
-    /// metrics.
-    fn publish(&mut self) {
-        let (states, is_standing_by) = (self.held_states(), self.is_standing_by());
-        let is_ready = is_standing_by || self.has_its_slots();
-        let mut reporter = self.reporter.borrow_mut();
-        for slot in self.slots.iter_mut().filter(|slot| !slot.losses.is_empty()) {
-            let details = || {
-                slot.owner
-                    .as_ref()
-                    .map(|owner| format!("their owner is {}", owner.node()))
-                    .unwrap_or_default()
-            };
-            slot.losses.drain(..).for_each(|(loss, states)| reporter.count_lost(loss, states, details));
-        }
-        let overdue = self.keys.load.overdue.take();
-        reporter.stats = KeyedStats {
-            open_slots: self.slots.count(Phase::Open),
-            waiting_slots: self.slots.count(Phase::Waiting),
-            keys: self.keys.len(),
-            requests: self.keys.load.requests.load(),
-            states,
-            is_ready,
-            is_standing_by,
-            overdue_requests: reporter.stats.overdue_requests + overdue,
-            ..reporter.stats
-        };
-        reporter.publish();
-        if overdue > 0 {
-            reporter.warn(
-                "a keyed actor is still handling a request after its deadline",
-                &"add a timeout to the calls that its handler makes",
-            );
         }
     }
 
@@ -389,34 +357,12 @@ impl Host {
         }
         let before = std::mem::replace(&mut self.hosts, hosts);
         self.report_lost_hosts(&before);
+        self.follow_stores();
         if let Some(other) = other_mode {
             let problem =
                 "hosts of one name mix best-effort and fenced placement, so a key can have two actors";
             self.warn(problem, &other.node);
         }
-    }
-
-    /// Logs and counts the hosts whose nodes have died or restarted. Such a host has lost its actor states,
-    /// but cannot report that loss itself.
-    fn report_lost_hosts(&mut self, before: &Hosts) {
-        let Some(node) = self.inner.node.upgrade().filter(|_| self.settings.state_types.has_state()) else {
-            return;
-        };
-        let gone = before.offers.iter().filter(|offer| self.hosts.all.binary_search(&offer.host).is_err());
-        for id in gone.map(|offer| offer.host.node()) {
-            let view = node.view();
-            let has_crashed =
-                view.get(id.name()).is_none_or(|member| member.id != id || member.state == MemberState::Dead);
-            if has_crashed && id.name() != view.local().name() {
-                self.partitions.lost(id.clone(), Split::of(&node, &before.offers), clock::now());
-                self.reporter.borrow_mut().stats.lost_hosts += 1;
-                self.warn("a host of keyed actors failed, so its keys start without their states", &id);
-            }
-        }
-    }
-
-    fn warn(&self, problem: &'static str, cause: &dyn Display) {
-        self.reporter.borrow_mut().warn(problem, cause);
     }
 
     /// Reloads the list of hosts whenever it changes in the registry.
@@ -436,6 +382,7 @@ impl Actor for Host {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         self.watch_hosts(self.hosts_changed.clone(), ctx);
+        self.watch_store(ctx);
     }
 }
 
@@ -445,19 +392,11 @@ impl Drop for Host {
         self.keys.stop_all(StopReason::Lost);
         self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::HostStopped));
         self.keys.abandon_states(Loss::HostStopped, &mut self.reporter.borrow_mut());
-        self.publish();
-        let mut reporter = self.reporter.borrow_mut();
-        reporter.stats = KeyedStats {
-            open_slots: 0,
-            waiting_slots: 0,
-            keys: 0,
-            requests: 0,
-            states: 0,
-            is_ready: false,
-            is_standing_by: false,
-            ..reporter.stats
-        };
-        reporter.publish();
-        reporter.log_losses();
+        self.abandon_stragglers(clock::now(), Loss::HostStopped);
+        if !self.inner.node.upgrade().is_some_and(|node| node.is_running()) {
+            self.abandon_unique_states(Loss::HostStopped);
+        }
+        self.copies().into_iter().for_each(|copies| copies.lock().forget_host());
+        self.publish_end();
     }
 }

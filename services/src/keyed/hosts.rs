@@ -72,6 +72,16 @@ pub(super) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> R
     Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
 }
 
+/// The labels of a store's entry, and of the second entry that it has while its node is leaving. Versions up to
+/// 0.1.3 ignore both.
+const STORE: &str = "store";
+const CLOSING_STORE: &str = "closing store";
+
+pub(super) fn store_record(name: &Arc<str>, is_closing: bool) -> Record {
+    let label = if is_closing { CLOSING_STORE } else { STORE };
+    Record { name: name.clone(), kind: HOST.into(), label: Some(label.into()), role: Role::Hub }
+}
+
 /// Returns a peer handle that addresses a host, which may be on this node.
 pub(super) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     let id = host.node();
@@ -79,12 +89,15 @@ pub(super) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     peer.map(|peer| peer.at(host.number))
 }
 
-/// All hosts of a named group of keyed actors, and the subset that is ready to own slots. Both lists are
+/// All hosts of a named group of keyed actors, and the subset that is ready to own slots. All lists are
 /// sorted.
 #[derive(Default)]
 pub(super) struct Hosts {
     pub(super) all: Vec<HostId>,
     pub(super) offers: Vec<Offer>,
+    /// The stores of kept states, and whether each is about to close.
+    pub(super) stores: Vec<(HostId, bool)>,
+    pub(super) without_store: Vec<HostId>,
 }
 
 impl Hosts {
@@ -108,7 +121,18 @@ impl Hosts {
             .collect();
         offers.sort();
         offers.dedup_by(|a, b| a.host == b.host);
-        Self { all, offers }
+        let labelled = |label| {
+            let entries = state.registry.of_name(name).iter();
+            entries.filter(move |entry| entry.kind() == HOST && entry.label() == label)
+        };
+        let closing: Vec<_> = labelled(CLOSING_STORE).map(|entry| &entry.node).collect();
+        let store =
+            |entry: &Arc<Entry>| (HostId::new(&entry.node, entry.number), closing.contains(&&entry.node));
+        let mut stores: Vec<_> = labelled(STORE).map(store).collect();
+        stores.sort();
+        let lacks_store = |host: &&HostId| !stores.iter().any(|(store, _)| store.is_beside(host));
+        let without_store = all.iter().filter(lacks_store).cloned().collect();
+        Self { all, offers, stores, without_store }
     }
 
     pub(super) fn has_offer(&self, host: &HostId) -> bool {

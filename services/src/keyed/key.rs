@@ -15,12 +15,23 @@ pub const MAX_KEY: usize = 1024;
 #[derive(Clone)]
 pub struct ActorKey {
     text: Arc<str>,
+    origin: StateOrigin,
     stop_reason: Arc<OnceLock<StopReason>>,
 }
 
 impl ActorKey {
-    pub(super) fn new(text: Arc<str>) -> Self {
-        Self { text, stop_reason: Arc::default() }
+    pub(super) fn new(text: Arc<str>, origin: StateOrigin) -> Self {
+        Self { text, origin, stop_reason: Arc::default() }
+    }
+
+    pub(super) fn text(&self) -> &Arc<str> {
+        &self.text
+    }
+
+    /// Returns whether the actor continues an earlier actor's state. The start function can use this to skip
+    /// loading data that the restored state will replace.
+    pub fn state_origin(&self) -> StateOrigin {
+        self.origin
     }
 
     /// Returns why the actor is being stopped, for use in `stopping`, `stopped` or `Drop`.
@@ -53,7 +64,7 @@ impl AsRef<str> for ActorKey {
 /// Creates a key for testing an actor without a cluster.
 impl From<&str> for ActorKey {
     fn from(text: &str) -> Self {
-        Self::new(text.into())
+        Self::new(text.into(), StateOrigin::New)
     }
 }
 
@@ -67,6 +78,20 @@ impl fmt::Debug for ActorKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.text.fmt(f)
     }
+}
+
+/// Where the state of a starting actor comes from. Returned by [`ActorKey::state_origin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StateOrigin {
+    /// The host has no state for the key. Without [`keep_state`](crate::KeyedBuilder::keep_state), this is also
+    /// the case after a crash.
+    New,
+    /// The state of the key's previous actor is restored after the start function.
+    Restored,
+    /// The host has no state for the key, but the key may have had one. Both copies of the key's slot (its shard
+    /// of keys) were lost within the idle timeout.
+    MaybeLost,
 }
 
 /// The reason why a keyed actor is stopped.
@@ -84,6 +109,9 @@ pub enum StopReason {
     /// The actor's node lost its lease, left without a handoff, or stopped. Another node may already own the
     /// key, so the actor is dropped immediately, without calls to `stopping` and `stopped`.
     Lost,
+    /// The host has many actors, and keeps only this quiet actor's [saved state](crate::KeyedBuilder::keep_state).
+    /// The next request restores it.
+    Unloaded,
 }
 
 /// The fencing token of a [fenced](crate::Fenced) actor or job.

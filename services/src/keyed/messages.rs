@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use actix::{Message, MessageResponse};
 use actix_memberlist::{Lane, PeerMessage, from_bytes, to_bytes};
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::clock::before;
 use super::placement::{HostId, Slot};
 
 /// A request for the actor of a key. It has the same `KIND` as the application's message.
@@ -139,6 +141,43 @@ impl From<TypedReleases> for Releases {
     }
 }
 
+/// A variant of [`TypedRelease`] that accepts slots whose actors are still busy. Versions up to 0.1.3 do not
+/// support this message.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "EarlyReleases")]
+#[peer_message(kind = "services.release/3")]
+pub(super) struct EarlyRelease {
+    pub(super) release: Release,
+    /// Whether the sender recovers kept states from the stores, so that the response need not contain them.
+    pub(super) has_store: bool,
+}
+
+/// The keys whose actors are still running, each with the host of its actor.
+pub(super) type BusyList = Vec<(Arc<str>, HostId)>;
+
+#[derive(MessageResponse, Serialize, Deserialize)]
+pub(super) struct EarlyReleases {
+    releases: TypedReleases,
+    /// For each actor state, in order, the time since its last request.
+    idle_times: Vec<Duration>,
+    busy: BusyList,
+}
+
+impl EarlyReleases {
+    pub(super) fn new(releases: Releases, busy: BusyList, now: Instant) -> Self {
+        let states = releases.0.iter().flat_map(|released| released.handoff.states.values());
+        let idle_times = states.map(|state| state.idle_time(now)).collect();
+        Self { releases: releases.into(), idle_times, busy }
+    }
+
+    pub(super) fn unpack(self, now: Instant) -> (Releases, BusyList) {
+        let mut releases = Releases::from(self.releases);
+        let states = releases.0.iter_mut().flat_map(|released| released.handoff.states.values_mut());
+        states.zip(self.idle_times).for_each(|(state, idle)| state.last_request = Some(before(now, idle)));
+        (releases, self.busy)
+    }
+}
+
 /// Tells a slot's previous owner how many of the handed-off actor states the new owner could not decode. The
 /// new owner sends this message before it acknowledges the handoff.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -185,9 +224,16 @@ pub(super) struct HandedState {
     /// field is not serialized, because [`TypedReleases`] sends each distinct schema only once.
     #[serde(skip)]
     pub(super) description: Bytes,
+    /// When the key had its last request. Only [`EarlyReleases`] sends this time.
+    #[serde(skip)]
+    pub(super) last_request: Option<Instant>,
 }
 
 impl HandedState {
+    pub(super) fn idle_time(&self, now: Instant) -> Duration {
+        self.last_request.map_or(Duration::ZERO, |at| now.saturating_duration_since(at))
+    }
+
     /// Returns an upper bound on the number of bytes that this actor state occupies in a handoff response.
     pub(super) fn size(&self, key: &str) -> usize {
         key.len() + self.kind.len() + self.bytes.len() + 16

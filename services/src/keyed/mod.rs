@@ -22,7 +22,8 @@
 //! ```
 //!
 //! When a host joins, slots move in the same way, starting with the new host's offer. At any time one host
-//! has custody of a slot's states, and that host counts any that are lost.
+//! has custody of a slot's states, and that host counts any that are lost. With `keep_state`, the handoff
+//! carries no states, and the new owner recovers them from the stores in `copies`.
 //!
 //! `placement`, `slot`, `slots` and `lease` contain the rules, without I/O or a clock. `host` is the actor
 //! that applies the rules, `activation` runs one application actor, `runner` chooses that actor's thread, and
@@ -34,17 +35,21 @@ mod address;
 mod answers;
 mod builder;
 mod clock;
+mod copies;
 mod envelope;
 mod error;
 mod fenced;
 mod fenced_singleton;
 mod host;
 mod hosts;
+mod keeping;
 mod key;
+mod late_state;
 mod lease;
 mod messages;
 mod permit;
 mod placement;
+mod pump;
 mod reporter;
 mod row;
 mod runner;
@@ -62,6 +67,6 @@ pub use self::error::{KeyedError, NotHandled};
 pub use self::fenced::Fenced;
 pub(crate) use self::fenced_singleton::FencedCandidate;
 pub(crate) use self::host::OnLeave;
-pub use self::key::{ActorKey, FencingToken, MAX_KEY, StopReason};
+pub use self::key::{ActorKey, FencingToken, MAX_KEY, StateOrigin, StopReason};
 pub(crate) use self::row::Fencing;
 pub use self::stats::KeyedStats;

@@ -25,7 +25,7 @@ pub(super) const MAX_LEASE: Duration = Duration::from_secs(86_400);
 pub(super) type Slot = u16;
 
 /// Returns a hash of `text` that is identical on all nodes and in all versions of this library.
-fn hash(text: &str) -> u64 {
+pub(super) fn hash(text: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(text.as_bytes());
     hasher.finish()
@@ -52,6 +52,23 @@ impl HostId {
     pub(super) fn node(&self) -> NodeId {
         NodeId::new(&*self.name, self.run)
     }
+
+    /// Returns whether both IDs belong to the same instance of a node.
+    pub(super) fn is_beside(&self, other: &Self) -> bool {
+        self.run == other.run && self.name == other.name
+    }
+}
+
+pub(super) fn name_hash(host: &HostId) -> u64 {
+    hash(&host.name)
+}
+
+/// Returns how strongly a slot prefers the host with the given [`name_hash`]. This is the SplitMix64 finalizer.
+pub(super) fn weight(name: u64, slot: Slot) -> u64 {
+    let mixed = name.wrapping_add(u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ mixed >> 31
 }
 
 /// Assigns slots to hosts by rendezvous hashing. Only the node names are hashed, so a restarted node gets the
@@ -61,18 +78,11 @@ pub(super) struct Rendezvous(Vec<(u64, HostId)>);
 
 impl Rendezvous {
     pub(super) fn new<'h>(hosts: impl IntoIterator<Item = &'h HostId>) -> Self {
-        Self(hosts.into_iter().map(|host| (hash(&host.name), host.clone())).collect())
+        Self(hosts.into_iter().map(|host| (name_hash(host), host.clone())).collect())
     }
 
     pub(super) fn owner(&self, slot: Slot) -> Option<&HostId> {
-        // The SplitMix64 finalizer.
-        let weight = |name: u64| {
-            let mixed = name.wrapping_add(u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-            let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-            mixed ^ mixed >> 31
-        };
-        self.0.iter().max_by_key(|(name, host)| (weight(*name), host)).map(|(_, host)| host)
+        self.0.iter().max_by_key(|(name, host)| (weight(*name, slot), host)).map(|(_, host)| host)
     }
 }
 

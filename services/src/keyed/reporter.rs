@@ -139,12 +139,25 @@ impl Reporter {
         let add = |metric: &mut u64, field: fn(&KeyedStats) -> u64| {
             *metric = (*metric + field(new)).saturating_sub(field(old))
         };
-        let KeyedMetrics { slots, keys, requests, states, events, .. } = &mut *self.metrics();
+        let KeyedMetrics {
+            slots,
+            keys,
+            requests,
+            states,
+            events,
+            unprotected_states,
+            backups,
+            state_bytes,
+            ..
+        } = &mut *self.metrics();
         add(slots.entry("open").or_default(), |stats| stats.open_slots as u64);
         add(slots.entry("waiting").or_default(), |stats| stats.waiting_slots as u64);
         add(keys, |stats| stats.keys as u64);
         add(requests, |stats| stats.requests as u64);
         add(states, |stats| stats.states as u64);
+        add(unprotected_states, |stats| stats.unprotected_states as u64);
+        add(backups, |stats| stats.backups as u64);
+        add(state_bytes, |stats| stats.state_bytes as u64);
         let mut event = |name, field| add(events.entry(name).or_default(), field);
         event("started", |stats| stats.started);
         event("failed_start", |stats| stats.failed_starts);
@@ -157,6 +170,9 @@ impl Reporter {
         event("register_error", |stats| stats.register_errors);
         event("lost_lease", |stats| stats.lost_leases);
         event("lost_host", |stats| stats.lost_hosts);
+        event("refused_key", |stats| stats.refused_keys);
+        event("failed_save", |stats| stats.failed_saves);
+        event("lost_slot", |stats| stats.lost_slots);
         event("restarted", |stats| stats.restarts);
     }
 }

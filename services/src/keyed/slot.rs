@@ -42,6 +42,9 @@ pub(super) const STATE_RETENTION: Duration = Duration::from_secs(30);
 /// - The previous owner was asked to release the slot only as a precaution.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
+/// The minimum time between two scans of one slot for idle states.
+const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PlacementMode {
     ByView,
@@ -125,6 +128,8 @@ pub(super) struct SlotState {
     pub(super) phase: Phase,
     /// The time from which the expiry of the slot's saved actor states is measured.
     since: Option<Instant>,
+    /// The time before which none of the saved states can be idle for too long.
+    next_expiry: Option<Instant>,
     running: usize,
     is_draining: bool,
 
@@ -244,20 +249,31 @@ impl SlotState {
         self.awaiting = Awaiting::PreviousOwners;
     }
 
-    /// Opens the slot if no other host can own it. Returns whether the slot was opened.
-    pub(super) fn try_open(&mut self, mode: PlacementMode, is_settled: bool, now: Instant) -> bool {
-        let is_free =
-            matches!(self.awaiting, Awaiting::Nobody) || is_settled && self.previous_owners.is_empty();
-        if self.phase != Phase::Waiting || self.is_draining || !is_free {
-            return false;
+    /// Closes an open slot until its states have been recovered again. `number` is the current placement version.
+    pub(super) fn reopen(&mut self, mode: PlacementMode, number: u64) {
+        if mode == PlacementMode::ByView {
+            return self.pause();
         }
+        (self.custody, self.generation) = (Custody::Held, number);
+        self.begin_wait(Awaiting::PreviousOwners);
+    }
+
+    /// Returns whether the slot is waiting, although no other host can own it.
+    pub(super) fn is_free(&self, is_settled: bool) -> bool {
+        let is_released =
+            matches!(self.awaiting, Awaiting::Nobody) || is_settled && self.previous_owners.is_empty();
+        self.phase == Phase::Waiting && !self.is_draining && is_released
+    }
+
+    pub(super) fn open(&mut self, mode: PlacementMode, now: Instant) {
         self.end_wait(mode);
         self.is_used = self.is_used && self.has_custody() || !self.states.is_empty();
         (self.phase, self.since, self.custody) = (Phase::Open, Some(now), Custody::Unknown);
         if mode == PlacementMode::ByView {
             self.generation = self.generation.saturating_add(1);
         }
-        true
+        // The actors of `resume_after_move` get time to start, however old their states are.
+        self.next_expiry = Some(now + MIN_EXPIRY_INTERVAL);
     }
 }
 
@@ -306,6 +322,23 @@ impl SlotState {
         self.running == 0 && std::mem::take(&mut self.is_draining)
     }
 
+    /// Returns whether the slot moved away at least `time` ago, and still has actors.
+    pub(super) fn has_drained_for(&self, time: Duration, now: Instant) -> bool {
+        self.phase == Phase::Elsewhere
+            && self.is_draining
+            && self.since.is_some_and(|since| since + time <= now)
+    }
+
+    /// Stops waiting for the slot's actors, so that the slot can be released without them.
+    pub(super) fn forget_actors(&mut self) {
+        (self.running, self.is_draining) = (0, false);
+    }
+
+    pub(super) fn take_states(&mut self) -> BTreeMap<Arc<str>, HandedState> {
+        self.state_bytes = 0;
+        std::mem::take(&mut self.states)
+    }
+
     /// Restarts the expiry timer for the slot's saved states. Call this when the states have just become
     /// available.
     pub(super) fn reset_age(&mut self, now: Instant) {
@@ -315,7 +348,7 @@ impl SlotState {
     /// Stores the saved state of a stopped actor, so that the next actor for `key` can restore it.
     pub(super) fn keep_state(&mut self, key: Arc<str>, handed: HandedState) {
         self.state_bytes += handed.size(&key);
-        self.states.insert(key, handed);
+        self.state_bytes -= self.states.insert(key.clone(), handed).map_or(0, |old| old.size(&key));
         self.shrink_to(MAX_SLOT_STATES);
     }
 
@@ -342,14 +375,25 @@ impl SlotState {
         }
     }
 
-    /// Drops all saved actor states of an open slot if they have not been restored within the timeout `idle`.
-    /// Returns the number of dropped states.
+    /// Drops the saved states of an open slot whose keys have had no request within the timeout `idle`. Returns
+    /// the number of dropped states.
     pub(super) fn expire_if_idle(&mut self, idle: Duration, now: Instant) -> usize {
-        if self.phase != Phase::Open || !self.is_older_than(idle, now) {
+        if self.phase != Phase::Open || self.next_expiry.is_some_and(|at| now < at) {
             return 0;
         }
-        self.state_bytes = 0;
-        std::mem::take(&mut self.states).len()
+        let (before, mut oldest) = (self.states.len(), now);
+        self.states.retain(|key, state| {
+            let last_request = *state.last_request.get_or_insert(now);
+            let is_idle = last_request + idle <= now;
+            if is_idle {
+                self.state_bytes -= state.size(key);
+            } else {
+                oldest = oldest.min(last_request);
+            }
+            !is_idle
+        });
+        self.next_expiry = Some((oldest + idle).max(now + MIN_EXPIRY_INTERVAL.max(idle / 256)));
+        before - self.states.len()
     }
 
     fn is_older_than(&self, age: Duration, now: Instant) -> bool {

@@ -21,12 +21,19 @@ pub(super) struct Slots {
     /// Whether this host is waiting for a placement to be applied. This is the case at startup and after
     /// `lose_all`.
     is_lost: bool,
+    /// If the slots must be recovered before they open, the slots that are ready for that.
+    free: Option<Vec<Slot>>,
 }
 
 impl Slots {
     pub(super) fn new(me: HostId, mode: PlacementMode, rule: Rule) -> Self {
         let all = (0..rule.slots()).map(|_| SlotState::default()).collect();
-        Self { me, mode, rule, number: 0, all, steps: Vec::new(), is_lost: true }
+        Self { me, mode, rule, number: 0, all, steps: Vec::new(), is_lost: true, free: None }
+    }
+
+    /// Makes [`open_ready`](Self::open_ready) leave the slots for [`take_free`](Self::take_free).
+    pub(super) fn with_recovery(self, needs_recovery: bool) -> Self {
+        Self { free: needs_recovery.then(Vec::new), ..self }
     }
 
     pub(super) fn phase(&self, slot: Slot) -> Phase {
@@ -190,11 +197,38 @@ impl Slots {
     /// Opens the slots that no other host can still own. If `is_settled` is false, this host may not know all
     /// other hosts yet, so it opens only the slots that were handed off to it.
     pub(super) fn open_ready(&mut self, is_settled: bool, now: Instant) {
-        for (slot, state) in (0..).zip(&mut self.all) {
-            if state.try_open(self.mode, is_settled, now) {
-                self.steps.push((slot, SlotAction::Open));
-            }
+        let free = (0..)
+            .zip(&self.all)
+            .filter(|(_, state)| state.is_free(is_settled))
+            .map(|(slot, _)| slot)
+            .collect();
+        match &mut self.free {
+            Some(unrecovered) => *unrecovered = free,
+            None => free.into_iter().for_each(|slot| self.open(slot, now)),
         }
+    }
+
+    pub(super) fn take_free(&mut self) -> Vec<Slot> {
+        self.free.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    pub(super) fn open(&mut self, slot: Slot, now: Instant) {
+        self.all[usize::from(slot)].open(self.mode, now);
+        self.steps.push((slot, SlotAction::Open));
+    }
+
+    /// Pauses an open slot whose states another host has claimed.
+    pub(super) fn reopen(&mut self, slot: Slot) {
+        self.all[usize::from(slot)].reopen(self.mode, self.number);
+        self.steps.push((slot, SlotAction::Pause));
+    }
+
+    pub(super) fn is_assigned_to(&self, slot: Slot, host: &HostId) -> bool {
+        self.all.get(usize::from(slot)).is_some_and(|state| state.owner.as_ref() == Some(host))
+    }
+
+    pub(super) fn may_release(&self, slot: Slot, to: &HostId) -> bool {
+        self.all.get(usize::from(slot)).is_some_and(|state| state.may_release(self.mode, to))
     }
 
     /// Handles a release request from the host `to`, and releases each requested slot that can be handed off

@@ -1,11 +1,15 @@
-//! The state types that a host can restore: the type of `hand_over`, and older types with their migrations.
+//! The state types that a host can restore: the type of `keep_state` or `hand_over`, and older types with their migrations.
 
-use std::any::{Any, TypeId};
+use std::any::{Any, TypeId, type_name};
 
 use actix::Message;
-use actix_memberlist::{MessageType, PeerMessage, from_bytes};
+use actix_memberlist::internal::decode_value;
+use actix_memberlist::{Json, MessageType, PeerMessage, from_bytes};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::copies::Format;
 use super::messages::HandedState;
 use crate::registry::error::ServicesError;
 
@@ -16,10 +20,18 @@ use crate::registry::error::ServicesError;
 #[peer_message(kind = "services.resume/1")]
 pub(super) struct KeyOnly;
 
+/// Stands for any state of `keep_state`. `Json` has the same description whatever it contains.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.state/1")]
+pub(super) struct KeptState;
+
 type AnyState = Box<dyn Any>;
 
 struct StateType {
     id: TypeId,
+    kind: &'static str,
+    name: &'static str,
     described: MessageType,
     decode: fn(&[u8]) -> Result<AnyState, String>,
 }
@@ -27,7 +39,8 @@ struct StateType {
 impl StateType {
     fn of<S: PeerMessage>() -> Self {
         let decode = |bytes: &[u8]| from_bytes::<S>(bytes).map(|state| Box::new(state) as AnyState);
-        Self { id: TypeId::of::<S>(), described: MessageType::of::<S>(), decode }
+        let described = MessageType::of::<S>();
+        Self { id: TypeId::of::<S>(), kind: S::KIND, name: described.name(), described, decode }
     }
 }
 
@@ -46,6 +59,19 @@ pub(super) struct StateTypes {
 impl StateTypes {
     pub(super) fn set_current<S: PeerMessage>(&mut self) {
         self.current = Some(StateType::of::<S>());
+    }
+
+    pub(super) fn set_kept<S: DeserializeOwned + 'static>(&mut self) {
+        let decode = |bytes: &[u8]| decode_value(bytes).map(|Json::<S>(state)| Box::new(state) as AnyState);
+        let (id, name) = (TypeId::of::<S>(), type_name::<S>());
+        self.current = Some(StateType { id, name, decode, ..StateType::of::<Json<KeptState>>() });
+    }
+
+    /// Gives the state of `keep_state` its `KIND`, and returns the format in which it is written.
+    pub(super) fn kept_format(&mut self, kind: &'static str) -> Format {
+        self.current.iter_mut().for_each(|current| current.kind = kind);
+        let description = Bytes::copy_from_slice(MessageType::of::<Json<KeptState>>().description());
+        Format { kind: kind.into(), description }
     }
 
     pub(super) fn add_migration<Old: PeerMessage, New: 'static>(
@@ -75,7 +101,7 @@ impl StateTypes {
     pub(super) fn validate(&self) -> Result<(), ServicesError> {
         let leads_to_current = |from: &StateType| self.chain(from.id).any(|step| self.is_current(step.to));
         let broken = self.migrations.iter().map(|step| &step.from).find(|from| !leads_to_current(from));
-        broken.map_or(Ok(()), |from| Err(ServicesError::Migration { from: from.described.name() }))
+        broken.map_or(Ok(()), |from| Err(ServicesError::Migration { from: from.name }))
     }
 
     /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.
@@ -83,17 +109,21 @@ impl StateTypes {
         if *state.kind == *KeyOnly::KIND { Ok(()) } else { self.decode(state).map(drop) }
     }
 
-    /// Decodes a handed-off actor state, and converts it to the current state type.
-    pub(super) fn read(&self, state: &HandedState) -> Option<AnyState> {
-        let (id, value) = self.decode(state).ok()?;
-        self.chain(id).try_fold(value, |value, step| (step.convert)(value))
+    /// Decodes a handed-off actor state, and converts it to the current state type. Returns `None` for a
+    /// placeholder.
+    pub(super) fn read(&self, state: &HandedState) -> Result<Option<AnyState>, String> {
+        if *state.kind == *KeyOnly::KIND {
+            return Ok(None);
+        }
+        let (id, value) = self.decode(state)?;
+        Ok(self.chain(id).try_fold(value, |value, step| (step.convert)(value)))
     }
 
     fn decode(&self, state: &HandedState) -> Result<(TypeId, AnyState), String> {
         // Several types may share a KIND. Unless the description identifies one, the writer is probably an
         // older release.
         let all = self.migrations.iter().map(|step| &step.from).chain(&self.current);
-        let of_kind = all.filter(|known| known.described.kind() == &*state.kind);
+        let of_kind = all.filter(|known| known.kind == &*state.kind);
         let is_identical = |known: &&StateType| known.described.description() == state.description;
         let mut error = None;
         for known in of_kind.clone().filter(is_identical).chain(of_kind.filter(|known| !is_identical(known)))
@@ -104,10 +134,11 @@ impl StateTypes {
                 .and_then(|()| (known.decode)(&state.bytes))
             {
                 Ok(value) => return Ok((known.id, value)),
-                Err(why) => error = Some(format!("it does not match {}: {why}", known.described.name())),
+                Err(why) => error = Some(format!("it does not match {}: {why}", known.name)),
             }
         }
-        Err(error
-            .unwrap_or_else(|| format!("no `hand_over` or `migrate_from` accepts the KIND {:?}", state.kind)))
+        Err(error.unwrap_or_else(|| {
+            format!("no `keep_state`, `hand_over` or `migrate_from` accepts the KIND {:?}", state.kind)
+        }))
     }
 }

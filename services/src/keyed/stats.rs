@@ -12,7 +12,7 @@ pub struct KeyedStats {
     pub open_slots: usize,
     /// The number of slots that are assigned to this node but are waiting for their previous owners.
     pub waiting_slots: usize,
-    /// The number of keys that have an actor or queued requests on this node.
+    /// The number of keys that have an actor, queued requests or a kept state on this node. Backups are excluded.
     pub keys: usize,
     /// The number of requests that are queued or being handled.
     pub requests: usize,
@@ -38,13 +38,13 @@ pub struct KeyedStats {
     pub register_errors: u64,
     /// The number of times that this node lost its lease.
     pub lost_leases: u64,
-    /// The number of actor states that would be lost if this node crashed. This includes the states of
-    /// running actors and the saved states that are part of a handoff.
+    /// The number of actor states that would be lost if this node crashed. With `hand_over`, these are all
+    /// states. With `keep_state`, they are the states for which no other host can hold a backup.
     pub states: usize,
     /// The number of requests that were still being handled after their deadline.
     pub overdue_requests: u64,
     /// The number of other hosts whose nodes died or restarted without a handoff. Counted only if the actors
-    /// have state to hand off. The actor states lost with those hosts are not included in any counter.
+    /// have state to hand off. With `hand_over`, the states lost with those hosts are not included in any counter.
     pub lost_hosts: u64,
     /// The number of times that this host was restarted because it panicked or its thread hung.
     pub restarts: u64,
@@ -54,6 +54,18 @@ pub struct KeyedStats {
     /// Whether this node could host keys, but leaves them to its peers because it is starting, drained or
     /// shutting down.
     pub is_standing_by: bool,
+    /// The number of states that this node owns with `keep_state`, and that have no backup.
+    pub unprotected_states: usize,
+    /// The number of states of which this node holds a backup.
+    pub backups: usize,
+    /// The size of all states that `keep_state` has saved on this node, including backups, in bytes.
+    pub state_bytes: usize,
+    /// The number of times that a new key was refused, because the host had reached a limit.
+    pub refused_keys: u64,
+    /// The number of actors that were dropped because their state could not be saved.
+    pub failed_saves: u64,
+    /// The number of slots that this node has opened without their states, because both copies were gone.
+    pub lost_slots: u64,
 }
 
 /// The statistics that a host last published, which handles on any thread can read.

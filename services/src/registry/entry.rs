@@ -14,7 +14,7 @@ pub const MAX_NAME: usize = 255;
 pub(crate) const STANDBY: &str = "services.waits/1";
 
 /// The KIND of the registry entry for a host of keyed actors. The entry's label holds the host's placement
-/// mode.
+/// mode. A node's store of kept states has an entry of the same KIND, with another label.
 pub(crate) const HOST: &str = "services.host/1";
 
 /// The KIND of a registry entry that announces that a host of keyed actors is ready to own slots (shards of

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use memberlist_full_tests::programs;
 use memberlist_tests::http::http;
@@ -93,6 +94,48 @@ fn deploys_under_traffic_cause_no_error_and_lose_nothing() {
 }
 
 #[test]
+fn ten_kills_in_turn_under_traffic_lose_no_acknowledged_cart_item() {
+    const KILL_INTERVAL: Duration = Duration::from_secs(5);
+    let deployment = Deployment::new(4);
+    let mut replicas = deployment.start(&[0, 1, 2]);
+    let is_done = AtomicBool::new(false);
+    let client = Client { addr: deployment.balancer.addr(), is_done: &is_done };
+    thread::scope(|scope| {
+        let stop = StopTraffic(&is_done);
+        let clients =
+            ["ann", "bob", "eve"].map(|family| scope.spawn(|| client.fill_carts_despite_crashes(family)));
+        let mut last_kill = Instant::now();
+        for _ in 0..10 {
+            thread::sleep(KILL_INTERVAL.saturating_sub(last_kill.elapsed()));
+            // On a busy machine, the backups may not be restored yet. A second crash may then lose carts.
+            let is_protected =
+                |replica: &Replica| replica.cart_metric("memberlist_keyed_unprotected_states") == 0;
+            wait_until("the backups", || replicas.iter().all(is_protected));
+            let (victim, identity) = (replicas[0].carts(), replicas[0].identity());
+            eprintln!(
+                "killing web-{identity} with {victim} carts, {:?} after the last kill",
+                last_kill.elapsed()
+            );
+            assert!(victim > 0);
+            drop(replicas.remove(0));
+            last_kill = Instant::now();
+            replicas.extend(deployment.start(&[identity]));
+        }
+        drop(stop);
+        let failures: Vec<_> = clients.into_iter().filter_map(|client| client.join().err()).collect();
+        assert!(
+            failures.is_empty(),
+            "{:?}",
+            Vec::from_iter(failures.iter().map(|panic| panic.downcast_ref::<String>()))
+        );
+    });
+    assert_eq!(
+        deployment.log_lines_with("without their states").iter().filter(|line| line.contains("cart")).count(),
+        0
+    );
+}
+
+#[test]
 fn flags_survive_a_stop_and_then_a_crash_of_all_replicas() {
     let deployment = Deployment::new(2);
     let mut replicas = deployment.start(&[0, 1, 2]);
@@ -131,7 +174,8 @@ fn carts_move_on_drain_and_before_the_server_stops_so_a_kill_then_loses_none() {
     let _streams = (deployment.open_event_stream(&stopping), stopping.begin_endless_request());
     stopping.begin_shutdown();
     wait_until("the handoff of the stopping replica", || stopping.carts() == 0);
-    drop((stopping, drained));
+    wait_until("all carts on the last replica", || last.carts() == paths.len());
+    drop(stopping);
     for path in paths {
         assert_eq!(http(&last.http_addr, "GET", &path, "").1, r#"["tea"]"#);
     }

@@ -136,6 +136,37 @@ fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reope
     assert!(bank.job_term > last_job_term);
 }
 
+/// Switches from `hand_over` to `keep_state`, survives a crash, and rolls back.
+fn switch_to_kept_states_and_back(replicas: Replicas, has_voters: bool) {
+    let mut bank = Bank::start(replicas.with_json_state());
+    for version in [Version::Current, Version::Released] {
+        for number in REPLICAS {
+            if has_voters {
+                bank.replicas.wait_for_voters();
+            }
+            bank.replace(number, version);
+        }
+        if version == Version::Current && !has_voters {
+            bank.replicas.kill(0);
+            bank.replicas.start(0, version);
+            bank.check();
+        }
+    }
+}
+
+fn states_survive_a_switch_to_keep_state_and_its_rollback(release: &'static str) {
+    switch_to_kept_states_and_back(Replicas::new(release), false);
+}
+
+fn fenced_states_survive_a_switch_to_keep_state_and_its_rollback(release: &'static str) {
+    switch_to_kept_states_and_back(Replicas::with_voters(release), true);
+}
+
+since_0_1_3!(
+    states_survive_a_switch_to_keep_state_and_its_rollback,
+    fenced_states_survive_a_switch_to_keep_state_and_its_rollback,
+);
+
 since_0_1_2!(
     keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback,
     numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters,

@@ -30,6 +30,7 @@ pub struct Replicas {
     running: BTreeMap<usize, Version>,
     /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
+    has_json_state: bool,
 }
 
 impl Replicas {
@@ -41,6 +42,11 @@ impl Replicas {
     /// job.
     pub fn with_voters(release: &'static str) -> Self {
         Self { raft_dir: Some(Directory::new()), ..Self::new(release) }
+    }
+
+    /// Makes the release hand its accounts off as JSON, and the current code keep them with `keep_state`.
+    pub fn with_json_state(self) -> Self {
+        Self { has_json_state: true, ..self }
     }
 
     pub fn running(&self) -> Vec<usize> {
@@ -57,6 +63,7 @@ impl Replicas {
         let voters = REPLICAS.map(name).join(",");
         let dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
         let options = dir.iter().flat_map(|dir| ["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
+        let options = options.chain(self.has_json_state.then_some(["--state", "json"]).into_iter().flatten());
         self.agents.start(number, &program, seed, &options.collect::<Vec<_>>());
         self.running.insert(number, version);
         println!("{} runs the version {version:?}", name(number));

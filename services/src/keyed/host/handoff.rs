@@ -5,31 +5,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer, Stopped, Subscription};
+use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer};
 
 use super::{Host, Source, TICK_INTERVAL};
 use crate::keyed::clock;
 use crate::keyed::hosts::peer_of;
 use crate::keyed::messages::{
-    HandoffState, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
+    BusyList, EarlyRelease, HandoffState, HostUpdate, Release, Releases, StatesRefused, TypedRelease,
 };
-use crate::keyed::placement::{HostId, Slot};
+use crate::keyed::placement::{HostId, Slot, slot_of};
 use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase, Winner};
 
 /// How long to wait for a slot's previous owner to respond to a release request. The timeout is long because
 /// the response may contain megabytes of actor state.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a host keeps waiting for a previous owner whose lease has expired. The timeout starts again each
 /// time that owner releases a slot, so that a transfer of actor states can finish. Used only in fenced
 /// placement.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of hosts that are remembered as waiting for this host to release slots. Any further
 /// hosts are not notified, and retry on a timer instead.
 const MAX_WAITING_HOSTS: usize = 4096;
 
-const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
+pub(super) const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
 
 /// Tracks the release requests that this host sends to one previous owner of its slots.
 #[derive(Default)]
@@ -42,9 +42,7 @@ struct Requests {
     retry_at: Option<Instant>,
     unanswered_since: Option<Instant>,
     last_release: Option<Instant>,
-    /// Whether the previous owner runs version 0.1.2 of this library, which sends actor states without their
-    /// schemas.
-    is_untyped: bool,
+    dialect: Dialect,
 }
 
 #[derive(Default)]
@@ -88,7 +86,14 @@ impl Handoffs {
         self.requests.values().any(|requests| requests.in_flight.is_some())
     }
 
-    fn is_expecting(&self, slot: Slot) -> bool {
+    /// Remembers to notify a host whose request could not be met in full.
+    pub(super) fn add_waiting(&mut self, host: HostId) {
+        if self.waiting.len() < MAX_WAITING_HOSTS {
+            self.waiting.insert(host);
+        }
+    }
+
+    pub(super) fn is_expecting(&self, slot: Slot) -> bool {
         self.requests.values().flat_map(|requests| &requests.in_flight).any(|slots| slots.contains_key(&slot))
     }
 
@@ -98,38 +103,46 @@ impl Handoffs {
     }
 }
 
-pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 4] {
-    [
-        node.serve_at::<Release>(number, host.clone().recipient()),
-        node.serve_at::<TypedRelease>(number, host.clone().recipient()),
-        node.serve_at::<HostUpdate>(number, host.clone().recipient()),
-        node.serve_at::<StatesRefused>(number, host.clone().recipient()),
-    ]
+/// The variants of the release request, newest first.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Dialect {
+    #[default]
+    Early,
+    Typed,
+    /// Version 0.1.2 of this library sends actor states without their schemas.
+    Untyped,
 }
 
-/// Sends a release request as a `TypedRelease`, and falls back to a plain `Release` if the peer does not
-/// support `TypedRelease`. Returns the response, and whether the plain `Release` was used.
-async fn request_release(
-    peer: Peer,
-    request: Release,
-    is_untyped: bool,
-) -> (Result<Releases, AskError>, bool) {
-    if !is_untyped {
-        match peer.ask(&TypedRelease(request.clone()), RELEASE_TIMEOUT).await {
+type Response = Result<(Releases, BusyList), AskError>;
+
+/// Sends a release request, and falls back to older variants if the peer does not support it. Returns the
+/// response, and the variant that was used.
+async fn request_release(peer: Peer, request: EarlyRelease, dialect: Dialect) -> (Response, Dialect) {
+    if dialect == Dialect::Early {
+        match peer.ask(&request, RELEASE_TIMEOUT).await {
             Err(NO_HANDLER) => {}
-            response => return (response.map(Releases::from), false),
+            response => return (response.map(|releases| releases.unpack(clock::now())), Dialect::Early),
         }
     }
-    (peer.ask(&request, RELEASE_TIMEOUT).await, true)
+    if dialect != Dialect::Untyped {
+        match peer.ask(&TypedRelease(request.release.clone()), RELEASE_TIMEOUT).await {
+            Err(NO_HANDLER) => {}
+            response => return (response.map(|releases| (releases.into(), Vec::new())), Dialect::Typed),
+        }
+    }
+    (
+        peer.ask(&request.release, RELEASE_TIMEOUT).await.map(|releases| (releases, Vec::new())),
+        Dialect::Untyped,
+    )
 }
 
 impl Host {
     /// Returns the latest lease store version that this host has read, or 0 in best-effort placement.
-    fn number(&self) -> u64 {
+    pub(super) fn number(&self) -> u64 {
         if let Source::Lease(by_lease) = &self.source { by_lease.lease.number } else { 0 }
     }
 
-    fn learn_number(&mut self, number: u64) {
+    pub(super) fn learn_number(&mut self, number: u64) {
         if let Source::Lease(by_lease) = &mut self.source {
             by_lease.learn_number(number, clock::now());
         }
@@ -150,10 +163,11 @@ impl Host {
                 (waits.keys().copied().collect(), MAX_SLOT_STATES.unbounded_shr(self.handoffs.too_large));
             (requests.in_flight, requests.retry_at) = (Some(waits), Some(now + TICK_INTERVAL));
             requests.unanswered_since.get_or_insert(now);
-            let request = Release { from: self.slots.me.clone(), number, slots, max_bytes };
-            let response = request_release(peer, request, requests.is_untyped).into_actor(self);
-            ctx.spawn(response.map(move |(response, is_untyped), this, ctx| {
-                this.handle_response(&host, response, is_untyped);
+            let release = Release { from: self.slots.me.clone(), number, slots, max_bytes };
+            let request = EarlyRelease { release, has_store: self.store.is_some() };
+            let response = request_release(peer, request, requests.dialect).into_actor(self);
+            ctx.spawn(response.map(move |(response, dialect), this, ctx| {
+                this.handle_response(&host, response, dialect);
                 this.take_steps(ctx);
                 this.publish();
                 this.advance_soon(ctx);
@@ -161,17 +175,20 @@ impl Host {
         }
     }
 
-    fn handle_response(&mut self, host: &HostId, response: Result<Releases, AskError>, is_untyped: bool) {
+    fn handle_response(&mut self, host: &HostId, response: Response, dialect: Dialect) {
         let Some(requests) = self.handoffs.requests.get_mut(host) else { return };
         let (waits, now) = (requests.in_flight.take().unwrap_or_default(), clock::now());
         match response {
-            Ok(releases) => {
-                (requests.unanswered_since, requests.is_untyped) = (None, is_untyped);
+            Ok((releases, busy)) => {
+                (requests.unanswered_since, requests.dialect) = (None, dialect);
                 // Ask again immediately, because the size limit may have excluded some slots.
                 if !releases.0.is_empty() {
                     (requests.retry_at, requests.last_release) = (None, Some(now));
                 }
-                self.receive_slots(host, releases, &waits, is_untyped);
+                let (received, until) = (self.receive_slots(host, releases, &waits, dialect), self.number());
+                for (key, host) in busy.into_iter().filter(|(key, _)| received.contains(&slot_of(key))) {
+                    self.busy_keys.wait_for((slot_of(&key), key), host, until);
+                }
             }
             Err(AskError::Reply(_)) if self.handoffs.too_large < usize::BITS => {
                 self.handoffs.too_large += 1;
@@ -194,17 +211,18 @@ impl Host {
         }
     }
 
+    /// Applies the releases, and returns the slots for which that was possible.
     fn receive_slots(
         &mut self,
         host: &HostId,
         releases: Releases,
         waits: &BTreeMap<Slot, u64>,
-        is_untyped: bool,
-    ) {
+        dialect: Dialect,
+    ) -> BTreeSet<Slot> {
         // The previous owner is reachable, so wait for it however long its slots take to drain.
         let owners = self.slots.iter_mut().flat_map(|slot| &mut slot.previous_owners);
         owners.filter(|owner| owner.period.host == *host).for_each(|owner| owner.is_precaution = false);
-        let mut refused = 0;
+        let (mut refused, mut received) = (0, BTreeSet::new());
         let winner =
             self.settings.state_types.has_state().then(|| match self.partitions.winner(&host.node()) {
                 // The slots are paused only when the contact resumes.
@@ -216,6 +234,10 @@ impl Host {
             let drop_unreadable = |handoff: &mut HandoffState| {
                 let is_fresh = handoff.is_fresh;
                 handoff.states.retain(|_, state| {
+                    // A store keeps what this release cannot read.
+                    if self.store.is_some() {
+                        return true;
+                    }
                     let Err(why) = self.settings.state_types.check(state) else { return true };
                     // Report the loss only if this handoff made this host responsible for the states. If the
                     // states are only a copy, the responsible host reports the loss.
@@ -228,15 +250,17 @@ impl Host {
             let Some(wait) = waits.get(&slot) else { continue };
             if self.slots.released(host, released, *wait, drop_unreadable, winner, clock::now()) {
                 self.handoffs.updates.entry(host.clone()).or_default().push((slot, generation));
+                received.insert(slot);
             }
         }
         if refused > 0
-            && !is_untyped
+            && dialect != Dialect::Untyped
             && let Some(peer) = self.inner.node.upgrade().and_then(|node| peer_of(&node, host))
         {
             // The loss is counted here in any case. This only completes the sender's `LeaveReport`.
             let _ = peer.send(&StatesRefused { from: self.slots.me.clone(), count: refused });
         }
+        received
     }
 
     /// Sends the pending updates to other hosts. Hosts that are waiting for slots from this host are told to
@@ -263,46 +287,6 @@ impl Host {
     }
 }
 
-impl Handler<Release> for Host {
-    type Result = Releases;
-
-    fn handle(
-        &mut self,
-        Release { from, number, mut slots, max_bytes }: Release,
-        ctx: &mut Context<Self>,
-    ) -> Releases {
-        let (now, wanted) = (clock::now(), slots.len());
-        self.learn_number(number);
-        if let Source::View(by_view) = &mut self.source {
-            by_view.announced = None;
-        }
-        self.advance(ctx);
-        // If the requester has seen a newer lease store version than this host, this host might still open
-        // the slots, so it must not release them yet.
-        let may_release = number <= self.number()
-            && !self.permit.presence.is_revoked()
-            && (self.held_states() == 0
-                || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now)));
-        // Do not report a slot as empty while its states are in flight to this host.
-        slots.retain(|slot| {
-            may_release && (self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot))
-        });
-        let released = self.slots.release(&from, &slots, max_bytes, now);
-        if released.len() < wanted && self.handoffs.waiting.len() < MAX_WAITING_HOSTS {
-            self.handoffs.waiting.insert(from);
-        }
-        Releases(released)
-    }
-}
-
-impl Handler<TypedRelease> for Host {
-    type Result = TypedReleases;
-
-    fn handle(&mut self, TypedRelease(request): TypedRelease, ctx: &mut Context<Self>) -> TypedReleases {
-        Handler::<Release>::handle(self, request, ctx).into()
-    }
-}
-
 impl Handler<HostUpdate> for Host {
     type Result = ();
 
@@ -319,6 +303,7 @@ impl Handler<HostUpdate> for Host {
         if let Some(requests) = self.handoffs.requests.get_mut(&from) {
             requests.retry_at = None;
         }
+        self.busy_keys.ask_again(&from);
         self.advance_soon(ctx);
     }
 }

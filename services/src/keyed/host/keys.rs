@@ -6,22 +6,20 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::internal::{self, lock};
-use crossbeam_utils::atomic::AtomicCell;
 
+use super::busy_keys::DRAIN_TIME;
 use super::{Host, Source};
-use crate::keyed::activation::{Activation, Ending};
+use crate::keyed::activation::{Activation, Ending, HostShared, Unloading};
+use crate::keyed::copies::Rejection;
 use crate::keyed::envelope::{Envelope, Load, Queue};
 use crate::keyed::hosts::Hosting;
-use crate::keyed::key::{ActorKey, StopReason};
-use crate::keyed::messages::Refusal;
+use crate::keyed::key::{ActorKey, StateOrigin, StopReason};
+use crate::keyed::messages::{HandedState, Refusal};
 use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
 use crate::keyed::runner::{EndReport, LocalTask};
 use crate::keyed::slot::{Loss, Phase, SlotAction};
 use crate::keyed::{clock, turns};
-
-/// The maximum number of keys with an actor or queued requests on one host.
-const MAX_KEYS: usize = 1_000_000;
 
 /// The maximum number of requests per key, queued or in progress.
 const MAX_REQUESTS_PER_KEY: usize = 4096;
@@ -51,8 +49,7 @@ struct KeyState {
 pub(super) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
-    /// The number of running actors whose state would be lost if they were dropped.
-    with_state: Arc<AtomicCell<usize>>,
+    pub(super) shared: Arc<HostShared>,
     /// The keys that may have queued requests. The scan for expired requests visits only these keys.
     backlog: Vec<(Slot, Arc<str>)>,
     /// The time of the next scan for expired requests.
@@ -61,12 +58,12 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn new(rule: Rule) -> Self {
+    pub(super) fn new(rule: Rule, shared: HostShared) -> Self {
         let by_slot = (0..rule.slots()).map(|_| BTreeMap::new()).collect();
         Self {
             by_slot,
             len: 0,
-            with_state: Arc::default(),
+            shared: Arc::new(shared),
             backlog: Vec::new(),
             sweep_at: None,
             load: Arc::new(Load::new()),
@@ -79,7 +76,7 @@ impl Keys {
 
     /// Returns whether the actor for `key` has capacity for another request.
     pub(super) fn has_capacity(&self, slot: Slot, key: &str) -> bool {
-        self.by_slot[usize::from(slot)].get(key).map_or(self.len < MAX_KEYS, |entry| {
+        self.by_slot[usize::from(slot)].get(key).is_none_or(|entry| {
             let begun = entry
                 .activation
                 .as_ref()
@@ -110,7 +107,15 @@ impl Keys {
     }
 
     pub(super) fn with_state(&self) -> usize {
-        self.with_state.load()
+        self.shared.with_state.load()
+    }
+
+    pub(super) fn activation(&self, slot: Slot, key: &str) -> Option<&Arc<Activation>> {
+        self.by_slot[usize::from(slot)].get(key)?.activation.as_ref()
+    }
+
+    pub(super) fn activations_in(&self, slot: Slot) -> impl Iterator<Item = &Arc<Activation>> {
+        self.by_slot[usize::from(slot)].values().flat_map(|entry| &entry.activation)
     }
 
     pub(super) fn activations(&self) -> impl Iterator<Item = &Arc<Activation>> {
@@ -179,10 +184,10 @@ impl Host {
 
     /// Starts the actor for a key that has queued requests. Does nothing if the key already has an actor, or
     /// if its slot is not open.
-    fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
+    pub(super) fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
         let is_job = self.settings.hosting == Hosting::Job;
         if self.keys.get(slot, key).is_some_and(|entry| is_job || !entry.queue.is_empty()) {
-            self.start_actor(slot, key, ctx);
+            self.start_actor(slot, key, false, ctx);
         }
         self.keys.remove_if_unused(slot, key);
     }
@@ -198,50 +203,94 @@ impl Host {
             return None;
         }
         self.keys.get_or_add(slot, key);
-        let activation = self.start_actor(slot, key, ctx);
+        let activation = self.start_actor(slot, key, true, ctx);
         self.keys.remove_if_unused(slot, key);
-        activation.inspect(|activation| activation.is_resumed.store(true))
+        activation
+    }
+
+    /// Takes the saved state for an actor that is about to start. Fails if the key is new, and the host is full.
+    fn take_state(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+    ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
+        if let Some(copies) = &self.keys.shared.copies {
+            let state = copies.lock().attach(slot, key, clock::now())?;
+            self.slots.at(slot).started(key);
+            return Ok(state);
+        }
+        let (running, max) = (self.keys.shared.running.load(), self.settings.max_keys);
+        // The published number is an upper bound that saves the exact count.
+        let may_be_full = running + self.reporter.borrow().stats.states >= max;
+        if may_be_full
+            && !self.slots.at(slot).states().contains_key(key)
+            && running + self.slots.held_states() >= max
+        {
+            return Err(Rejection::TooManyKeys(max));
+        }
+        let state = self.slots.at(slot).started(key);
+        let origin = if state.is_some() { StateOrigin::Restored } else { StateOrigin::New };
+        Ok((state, origin))
     }
 
     fn start_actor(
         &mut self,
         slot: Slot,
         key: &Arc<str>,
+        is_resumed: bool,
         ctx: &mut Context<Self>,
     ) -> Option<Arc<Activation>> {
         let may_start =
             self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
-        let (permit, with_state) = (self.permit.clone(), self.keys.with_state.clone());
-        let entry = self.keys.get(slot, key).filter(|entry| may_start && entry.activation.is_none())?;
+        let queue =
+            self.keys.get(slot, key).filter(|entry| may_start && entry.activation.is_none())?.queue.clone();
+        if let Some(host) = self.busy_keys.host_of(slot, key, &self.slots.me) {
+            queue.refuse_all(&Refusal::Elsewhere(Some(host.clone())));
+            return None;
+        }
         let token = match &mut self.source {
             Source::View(_) => None,
             Source::Lease(by_lease) => {
                 let Some(token) = by_lease.next_token() else {
                     // All fencing tokens for this lease store version are used up. More become available with
                     // the next version.
-                    entry.queue.refuse_all(&Refusal::Busy);
+                    queue.refuse_all(&Refusal::Busy);
                     return None;
                 };
                 Some(token)
             }
         };
-        let (queue, limits) = (entry.queue.clone(), self.settings.limits);
+        let (state, origin) =
+            self.take_state(slot, key).inspect_err(|why| self.refuse_key(&queue, why)).ok()?;
+        let (actor_key, shared) = (ActorKey::new(key.clone(), origin), self.keys.shared.clone());
         let activation =
-            Arc::new(Activation::new(ActorKey::new(key.clone()), token, queue, permit, limits, with_state));
-        let state = self.slots.at(slot).started(key);
-        activation.set_has_state(state.is_some());
-        *lock(&activation.state) = state;
-        entry.activation = Some(activation.clone());
+            Arc::new(Activation::new((slot, actor_key), token, queue, self.permit.clone(), shared));
+        activation.set_has_state(state.is_some() && self.copies().is_none());
+        *lock(&activation.state) = state.map(Box::new);
+        activation.is_resumed.store(is_resumed);
+        if self.copies().is_some() && !self.settings.resumes_after_move {
+            activation.unloading.store(Unloading::Allowed);
+        }
+        self.keys.shared.running.fetch_add(1);
         self.reporter.borrow_mut().stats.started += 1;
-        let (host, key) = (ctx.address(), key.clone());
-        let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key, ending }));
-        entry.task = self.settings.runner.start(activation.clone(), report);
+        let (host, ended) = (ctx.address(), key.clone());
+        let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key: ended, ending }));
+        let task = self.settings.runner.start(activation.clone(), report);
+        let entry = self.keys.get_or_add(slot, key);
+        (entry.activation, entry.task) = (Some(activation.clone()), task);
         Some(activation)
+    }
+
+    fn refuse_key(&self, queue: &Queue, why: &Rejection) {
+        queue.refuse_all(&Refusal::Start(why.to_string()));
+        self.reporter.borrow_mut().stats.refused_keys += 1;
+        self.warn("a new key was refused", why);
     }
 
     /// Applies the pending slot actions to the actors and queued requests in each
     /// affected slot.
     pub(super) fn take_steps(&mut self, ctx: &mut Context<Self>) {
+        let mut has_stopped_actors = false;
         for (slot, step) in self.slots.take_steps() {
             if step == SlotAction::Open && self.settings.hosting == Hosting::Job {
                 self.keys.get_or_add(slot, &"".into());
@@ -265,6 +314,10 @@ impl Host {
                     SlotAction::Stop(reason) => {
                         activation.is_open.store(false);
                         activation.stop(reason);
+                        has_stopped_actors = true;
+                    }
+                    SlotAction::Open if !activation.is_stopping() && !self.has_latest_state(slot, key) => {
+                        activation.stop(StopReason::Replaced);
                     }
                     SlotAction::Open | SlotAction::Pause => {
                         activation.is_open.store(step == SlotAction::Open);
@@ -289,6 +342,17 @@ impl Host {
                 self.resume_slot(slot, ctx);
             }
         }
+        if has_stopped_actors {
+            // By then, the slots can be released without the actors that are still busy.
+            ctx.run_later(DRAIN_TIME, |host, ctx| {
+                host.handoffs.has_more();
+                host.advance_soon(ctx);
+            });
+        }
+    }
+
+    fn has_latest_state(&self, slot: Slot, key: &str) -> bool {
+        self.copies().is_none_or(|copies| copies.lock().is_attached(slot, key))
     }
 
     /// Rejects the queued requests that are about to time out. Each caller is told why its request could not
@@ -330,14 +394,25 @@ impl Handler<ActivationEnded> for Host {
         let Some(entry) = self.keys.get(slot, &key) else { return };
         let Some(activation) = entry.activation.take() else { return };
         entry.task = None;
-        match activation.take_state(&ending) {
-            Ok(None) => {}
-            Ok(Some(state)) => {
-                self.slots.at(slot).keep_state(key.clone(), state);
-                self.slots.at(slot).reset_age(clock::now());
+        self.keys.shared.running.fetch_sub(1);
+        let state = activation.take_state(&ending).unwrap_or_else(|(loss, details)| {
+            self.reporter.borrow_mut().count_lost(loss, 1, || details);
+            None
+        });
+        let is_straggler = activation.late.get().is_some();
+        if is_straggler {
+            self.straggler_ended(&(slot, key.clone()), state, ctx);
+        } else if let Some(copies) = self.copies() {
+            if copies.lock().detach(slot, &key).is_some() {
                 self.resume_later();
             }
-            Err((loss, details)) => self.reporter.borrow_mut().count_lost(loss, 1, || details),
+        } else if let Some(state) = state {
+            self.slots.at(slot).keep_state(key.clone(), state);
+            self.slots.at(slot).reset_age(clock::now());
+            self.resume_later();
+        }
+        if self.slots.phase(slot) == Phase::Elsewhere {
+            activation.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
         }
         match ending {
             Ending::Stopped => {}
@@ -350,6 +425,10 @@ impl Handler<ActivationEnded> for Host {
                 self.reporter.borrow_mut().stats.panics += 1;
                 self.warn("a keyed actor panicked; its next message starts a new actor", &why);
             }
+            Ending::Unsaved(why) => {
+                self.reporter.borrow_mut().stats.failed_saves += 1;
+                self.warn("a keyed actor cannot be saved; it continues from its last saved state", &why);
+            }
             Ending::Late => {
                 self.reporter.borrow_mut().stats.stopped_late += 1;
                 self.warn("a keyed actor was dropped", &"it did not stop in time");
@@ -358,7 +437,7 @@ impl Handler<ActivationEnded> for Host {
         let reason = activation.key.stop_reason();
         self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
         self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
-        if self.slots.at(slot).ended() {
+        if !is_straggler && self.slots.at(slot).ended() {
             self.slots.at(slot).reset_age(clock::now());
             self.handoffs.has_more();
             self.advance_soon(ctx);

@@ -13,7 +13,8 @@ use tokio::sync::oneshot;
 use super::{Host, Source};
 use crate::keyed::clock::{self, MAX_DURATION};
 use crate::keyed::key::StopReason;
-use crate::keyed::slot::{Loss, Phase};
+use crate::keyed::placement::SLOTS;
+use crate::keyed::slot::{Loss, Phase, STATE_RETENTION};
 
 /// The time allowed for peers to learn that this host is leaving. In best-effort placement, a leaving host
 /// keeps its slots for this long, unless a peer requests a slot release earlier.
@@ -116,7 +117,9 @@ impl Host {
     /// A new host requests states only from hosts that the lease store listed within the last lease period.
     /// This host therefore stays listed while it waits.
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
-        let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
+        let has_kept_states = || self.copies().is_some_and(|copies| copies.lock().len() > 0);
+        let may_have_states =
+            || self.held_states() > 0 || has_kept_states() || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
             && !self.has_successor()
             && self.settings.state_types.has_state()
@@ -153,6 +156,11 @@ impl Host {
         }
         if is_over || successor_deadline <= now && !self.has_successor() {
             self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::NoSuccessor));
+            self.abandon_stragglers(now, Loss::NoSuccessor);
+            // Actors that are still stopping may need the store for their last responses.
+            if is_over || self.keys.shared.running.load() == 0 {
+                self.abandon_unique_states(Loss::NoSuccessor);
+            }
         }
         let limits = schedule.into_iter().flat_map(|schedule| [schedule.suspend, schedule.finish]);
         if let Some(next) = limits.chain([successor_deadline]).filter(|at| now < *at).min() {
@@ -163,10 +171,39 @@ impl Host {
         }
     }
 
+    /// Drops the kept states that no other node has.
+    pub(super) fn abandon_unique_states(&self, loss: Loss) {
+        let states = self.copies().map_or(0, |copies| copies.lock().discard_unique());
+        self.reporter.borrow_mut().count_lost(loss, states, String::new);
+    }
+
+    /// Returns whether the cluster still depends on this node's store. The slots' owners retire its copies as soon
+    /// as they have other backups.
+    fn is_store_needed(&self, now: Instant) -> bool {
+        let (Some(copies), Some(leaving)) = (self.copies(), &self.leaving) else { return false };
+        let store = copies.lock();
+        if !self.has_successor() {
+            return store.len() > 0 && now < leaving.successor_deadline();
+        }
+        // A host without a store retires no copies, but must fetch its slots.
+        let is_needed = |slot| {
+            if self.has_owner_without_store(slot) {
+                self.slots.has_custody(slot)
+            } else {
+                store.has_copy(slot)
+            }
+        };
+        let has_time = leaving.has_deadline() || now < leaving.began + STATE_RETENTION;
+        has_time && (!self.backups.is_settled() || (0..SLOTS).any(is_needed))
+    }
+
     fn is_handed_over(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) -> bool {
         // A response in flight may make this host responsible for more states.
         let may_receive = self.settings.state_types.has_state() && self.handoffs.is_expecting_states();
-        let is_drained = self.slots.is_drained() && !may_receive;
+        let is_drained = self.slots.is_drained()
+            && !may_receive
+            && !self.busy_keys.has_stragglers()
+            && !self.is_store_needed(now);
         let Some(leaving) = &mut self.leaving else { return false };
         leaving.drained_since = is_drained.then(|| leaving.drained_since.unwrap_or(now));
         // Peers may still send requests here. If the node left first, their outcome would be unknown.

@@ -13,6 +13,10 @@ use crate::keyed::slot::{STATE_RETENTION, Winner};
 /// node can need more than a minute to declare all of its peers dead.
 const DETECTION_TIME: Duration = Duration::from_secs(120);
 
+/// How long a host that has lost all its peers at once acknowledges no change of a kept state. Afterwards it
+/// assumes that the peers have crashed, because it would otherwise be unavailable for good.
+const MINORITY_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The number of hosts that are remembered. It is far more than the number of hosts that slots are meant for.
 const MAX_LOST: usize = 256;
 
@@ -65,6 +69,19 @@ impl Partitions {
             Some(MemberState::Dead) => true,
             Some(_) => now < *lost.returned.get_or_insert(now) + STATE_RETENTION,
         });
+    }
+
+    fn outnumbered_since(&self) -> Option<Instant> {
+        self.0.iter().find(|lost| lost.split.is_outnumbered && lost.returned.is_none()).map(|lost| lost.died)
+    }
+
+    /// Returns whether most hosts are gone, and may be serving on the other side of a partition.
+    pub(super) fn is_outnumbered(&self) -> bool {
+        self.outnumbered_since().is_some()
+    }
+
+    pub(super) fn is_newly_outnumbered(&self, now: Instant) -> bool {
+        self.outnumbered_since().is_some_and(|since| now < since + MINORITY_TIMEOUT)
     }
 
     /// Decides a conflict with the states that `sender` hands off. The side with more hosts wins.

@@ -177,14 +177,22 @@ impl Host {
         {
             return Err(Refusal::NoLease(by_lease.problem.clone()));
         }
-        if self.slots.phase(slot) == Phase::Elsewhere {
-            return Err(Refusal::Elsewhere(self.slots.owner(slot).cloned()));
+        let busy_on = self.busy_keys.host_of(slot, &request.key, &self.slots.me);
+        if (busy_on.is_some() || self.slots.phase(slot) == Phase::Elsewhere)
+            && !self.keys.activation(slot, &request.key).is_some_and(|actor| actor.serves_late())
+        {
+            let owner =
+                busy_on.filter(|_| self.slots.phase(slot) != Phase::Elsewhere).or(self.slots.owner(slot));
+            return Err(Refusal::Elsewhere(owner.cloned()));
         }
         if !self.permit.may_begin_request(now) {
             return Err(Refusal::OutOfTouch);
         }
         if self.is_suspended() || !self.slots.at(slot).is_used() && self.may_miss_hosts() {
             return Err(Refusal::Moving);
+        }
+        if self.copies().is_some() && self.backups.is_stalled() {
+            return Err(Refusal::OutOfTouch);
         }
         if !(self.keys.load.has_capacity(request.body.len()) && self.keys.has_capacity(slot, &request.key)) {
             self.reporter.borrow_mut().stats.refused += 1;

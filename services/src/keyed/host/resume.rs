@@ -32,7 +32,18 @@ impl Host {
     /// keys that already have a running actor.
     pub(super) fn resume_slot(&mut self, slot: Slot, ctx: &mut Context<Self>) {
         if self.settings.resumes_after_move && self.slots.phase(slot) == Phase::Open {
-            self.resuming.pending.extend(self.slots.at(slot).states().keys().map(|key| (slot, key.clone())));
+            let (pending, in_slot) = (&mut self.resuming.pending, |key: &Arc<str>| (slot, key.clone()));
+            match &self.keys.shared.copies {
+                Some(copies) => pending.extend(copies.lock().dormant_keys(slot).map(in_slot)),
+                None => pending.extend(self.slots.at(slot).states().keys().map(in_slot)),
+            }
+            self.schedule_batch(Duration::ZERO, ctx);
+        }
+    }
+
+    pub(super) fn resume_key(&mut self, slot: Slot, key: Arc<str>, ctx: &mut Context<Self>) {
+        if self.settings.resumes_after_move {
+            self.resuming.pending.push_back((slot, key));
             self.schedule_batch(Duration::ZERO, ctx);
         }
     }
@@ -45,8 +56,8 @@ impl Host {
 
     pub(super) fn retry_resuming(&mut self, now: Instant, ctx: &mut Context<Self>) {
         if self.resuming.pending.is_empty() && self.resuming.next_retry.is_some_and(|at| at <= now) {
-            self.resuming.next_retry = (self.slots.held_states() > 0).then(|| now + RETRY_INTERVAL);
             self.resume_all(ctx);
+            self.resuming.next_retry = (!self.resuming.pending.is_empty()).then(|| now + RETRY_INTERVAL);
         }
     }
 
@@ -69,7 +80,8 @@ impl Host {
         while self.resuming.starting.len() < MAX_CONCURRENT_STARTS
             && let Some((slot, key)) = self.resuming.pending.pop_front()
         {
-            if !self.slots.at(slot).states().contains_key(&key) {
+            let is_kept = self.copies().is_some_and(|copies| copies.lock().contains(slot, &key));
+            if !is_kept && !self.slots.at(slot).states().contains_key(&key) {
                 continue;
             }
             match self.start_without_request(slot, &key, ctx) {

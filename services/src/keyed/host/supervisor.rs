@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use actix::Context;
 use actix_memberlist::Stopped;
-use actix_memberlist::internal::{Backoff, now};
+use actix_memberlist::internal::{Backoff, max_message_size, now};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Host, HostSettings, TICK_INTERVAL};
 use crate::keyed::activation::catch;
 use crate::keyed::actor::Running;
+use crate::keyed::copies::{Budget, StoreServer};
 use crate::keyed::hosts::Hosting;
 use crate::keyed::reporter::Reporter;
+use crate::keyed::slot::MAX_SLOT_STATES;
 use crate::keyed::stats::{KeyedStats, SharedStats};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
@@ -58,6 +60,7 @@ pub(super) struct HostSetup {
     pub(super) settings: Rc<HostSettings>,
     pub(super) reporter: Rc<RefCell<Reporter>>,
     pub(super) stop: watch::Sender<bool>,
+    pub(super) store: Option<Rc<StoreServer>>,
 }
 
 /// Starts a supervised host on the current arbiter.
@@ -71,7 +74,20 @@ pub(in crate::keyed) fn start(
     let reporter = Reporter::new(&node, &format!("{prefix}{}", settings.name));
     let (is_running, running) = watch::channel(());
     let handle = HostHandle { stop: watch::Sender::new(false), running, stats: reporter.published.clone() };
+    // A batch of backups may exceed this limit by one slot, which may be twice as large after a partition.
+    let max_slot_bytes = MAX_SLOT_STATES.min(max_message_size(&node) / 4);
+    let budget = |max_bytes| Budget {
+        max_keys: settings.max_keys,
+        max_bytes,
+        max_slot_bytes,
+        idle: settings.limits.idle,
+    };
+    let store = settings
+        .max_state_bytes
+        .map(|max| StoreServer::start(inner, &settings.name, budget(max)))
+        .transpose()?;
     let setup = HostSetup {
+        store: store.map(Rc::new),
         inner: inner.clone(),
         settings: Rc::new(settings),
         reporter: Rc::new(RefCell::new(reporter)),

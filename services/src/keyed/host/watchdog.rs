@@ -6,7 +6,7 @@ use std::time::Duration;
 use actix_memberlist::internal::Eligibility;
 use tokio::time::sleep;
 
-use super::{Presence, TICK_INTERVAL};
+use super::{HostSettings, Presence, TICK_INTERVAL};
 use crate::eligibility;
 use crate::keyed::hosts::{Hosting, Hosts};
 use crate::keyed::placement::HostId;
@@ -18,7 +18,10 @@ use crate::registry::state::State;
 ///
 /// A failover loses all actor states, and this mode has no lease that would force an early failover. The
 /// timeout is therefore much longer than a typical lease.
-pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
+const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
+
+/// Replaces `HUNG_TIMEOUT_BY_VIEW` with `keep_state`, where a failover loses no state.
+const HUNG_TIMEOUT_WITH_STORE: Duration = Duration::from_secs(5);
 
 /// How long a host's thread may be blocked before a leaving host skips it as a successor. Nothing is lost if
 /// the thread continues, so this timeout is short.
@@ -33,6 +36,15 @@ const DRAINED_SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// only one missed check.
 const MIN_CHECKS: u32 = 5;
 
+/// Returns how long a host's thread may be blocked before its keys move.
+pub(super) fn hung_timeout(settings: &HostSettings) -> Duration {
+    match (&settings.fencing, settings.max_state_bytes) {
+        (Some(fencing), _) => fencing.lease,
+        (None, Some(_)) => HUNG_TIMEOUT_WITH_STORE,
+        (None, None) => HUNG_TIMEOUT_BY_VIEW,
+    }
+}
+
 /// Watches the host's heartbeat, and removes the host from the registry if the host's thread hangs. In
 /// best-effort placement, the host is removed only if another node can take over. Runs on the node's thread
 /// until the host stops.
@@ -42,7 +54,7 @@ pub(super) async fn watchdog(
     name: Arc<str>,
     hosting: Hosting,
     limit: Duration,
-    write_off_states: impl Fn() -> u64,
+    write_off_states: Option<impl Fn() -> u64>,
 ) {
     let has_keys = hosting != Hosting::Job;
     let interval = if has_keys { TICK_INTERVAL.min(limit / MIN_CHECKS) } else { limit / MIN_CHECKS };
@@ -67,14 +79,15 @@ pub(super) async fn watchdog(
         drop(state);
         let node = node.name();
         if blocked >= limit && (hosting != Hosting::ByView || has_successor) {
-            let states = write_off_states();
+            let states = write_off_states.as_ref().map(|write_off| write_off());
             presence.revoke_as_hung();
+            let how = if states.is_some() { "without" } else { "with" };
             tracing::error!(
                 node,
                 name,
                 ?limit,
                 states,
-                "the thread of keyed actors or a job is blocked; moving them without their states"
+                "the thread of keyed actors or a job is blocked; moving them {how} their states"
             );
         } else if (limit..limit + interval).contains(&blocked) {
             tracing::error!(

@@ -41,7 +41,12 @@ fn ask(new: &mut Slots, old: &mut Slots) -> bool {
 }
 
 fn state(size: usize) -> HandedState {
-    HandedState { kind: "s".into(), bytes: vec![0; size].into(), description: Bytes::new() }
+    HandedState {
+        kind: "s".into(),
+        bytes: vec![0; size].into(),
+        description: Bytes::new(),
+        last_request: None,
+    }
 }
 
 /// Ends the key's actor and saves its state for the handoff.

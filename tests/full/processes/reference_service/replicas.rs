@@ -143,13 +143,16 @@ impl Replica {
         response.header("connection") != Some("close")
     }
 
-    /// Returns the number of carts that would be lost in a crash.
+    /// Returns the number of carts that this replica owns.
     pub fn carts(&self) -> usize {
+        self.cart_metric("memberlist_keyed_keys")
+    }
+
+    pub fn cart_metric(&self, name: &str) -> usize {
         let metrics =
             try_http(&self.http_addr, "GET", "/metrics", "", "").expect("the server has stopped").body;
-        let line =
-            metrics.lines().find_map(|line| line.strip_prefix("memberlist_keyed_states{name=\"cart\"} "));
-        line.unwrap().parse().unwrap()
+        let prefix = format!("{name}{{name=\"cart\"}} ");
+        metrics.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().parse().unwrap()
     }
 
     /// Begins a request whose body never arrives.

@@ -76,6 +76,34 @@ impl Client<'_> {
         eprintln!("{} cart items were kept", carts.iter().map(Vec::len).sum::<usize>());
     }
 
+    /// Adds items, of which those in flight at a crashing replica may fail. Every item that a response has shown
+    /// must stay in its cart, once and in order.
+    pub fn fill_carts_despite_crashes(&self, family: &str) {
+        let (mut carts, mut failures) = (vec![Vec::new(); 2 * USERS], 0);
+        let check = |cart: &mut Vec<String>, response: Response| {
+            let items: Vec<String> = serde_json::from_str(&response.body).unwrap();
+            assert!(items.starts_with(cart) && items.is_sorted_by(|a, b| a != b), "{items:?} after {cart:?}");
+            *cart = items;
+        };
+        for round in self.rounds() {
+            thread::sleep(REQUEST_INTERVAL);
+            let (user, item) = (round % carts.len(), format!("item-{round}"));
+            match try_http(self.addr, "POST", &format!("/carts/{family}-{user}/{item}"), "", "") {
+                Ok(response) if response.status == 200 => {
+                    check(&mut carts[user], response);
+                    assert_eq!(carts[user].last(), Some(&item));
+                }
+                _ => failures += 1,
+            }
+        }
+        for (user, cart) in carts.iter_mut().enumerate() {
+            check(cart, self.ok("GET", &format!("/carts/{family}-{user}"), "", ""));
+        }
+        let kept: usize = carts.iter().map(Vec::len).sum();
+        eprintln!("{kept} cart items were kept, and {failures} requests failed");
+        assert!(kept > failures);
+    }
+
     /// In each round, four threads send 120 requests for each of several new users.
     pub fn exceed_rate_limits(&self) {
         for round in self.rounds() {

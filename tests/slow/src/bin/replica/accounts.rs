@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::{Lane, PeerMessage};
-use actix_memberlist_services::{Key, Keyed, KeyedError, NotHandled, Numbered, Services, Term};
+use actix_memberlist_services::{Key, Keyed, KeyedBuilder, KeyedError, NotHandled, Numbered, Services, Term};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::{Result, TIMEOUT};
+use crate::{Result, TIMEOUT, option};
 
 /// A handler delay that makes requests pile up at a host, which then returns some results in separate
 /// messages.
@@ -70,6 +70,26 @@ impl Handler<Deposit> for Account {
     }
 }
 
+/// Saves the balances as JSON, in the best way that the version offers.
+#[cfg(not(feature = "before_0_1_4"))]
+fn with_json_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
+    accounts
+        .keep_state_with(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
+        .state_kind(Balance::KIND)
+}
+
+#[cfg(all(feature = "before_0_1_4", not(feature = "before_0_1_3")))]
+fn with_json_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
+    use actix_memberlist::Json;
+    accounts
+        .hand_over(|account| Json(Balance(account.balance)), |account, Json(saved)| account.balance = saved.0)
+}
+
+#[cfg(feature = "before_0_1_3")]
+fn with_json_state(_: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
+    panic!("this version has no `Json`")
+}
+
 pub struct Accounts(Keyed);
 
 impl Accounts {
@@ -80,12 +100,13 @@ impl Accounts {
             }
             None => services.keyed("account", async move |key| Account::open(&key, &host, None)),
         };
-        let keyed = builder
-            .handles::<Deposit>()
-            .idle(Duration::from_secs(3600))
-            .hand_over(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
-            .start()?;
-        Ok(Self(keyed))
+        let builder = builder.handles::<Deposit>().idle(Duration::from_secs(3600));
+        let builder = match option("--state") {
+            Some(_) => with_json_state(builder),
+            None => builder
+                .hand_over(|account| Balance(account.balance), |account, saved| account.balance = saved.0),
+        };
+        Ok(Self(builder.start()?))
     }
 
     async fn ask_all(&self, prefix: &str, count: usize) -> Vec<std::result::Result<Receipt, KeyedError>> {

@@ -1,0 +1,138 @@
+//! The versions of a slot's copies. A copy's history shows whether the copy continues another copy, or has
+//! diverged from it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::keyed::placement::{HostId, hash};
+
+/// The number of owners that a history lists. Earlier owners are assumed to be predecessors.
+const MAX_EPOCHS: usize = 16;
+
+/// Returns the number that identifies a store in the epochs that it begins.
+pub(in crate::keyed) fn writer_id(store: &HostId) -> u32 {
+    let node = store.node();
+    hash(&format!("{} {} {}", node.name(), node.run(), store.number)) as u32
+}
+
+/// One period of ownership of a slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::keyed) struct Epoch {
+    count: u32,
+    /// Keeps two owners that cannot reach each other from choosing the same epoch.
+    pub(super) writer: u32,
+}
+
+impl Epoch {
+    pub(super) fn next(self, writer: u32) -> Self {
+        Self { count: self.count.saturating_add(1), writer }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::keyed) struct Version {
+    pub(super) epoch: Epoch,
+    pub(super) sequence: u64,
+}
+
+/// The changes that a copy includes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::keyed) struct History {
+    /// The last version of each recent epoch, in ascending order.
+    versions: Vec<Version>,
+    /// All epochs below this one count as included.
+    floor: Epoch,
+}
+
+impl History {
+    pub(super) fn is_empty(&self) -> bool {
+        self.versions.is_empty()
+    }
+
+    pub(super) fn last(&self) -> Version {
+        self.versions.last().copied().unwrap_or_default()
+    }
+
+    pub(super) fn includes(&self, version: Version) -> bool {
+        let is_later = |own: &Version| own.epoch == version.epoch && own.sequence >= version.sequence;
+        version.epoch < self.floor || self.versions.iter().rev().any(is_later)
+    }
+
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        other.versions.iter().all(|version| self.includes(*version))
+    }
+
+    /// Adds the changes of `other`.
+    pub(super) fn join(&mut self, other: &Self) {
+        self.versions.extend(&other.versions);
+        self.versions.sort_by_key(|version| (version.epoch, u64::MAX - version.sequence));
+        self.versions.dedup_by_key(|version| version.epoch);
+        self.floor = self.floor.max(other.floor);
+    }
+
+    /// Starts an epoch, which must be higher than all others.
+    pub(super) fn begin(&mut self, epoch: Epoch) {
+        self.versions.push(Version { epoch, sequence: 0 });
+        if self.versions.len() > MAX_EPOCHS {
+            self.versions.drain(..self.versions.len() - MAX_EPOCHS);
+            self.floor = self.floor.max(self.versions[0].epoch);
+        }
+    }
+
+    /// Records one more change in the last epoch, and returns its version.
+    pub(super) fn advance(&mut self) -> Version {
+        self.set_sequence(self.last().sequence + 1);
+        self.last()
+    }
+
+    pub(super) fn set_sequence(&mut self, sequence: u64) {
+        self.versions.last_mut().into_iter().for_each(|last| last.sequence = sequence);
+    }
+
+    /// Returns this history with its last epoch cut off after `sequence`, or without that epoch for `None`.
+    pub(super) fn up_to(&self, sequence: Option<u64>) -> Self {
+        let mut history = self.clone();
+        match sequence {
+            Some(sequence) => history.set_sequence(sequence),
+            None => _ = history.versions.pop(),
+        }
+        history
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn continued(history: &History, writer: u32, changes: u64) -> History {
+        let mut next = history.clone();
+        next.begin(history.last().epoch.next(writer));
+        next.set_sequence(changes);
+        next
+    }
+
+    #[test]
+    fn successor_covers_only_the_changes_that_it_has_taken_over() {
+        let first = continued(&History::default(), 1, 9);
+        let second = continued(&first.up_to(Some(8)), 2, 0);
+        assert!(second.covers(&first.up_to(Some(8))));
+        assert!(!second.covers(&first) && !first.covers(&second));
+        assert!(first.covers(&second.up_to(None)));
+    }
+
+    #[test]
+    fn joined_history_covers_both_sides_of_a_partition() {
+        let base = continued(&History::default(), 1, 9);
+        let (mut left, right) = (continued(&base.up_to(Some(5)), 2, 3), continued(&base, 3, 4));
+        let before = left.clone();
+        left.join(&right);
+        assert!(left.covers(&before) && left.covers(&right));
+    }
+
+    #[test]
+    fn history_stays_short_and_still_covers_its_first_epoch() {
+        let first = continued(&History::default(), 1, 9);
+        let last = (2..100).fold(first.clone(), |history, writer| continued(&history, writer, 1));
+        assert_eq!(last.versions.len(), MAX_EPOCHS);
+        assert!(last.covers(&first) && !first.covers(&last));
+    }
+}

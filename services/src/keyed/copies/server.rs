@@ -1,0 +1,78 @@
+//! Announces a store in the registry, and serves it on the node's thread. A blocked application therefore delays
+//! neither the backups of other hosts nor their recoveries.
+
+use std::sync::Arc;
+
+use actix_memberlist::{Receiver, Subscription, channel};
+
+use super::messages::{Backup, Claim};
+use super::store::{Budget, Copies, Store};
+use crate::keyed::activation::catch;
+use crate::keyed::clock;
+use crate::keyed::hosts::store_record;
+use crate::registry::error::ServicesError;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
+
+/// A running store. Dropping this value removes the store from the cluster.
+pub(in crate::keyed) struct StoreServer {
+    pub(in crate::keyed) copies: Arc<Copies>,
+    entry: Registration,
+    _handlers: Vec<Subscription>,
+}
+
+impl StoreServer {
+    /// Starts a store. Call this before the host starts, so that no peer sees the host without its store.
+    pub(in crate::keyed) fn start(
+        inner: &Arc<Inner>,
+        name: &Arc<str>,
+        budget: Budget,
+    ) -> Result<Self, ServicesError> {
+        let (copies, mut handlers) = (Arc::new(Copies::new(budget)), Vec::new());
+        let entry = Registration::enter(
+            inner,
+            store_record(name, false),
+            Arc::new(|| true),
+            None,
+            |node, number| {
+                let ((backups, received_backups), (claims, received_claims)) = (channel(), channel());
+                handlers = vec![node.serve_at(number, backups)?, node.serve_at(number, claims)?];
+                node.spawn(serve(copies.clone(), name.clone(), received_backups, received_claims))?;
+                Ok(None)
+            },
+        )?;
+        Ok(Self { copies, entry, _handlers: handlers })
+    }
+
+    pub(in crate::keyed) fn number(&self) -> u64 {
+        self.entry.number()
+    }
+}
+
+async fn serve(
+    copies: Arc<Copies>,
+    name: Arc<str>,
+    mut backups: Receiver<Backup>,
+    mut claims: Receiver<Claim>,
+) {
+    let with_store = |respond: Box<dyn FnOnce(&mut Store)>| {
+        let store = &mut copies.lock();
+        if let Err(cause) = catch(|| respond(store)) {
+            tracing::error!(name = &*name, cause, "the store of keyed states failed to handle a request");
+        }
+        copies.wake_host(store);
+    };
+    loop {
+        tokio::select! {
+            biased;
+            Some((claim, responder)) = claims.recv() => {
+                with_store(Box::new(|store| responder.send(store.on_claim(claim, clock::now()))));
+            }
+            Some((backup, responder)) = backups.recv() => {
+                with_store(Box::new(|store| responder.send(store.on_backup(backup, clock::now()))));
+            }
+            else => return,
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+}

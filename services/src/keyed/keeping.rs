@@ -1,0 +1,102 @@
+//! Saves the state of a running actor for `keep_state`, and holds its responses back until the state is safe.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::activation::Activation;
+use super::clock;
+use super::copies::{Change, Format, Rejection, Responses};
+use super::messages::{HandedState, Outcome};
+use super::state_types::StateTypes;
+
+/// One in this many states is decoded again. That detects a type that cannot read its own output.
+const CHECK_INTERVAL: u32 = 1024;
+
+/// The number of states that are all decoded again, so that a first test shows such a type.
+const FIRST_CHECKS: u32 = 16;
+
+/// Encodes an actor's state, and passes the bytes to a callback.
+pub(super) type Encode<A> = Box<dyn Fn(&A, &mut dyn FnMut(&[u8])) -> Result<(), String>>;
+
+pub(super) struct Keeping<A> {
+    encode: Encode<A>,
+    format: Arc<Format>,
+    /// If set, the state is saved at this interval, and responses do not wait for it.
+    pub(super) interval: Option<Duration>,
+    saves: Cell<u32>,
+}
+
+impl<A> Keeping<A> {
+    pub(super) fn new(encode: Encode<A>, format: Format, interval: Option<Duration>) -> Self {
+        Self { encode, format: Arc::new(format), interval, saves: Cell::new(0) }
+    }
+
+    /// Saves the actor's state, and sends the `responses` as soon as it is safe. After an error, the actor has
+    /// changes that will never be saved, so it must not run again.
+    pub(super) fn save(
+        &self,
+        actor: &A,
+        activation: &Activation,
+        types: &StateTypes,
+        responses: &mut Responses,
+    ) -> Result<(), String> {
+        let count = self.saves.replace(self.saves.get().wrapping_add(1));
+        let mut committed = Ok(());
+        let encoded = (self.encode)(actor, &mut |bytes| {
+            let last_request = activation.has_begun.load().then(|| activation.last_active.load());
+            let change = Change { format: &self.format, bytes, last_request };
+            if count < FIRST_CHECKS || count.is_multiple_of(CHECK_INTERVAL) {
+                committed = types.check(&to_state(change));
+            }
+            if committed.is_ok() {
+                committed = commit(activation, Some(change), responses).map_err(|why| why.to_string());
+            }
+        });
+        respond(encoded.and(committed), responses)
+    }
+}
+
+/// Removes the state of an actor that has stopped for good, and sends the `responses` as soon as that is safe.
+pub(super) fn discard(activation: &Activation, responses: &mut Responses) {
+    let _ = respond(commit(activation, None, responses).map_err(|why| why.to_string()), responses);
+}
+
+fn to_state(Change { format, bytes, last_request }: Change<'_>) -> HandedState {
+    let (kind, description) = (format.kind.clone(), format.description.clone());
+    HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
+}
+
+fn commit(
+    activation: &Activation,
+    change: Option<Change<'_>>,
+    responses: &mut Responses,
+) -> Result<(), Rejection> {
+    let Some(copies) = &activation.host.copies else { return Ok(()) };
+    // The lock orders this change with the release of the slot.
+    let mut store = copies.lock();
+    if let Some(late) = activation.late.get() {
+        late.lock().commit(change.map(to_state), responses);
+        copies.has_work.notify_one();
+        return Ok(());
+    }
+    let (changed, now) = (store.changed.len(), clock::from_monotonic(activation.poll_began.load()));
+    store.commit((activation.slot, activation.key.text()), change, responses, now)?;
+    if store.changed.len() > changed {
+        copies.has_work.notify_one();
+    }
+    Ok(())
+}
+
+/// Sends the responses that need not wait.
+fn respond(saved: Result<(), String>, responses: &mut Responses) -> Result<(), String> {
+    for (caller, outcome) in responses.drain(..) {
+        caller.send(match &saved {
+            Ok(()) => outcome,
+            Err(why) => Outcome::Unsendable(format!("the actor's state cannot be saved: {why}")),
+        });
+    }
+    saved
+}

@@ -1,0 +1,175 @@
+//! Keys that are busy or idle while their slots move, with each way of saving state.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix::prelude::*;
+use actix_memberlist::testing::{Deploy, TestCluster};
+use actix_memberlist::{Cluster, Json, PeerMessage};
+use actix_memberlist_services::{Keyed, MemoryLeaseStore, Services};
+use futures_util::future::join_all;
+use memberlist_tests::campaign::spawn;
+use memberlist_tests::{ms, secs};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::worker::both_modes;
+
+/// Adds to the balance, and returns it. Before that, the account waits, and then adds 1 to another account.
+#[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u32")]
+struct Deposit {
+    amount: u32,
+    wait: Duration,
+    also_to: Option<String>,
+}
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Balance(u32);
+
+struct Account {
+    balance: u32,
+    accounts: Keyed,
+}
+
+impl Actor for Account {
+    type Context = Context<Self>;
+}
+
+impl Handler<Deposit> for Account {
+    type Result = ResponseActFuture<Self, u32>;
+
+    fn handle(&mut self, Deposit { amount, wait, also_to }: Deposit, _: &mut Context<Self>) -> Self::Result {
+        let other = also_to.map(|key| self.accounts.at(&key));
+        let work = async move {
+            sleep(wait).await;
+            if let Some(other) = other {
+                other.ask(&Deposit { amount: 1, ..Deposit::default() }, secs(15)).await.unwrap();
+            }
+        };
+        Box::pin(work.into_actor(self).map(move |(), account, _| {
+            account.balance += amount;
+            account.balance
+        }))
+    }
+}
+
+struct Bank {
+    lease_store: Option<MemoryLeaseStore>,
+    keeps_state: bool,
+    resumes: bool,
+}
+
+impl Bank {
+    fn all() -> impl Iterator<Item = Rc<Self>> {
+        let with =
+            |keeps_state| both_modes().map(|lease_store| Self { lease_store, keeps_state, resumes: false });
+        [false, true].into_iter().flat_map(with).map(Rc::new)
+    }
+
+    fn app(self: &Rc<Self>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
+        let bank = self.clone();
+        async move |node| {
+            let services = Services::start(&node).await.unwrap();
+            let accounts = services.keys("account");
+            let open = move || Ok(Account { balance: 0, accounts: accounts.clone() });
+            let builder = match bank.lease_store.clone() {
+                None => services.keyed("account", async move |_| open()),
+                Some(store) => {
+                    services.fenced(store).lease(secs(30)).keyed("account", async move |_, _| open())
+                }
+            };
+            let builder = builder.handles::<Deposit>().idle(secs(60));
+            let builder = if bank.resumes { builder.resume_after_move() } else { builder };
+            let builder = if bank.keeps_state {
+                builder.keep_state_with(|account| account.balance, |account, saved| account.balance = saved)
+            } else {
+                builder.hand_over(
+                    |account| Json(Balance(account.balance)),
+                    |account, saved| account.balance = saved.0.0,
+                )
+            };
+            let accounts = builder.start().unwrap();
+            node.add_readiness_check(&accounts);
+            accounts
+        }
+    }
+}
+
+async fn deposit_all(accounts: &Keyed, prefix: &str, keys: usize, deposit: Deposit) -> Vec<u32> {
+    let ask = |key| accounts.at(&format!("{prefix}-{key}")).ask(&deposit, secs(25));
+    join_all((0..keys).map(ask)).await.into_iter().map(Result::unwrap).collect()
+}
+
+fn amount(amount: u32) -> Deposit {
+    Deposit { amount, ..Deposit::default() }
+}
+
+#[test]
+fn idle_keys_do_not_wait_for_the_long_polls_in_their_slots_through_two_moves() {
+    for bank in Bank::all() {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(2, bank.app()).await;
+            let accounts = cluster.app::<Keyed>(0);
+            deposit_all(&accounts, "idle", 300, amount(7)).await;
+            let (polled, began) = (accounts.clone(), Instant::now());
+            let polls = spawn(async move {
+                deposit_all(&polled, "poll", 600, Deposit { wait: secs(15), ..amount(5) }).await
+            });
+            for _ in 0..2 {
+                cluster.start(1, bank.app()).await;
+                assert_eq!(deposit_all(&accounts, "idle", 300, amount(0)).await, [7; 300]);
+            }
+            assert!(!polls.is_finished(), "the moves took {:?}", began.elapsed());
+            assert_eq!(deposit_all(&accounts, "poll", 600, amount(1)).await.iter().max(), Some(&6));
+            assert!(polls.await.unwrap().iter().all(|balance| *balance >= 5));
+            assert_eq!(deposit_all(&accounts, "poll", 600, amount(0)).await, [6; 600]);
+        });
+    }
+}
+
+#[test]
+fn keys_that_ask_each_other_during_a_leave_finish_and_keep_their_states() {
+    for bank in Bank::all() {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(2, bank.app()).await;
+            sleep(secs(3)).await;
+            let (accounts, leaving) = (cluster.app::<Keyed>(1), cluster.node(0).view().local().id.clone());
+            let keys = (0..).map(|key| format!("user-{key}"));
+            let keys: Vec<_> =
+                keys.filter(|key| accounts.at(key).node().as_ref() == Some(&leaving)).take(2).collect();
+            let transfer = |(from, to): (usize, usize)| {
+                let deposit = Deposit { amount: 10, wait: ms(700), also_to: Some(keys[to].clone()) };
+                accounts.at(&keys[from]).ask(&deposit, secs(15))
+            };
+            let leave = async {
+                sleep(ms(20)).await;
+                cluster.terminate(0, secs(10)).await
+            };
+            let (results, report) = tokio::join!(join_all([(0, 1), (1, 0)].map(transfer)), leave);
+            assert!(results.iter().all(Result::is_ok) && report.lost_states == 0, "{results:?}, {report:?}");
+            for key in &keys {
+                assert_eq!(accounts.at(key).ask(&amount(0), secs(5)).await, Ok(11));
+            }
+        });
+    }
+}
+
+#[test]
+fn states_keep_their_idle_age_when_they_move() {
+    for (keeps_state, resumes) in [(false, false), (false, true), (true, false), (true, true)] {
+        let bank = Rc::new(Bank { lease_store: None, keeps_state, resumes });
+        TestCluster::run(1, async |cluster| {
+            cluster.start(2, bank.app()).await;
+            deposit_all(&cluster.app(0), "abandoned", 50, amount(7)).await;
+            deposit_all(&cluster.app(0), "read", 50, amount(7)).await;
+            for _ in 0..3 {
+                sleep(secs(25)).await;
+                cluster.deploy(&Deploy::default(), bank.app()).await;
+                assert_eq!(deposit_all(&cluster.app(0), "read", 50, amount(0)).await, [7; 50]);
+            }
+            assert_eq!(deposit_all(&cluster.app(0), "abandoned", 50, amount(0)).await, [0; 50]);
+        });
+    }
+}

@@ -1,0 +1,65 @@
+//! Partitions in which both sides get requests.
+
+use super::*;
+
+/// Long enough for each side to declare the other dead, and to take over its slots.
+const DETECTION_TIME: Duration = secs(45);
+
+async fn heal(cluster: &TestCluster) {
+    cluster.heal();
+    sleep(secs(60)).await;
+}
+
+#[test]
+fn replica_that_is_cut_off_from_the_majority_acknowledges_nothing() {
+    in_both_modes(async |cluster, lease_store| {
+        start_counted(&cluster, 3, app(&lease_store)).await;
+        cluster.partition(&[0], &[1, 2]);
+        sleep(secs(15)).await;
+        let isolated = cluster.app::<Keyed>(0);
+        let (refused, counts) =
+            tokio::join!(try_all(&isolated, KEYS, Step::Add(100)), all(&cluster, 1, Step::Add(1)));
+        assert!(refused.iter().all(|result| matches!(result, Err(KeyedError::Never(_)))), "{refused:?}");
+        assert_eq!(counts, [2; KEYS]);
+        heal(&cluster).await;
+        assert_eq!((all(&cluster, 0, READ).await, counted_losses(&cluster)), (vec![2; KEYS], 0));
+    });
+}
+
+#[test]
+fn majority_wins_each_conflict_and_only_the_losing_states_are_counted() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 5, app(&None)).await;
+        cluster.partition(&[0, 1], &[2, 3, 4]);
+        sleep(DETECTION_TIME).await;
+        let (minority, majority) = (cluster.app::<Keyed>(0), cluster.app::<Keyed>(2));
+        let won = try_all(&majority, KEYS / 2, Step::Add(1)).await;
+        let lost = try_all(&minority, KEYS / 4, Step::Add(10)).await;
+        assert!(won.iter().chain(&lost).all(Result::is_ok));
+        assert!(minority.at("new").ask(&Step::Add(7), secs(30)).await.is_ok());
+        heal(&cluster).await;
+
+        // A slot whose copies were both in the minority has started empty on the other side.
+        assert_eq!(try_all(&minority, KEYS / 2, READ).await, won);
+        assert_eq!(all(&cluster, 0, READ).await[KEYS / 2..], [1; KEYS / 2]);
+        assert_eq!(majority.at("new").ask(&READ, secs(30)).await.map(|count| count % MAYBE_LOST), Ok(7));
+        let restarted = won[KEYS / 4..].iter().filter(|count| **count == Ok(MAYBE_LOST + 1)).count();
+        assert_eq!(counted_losses(&cluster) as usize, KEYS / 4 + restarted);
+    });
+}
+
+#[test]
+fn two_replicas_both_continue_and_the_later_request_wins() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 2, app(&None)).await;
+        cluster.partition(&[0], &[1]);
+        sleep(DETECTION_TIME).await;
+        assert_eq!(try_all(&cluster.app(0), 20, Step::Add(1)).await, vec![Ok(2); 20]);
+        cluster.app::<Keyed>(0).at("99").ask(&Step::Stop, secs(5)).await.unwrap();
+        sleep(secs(1)).await;
+        assert_eq!(try_all(&cluster.app(1), 10, Step::Add(10)).await, vec![Ok(11); 10]);
+        heal(&cluster).await;
+        let expected = [vec![11; 10], vec![2; 10], vec![1; 79], vec![0]].concat();
+        assert_eq!((all(&cluster, 0, READ).await, counted_losses(&cluster)), (expected, 10));
+    });
+}

@@ -1,0 +1,110 @@
+//! The outage of one replica at any moment of a rolling deploy, and the traffic that checks the carts meanwhile.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix_memberlist::testing::{Replica, TestCluster};
+use actix_memberlist::{Cluster, NodeId};
+use actix_memberlist_services::Keyed;
+use futures_util::FutureExt;
+use futures_util::future::{AbortHandle, abortable};
+use memberlist_tests::{ms, secs};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::sleep;
+
+use super::campaign::KEYS;
+use super::shop::{Shop, Work};
+
+/// The requests go to few keys, so that one key's requests overlap.
+const HOT_KEYS: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Outage {
+    Killed,
+    Unplugged(Duration),
+    Paused(Duration),
+}
+
+/// A load balancer with clients that add to carts, read them and close them.
+#[derive(Default)]
+pub struct Traffic {
+    pub is_over: Cell<bool>,
+    /// Whether some additions take time, and no cart is closed. A cart that stops interrupts its slow requests.
+    pub is_slow: Cell<bool>,
+    /// Whether requests are sent in quick succession, so that an outage finds some in flight.
+    is_dense: Cell<bool>,
+    unreachable: Cell<Option<SocketAddr>>,
+    in_flight: RefCell<Vec<(SocketAddr, AbortHandle)>>,
+    /// The replicas that have had an outage, or run a release that crashes or hangs.
+    pub faulty: RefCell<Vec<NodeId>>,
+}
+
+impl Traffic {
+    pub async fn run(self: Rc<Self>, cluster: TestCluster, shop: Rc<Shop>) {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(cluster.seed());
+        while !self.is_over.get() {
+            let is_usable =
+                |replica: &Replica| replica.is_ready() && self.unreachable.get() != Some(replica.addr());
+            let usable: Vec<_> = cluster.replicas().into_iter().filter(is_usable).collect();
+            if let Some(replica) = usable.choose(&mut rng) {
+                let keys = if rng.random_ratio(1, 4) { HOT_KEYS } else { KEYS };
+                let (carts, key) = (replica.app(), rng.random_range(0..keys));
+                let (request, handle) = abortable(match (rng.random_range(0..10), self.is_slow.get()) {
+                    (0, false) => shop.close(&carts, key).boxed_local(),
+                    (0..3, true) => {
+                        shop.add(&carts, key, Work::Slow(ms(rng.random_range(0..1500)))).boxed_local()
+                    }
+                    (0..7, _) => shop.add(&carts, key, Work::Quick).boxed_local(),
+                    _ => shop.look(&carts, key).boxed_local(),
+                });
+                self.in_flight.borrow_mut().push((replica.addr(), handle));
+                replica.spawn(request.map(drop));
+            }
+            sleep(ms(rng.random_range(0..if self.is_dense.get() { 2 } else { 100 }))).await;
+        }
+    }
+
+    /// Takes a random replica out of service, and returns when the outage is over.
+    pub async fn inflict(&self, cluster: &TestCluster, outage: Outage, rng: &mut Xoshiro256PlusPlus) {
+        self.is_dense.set(true);
+        sleep(ms(100)).await;
+        let number = rng.random_range(0..cluster.replicas().len());
+        let victim = cluster.replica(number);
+        self.faulty.borrow_mut().push(victim.node().view().local().id.clone());
+        // The clients of that replica get no response.
+        self.unreachable.set(Some(victim.addr()));
+        self.in_flight
+            .take()
+            .into_iter()
+            .filter(|(addr, _)| *addr == victim.addr())
+            .for_each(|(_, request)| request.abort());
+        self.is_dense.set(false);
+        match outage {
+            Outage::Killed => cluster.kill(number).await,
+            Outage::Paused(time) => cluster.pause(number, time).await,
+            Outage::Unplugged(time) => {
+                cluster.network().unplug(victim.addr());
+                sleep(time).await;
+                cluster.heal();
+            }
+        }
+        // A load balancer needs some probes before it trusts the replica again.
+        sleep(secs(5)).await;
+        self.unreachable.set(None);
+    }
+}
+
+/// Replaces each replica after its successor is ready. Unlike `TestCluster::deploy`, this tolerates replicas
+/// that are killed in the meantime.
+pub async fn roll<A: AsyncFn(Cluster) -> Keyed + 'static>(cluster: &TestCluster, app: impl Fn() -> A) {
+    for old in cluster.replicas() {
+        cluster.start(1, app()).await;
+        if let Some(number) = cluster.replicas().iter().position(|replica| replica.addr() == old.addr()) {
+            cluster.terminate(number, secs(30)).await;
+        }
+    }
+}
