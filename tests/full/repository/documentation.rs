@@ -13,7 +13,7 @@ const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 42] = [
+const DOCUMENTS: [&str; 43] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -28,6 +28,7 @@ const DOCUMENTS: [&str; 42] = [
     "docs/guide.md",
     "docs/hashicorp.md",
     "docs/keyed-actors.md",
+    "docs/keyed-state.md",
     "docs/kubernetes.md",
     "docs/lease-stores.md",
     "docs/map-replication.md",
