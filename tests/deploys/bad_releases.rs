@@ -248,10 +248,7 @@ impl Trial {
         sleep(secs(1)).await;
         let (ledger, faulty) = (self.shop.ledger.borrow(), self.traffic.faulty.borrow());
         assert_eq!(lost, 0, "carts were lost, such as {}", ledger.lost_keys[0]);
-        let unexcused = ledger
-            .unknown_outcomes
-            .iter()
-            .filter(|request| !request.hosts.iter().any(|host| faulty.contains(host)));
+        let unexcused = ledger.unknown_outcomes.iter().filter(|request| !request.was_in_flight_at(&faulty));
         let failed: Vec<_> = unexcused.map(|request| &request.text).chain(&ledger.failed_requests).collect();
         assert!(failed.is_empty(), "{} requests failed, such as {}", failed.len(), failed[0]);
         // A replica that is cut off from its only peer continues alone. It gets no requests, but its timers

@@ -15,13 +15,14 @@ use tokio::time::{Instant, sleep};
 
 use super::worker::both_modes;
 
-/// Adds to the balance, and returns it. Before that, the account waits, and then adds 1 to another account.
+/// Adds to the balance, and returns it. Before that, the account waits, and then adds 1 to another account, which
+/// waits too.
 #[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
 struct Deposit {
     amount: u32,
     wait: Duration,
-    also_to: Option<String>,
+    also_to: Option<(String, Duration)>,
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -41,11 +42,11 @@ impl Handler<Deposit> for Account {
     type Result = ResponseActFuture<Self, u32>;
 
     fn handle(&mut self, Deposit { amount, wait, also_to }: Deposit, _: &mut Context<Self>) -> Self::Result {
-        let other = also_to.map(|key| self.accounts.at(&key));
+        let other = also_to.map(|(key, wait)| (self.accounts.at(&key), wait));
         let work = async move {
             sleep(wait).await;
-            if let Some(other) = other {
-                other.ask(&Deposit { amount: 1, ..Deposit::default() }, secs(15)).await.unwrap();
+            if let Some((other, wait)) = other {
+                other.ask(&Deposit { amount: 1, wait, also_to: None }, secs(15)).await.unwrap();
             }
         };
         Box::pin(work.into_actor(self).map(move |(), account, _| {
@@ -59,12 +60,14 @@ struct Bank {
     lease_store: Option<MemoryLeaseStore>,
     keeps_state: bool,
     resumes: bool,
+    idle: Duration,
 }
 
 impl Bank {
     fn all() -> impl Iterator<Item = Rc<Self>> {
-        let with =
-            |keeps_state| both_modes().map(|lease_store| Self { lease_store, keeps_state, resumes: false });
+        let with = |keeps_state| {
+            both_modes().map(|lease_store| Self { lease_store, keeps_state, resumes: false, idle: secs(60) })
+        };
         [false, true].into_iter().flat_map(with).map(Rc::new)
     }
 
@@ -80,7 +83,7 @@ impl Bank {
                     services.fenced(store).lease(secs(30)).keyed("account", async move |_, _| open())
                 }
             };
-            let builder = builder.handles::<Deposit>().idle(secs(60));
+            let builder = builder.handles::<Deposit>().idle(bank.idle);
             let builder = if bank.resumes { builder.resume_after_move() } else { builder };
             let builder = if bank.keeps_state {
                 builder.keep_state_with(|account| account.balance, |account, saved| account.balance = saved)
@@ -140,7 +143,7 @@ fn keys_that_ask_each_other_during_a_leave_finish_and_keep_their_states() {
             let keys: Vec<_> =
                 keys.filter(|key| accounts.at(key).node().as_ref() == Some(&leaving)).take(2).collect();
             let transfer = |(from, to): (usize, usize)| {
-                let deposit = Deposit { amount: 10, wait: ms(700), also_to: Some(keys[to].clone()) };
+                let deposit = Deposit { amount: 10, wait: ms(700), also_to: Some((keys[to].clone(), ms(0))) };
                 accounts.at(&keys[from]).ask(&deposit, secs(15))
             };
             let leave = async {
@@ -159,7 +162,7 @@ fn keys_that_ask_each_other_during_a_leave_finish_and_keep_their_states() {
 #[test]
 fn states_keep_their_idle_age_when_they_move() {
     for (keeps_state, resumes) in [(false, false), (false, true), (true, false), (true, true)] {
-        let bank = Rc::new(Bank { lease_store: None, keeps_state, resumes });
+        let bank = Rc::new(Bank { lease_store: None, keeps_state, resumes, idle: secs(60) });
         TestCluster::run(1, async |cluster| {
             cluster.start(2, bank.app()).await;
             deposit_all(&cluster.app(0), "abandoned", 50, amount(7)).await;
@@ -172,4 +175,38 @@ fn states_keep_their_idle_age_when_they_move() {
             assert_eq!(deposit_all(&cluster.app(0), "abandoned", 50, amount(0)).await, [0; 50]);
         });
     }
+}
+
+#[test]
+fn key_that_waits_for_another_key_during_a_move_begins_no_long_poll() {
+    let bank = Rc::new(Bank { lease_store: None, keeps_state: false, resumes: false, idle: secs(60) });
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, bank.app()).await;
+        let accounts = cluster.app::<Keyed>(0);
+        let transfer = |key| {
+            let deposit = Deposit { also_to: Some((format!("slow-{key}"), secs(8))), ..amount(7) };
+            accounts.at(&format!("user-{key}")).ask(&deposit, secs(9))
+        };
+        let polls = async {
+            sleep(secs(5)).await;
+            deposit_all(&accounts, "user", 20, Deposit { wait: secs(10), ..amount(0) }).await
+        };
+        let (_, polls, ()) =
+            tokio::join!(join_all((0..20).map(transfer)), polls, cluster.start(1, bank.app()));
+        assert_eq!(polls, [7; 20]);
+    });
+}
+
+#[test]
+fn key_that_is_busy_on_its_previous_owner_does_not_expire() {
+    let bank = Rc::new(Bank { lease_store: None, keeps_state: true, resumes: false, idle: secs(10) });
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, bank.app()).await;
+        let accounts = cluster.app::<Keyed>(0);
+        deposit_all(&accounts, "user", 20, amount(7)).await;
+        // A request so soon after the last one does not update the idle age in the store.
+        let polls = deposit_all(&accounts, "user", 20, Deposit { wait: secs(15), ..amount(0) });
+        assert_eq!(tokio::join!(polls, cluster.start(1, bank.app())).0, [7; 20]);
+        assert_eq!(deposit_all(&accounts, "user", 20, amount(0)).await, [7; 20]);
+    });
 }

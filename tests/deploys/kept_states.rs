@@ -308,3 +308,22 @@ fn loss_of_both_copies_is_reported_to_the_actors_and_to_operators() {
         assert!((100..250).contains(&total(&cluster, |stats| stats.lost_slots as usize)));
     });
 }
+
+#[test]
+fn states_that_a_release_cannot_read_do_not_expire_while_callers_ask_for_them() {
+    TestCluster::run(1, async |cluster| {
+        let good = || app_with(&None, |counters| counters.keep_state().idle(secs(120)));
+        let bad = app_with(&None, |counters| {
+            counters.keep_state_with(|_| String::new(), |_, _| {}).idle(secs(120))
+        });
+        start_counted(&cluster, 2, good()).await;
+        cluster.deploy(&Deploy::default(), bad).await;
+        for _ in 0..15 {
+            let results = try_all(&cluster.app(0), KEYS, READ).await;
+            assert!(results.iter().all(Result::is_err), "the states are gone: {results:?}");
+            sleep(secs(10)).await;
+        }
+        cluster.deploy(&Deploy::default(), good()).await;
+        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+    });
+}

@@ -23,8 +23,10 @@ pub struct CartRecord {
 /// A failed request that an actor may have handled.
 pub struct UnknownOutcome {
     pub text: String,
-    /// The replicas to which the request may have been sent.
+    /// The replicas to which the request may have been sent first.
     pub hosts: Vec<NodeId>,
+    /// Whether the request was at a replica that was then declared dead. It may have been redirected there.
+    pub is_host_dead: bool,
 }
 
 #[derive(Default)]
@@ -42,6 +44,12 @@ pub struct Ledger {
     /// For each key, the replica that has last begun a slow request for it.
     pub busy_hosts: BTreeMap<String, NodeId>,
     pub violations: Vec<String>,
+}
+
+impl UnknownOutcome {
+    pub fn was_in_flight_at(&self, faulty: &[NodeId]) -> bool {
+        self.hosts.iter().any(|host| faulty.contains(host)) || self.is_host_dead && !faulty.is_empty()
+    }
 }
 
 impl Ledger {

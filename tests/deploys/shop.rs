@@ -247,7 +247,13 @@ impl Shop {
                     )),
                 ) => {}
                 Err(error) if ledger.has_backups && error.is_outcome_unknown() => {
-                    ledger.unknown_outcomes.push(UnknownOutcome { text: format!("{key}: {error}"), hosts });
+                    let is_host_dead =
+                        error == KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::PeerDead)));
+                    ledger.unknown_outcomes.push(UnknownOutcome {
+                        text: format!("{key}: {error}"),
+                        hosts,
+                        is_host_dead,
+                    });
                 }
                 Err(error) => ledger.failed_requests.push(format!("{key}: {error}")),
             }

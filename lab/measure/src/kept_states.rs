@@ -202,8 +202,17 @@ async fn measure_leave(entries: u64) -> Result<bool, Error> {
     .await?;
     let lost = keys.len() as u64 - intact.into_inner();
     let results = json!({
-        "keys": keys.len(), "owner_bytes_per_key": bytes_per_key(0), "backup_bytes_per_key": bytes_per_key(1),
+        "keys": keys.len(), "running_bytes_per_key": running_bytes_per_key().await?, "owner_bytes_per_key": bytes_per_key(0), "backup_bytes_per_key": bytes_per_key(1),
         "leaving_keys": leaving.keys, "leaving_backups": leaving.backups, "leave_ms": millis(leave), "lost": lost,
     });
     Ok(print(json!({ "workload": "keyed_leave" }), (has_left_cleanly && lost == 0, results)))
+}
+
+/// Returns the memory of a key whose actor is not unloaded.
+async fn running_bytes_per_key() -> Result<u64, Error> {
+    const RUNNING: u64 = 50_000;
+    let client = Client::start(1).await?;
+    let (counters, before) = (client.services.keys(PLAIN), client.status(0).await?);
+    concurrently(RUNNING, async |call| add(&counters, &key(call), 1).await.map(drop)).await?;
+    Ok(client.status(0).await?.rss_kb.saturating_sub(before.rss_kb) * 1024 / RUNNING)
 }

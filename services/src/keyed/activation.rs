@@ -48,7 +48,7 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 const FINAL_POLLS: u8 = 3;
 
 /// With more running actors than this, a host unloads the quiet actors whose states it keeps.
-const MAX_LOADED: usize = 10_000;
+const MAX_LOADED: usize = 2_000;
 
 /// How long an actor must have had no request before it is unloaded.
 const QUIET_TIME: Duration = Duration::from_secs(1);
@@ -304,7 +304,7 @@ impl Activation {
         self.key.stop_reason() == Some(StopReason::Moved)
     }
 
-    /// Returns whether a moving actor still begins requests. It does while it waits for another keyed actor,
+    /// Returns whether a moving actor still begins the requests of other keyed actors. It does while it waits for another keyed actor,
     /// because that actor may need a response from this one. Only requests from before the move count, so that
     /// steady traffic cannot keep the actor busy.
     pub(super) fn serves_late(&self) -> bool {

@@ -20,7 +20,7 @@ use super::error::{KeyedError, NotHandled};
 use super::host::HostHandle;
 use super::hosts::{Hosting, Hosts, peer_of};
 use super::key::MAX_KEY;
-use super::messages::{Deliver, Outcome, Refusal, decode};
+use super::messages::{Deliver, IS_NESTED, Outcome, Refusal, decode};
 use super::placement::{HostId, Rendezvous, Slot, slot_of};
 use super::stats::KeyedStats;
 use crate::registry::entry::check_name;
@@ -192,11 +192,13 @@ impl KeyedActor {
                 return Err(KeyedError::Never(NotHandled::InvalidName(why)));
             }
             let body = body.map_err(|error| KeyedError::Never(NotHandled::Link(AskError::Send(error))))?;
-            let deliver = |peer: Peer, ticket, within| {
+            let nested = NestedRequest::begin();
+            let flags = if nested.is_some() { IS_NESTED } else { 0 };
+            let deliver = |peer: Peer, ticket: u64, within| {
+                let ticket = ticket | flags;
                 let request = Deliver::<M> { key: key.clone(), ticket, body: body.clone(), of: None };
                 async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
             };
-            let _nested = NestedRequest::begin();
             let result = route.ask(M::KIND, slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
             decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }

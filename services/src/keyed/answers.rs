@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use actix_memberlist::internal::lock;
 use actix_memberlist::{Cluster, FromPeer};
 
-use super::messages::{Answer, Outcome};
+use super::messages::{Answer, IS_NESTED, Outcome};
 use crate::registry::extension::Extension;
 
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl Answers {
         self.served.call_once(|| {
             let waiting = self.waiting.clone();
             let deliver = move |FromPeer { msg: Answer { ticket, outcome }, .. }| {
-                let waker = lock(&waiting).by_ticket.get_mut(&ticket).and_then(|caller| {
+                let waker = lock(&waiting).by_ticket.get_mut(&(ticket & !IS_NESTED)).and_then(|caller| {
                     caller.outcome.get_or_insert_with(|| Box::new(outcome));
                     caller.waker.take()
                 });

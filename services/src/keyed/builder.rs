@@ -257,7 +257,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     }
 
     /// Limits the total size of the states that [`keep_state`](Self::keep_state) has saved on this host, including
-    /// backups. New keys are refused at this size, as with [`max_keys`](Self::max_keys).
+    /// backups. New keys are refused at this size, as with [`max_keys`](Self::max_keys). At twice this size, a
+    /// request also fails if it makes an existing state larger.
     ///
     /// A state counts as its JSON text, its key and 64 more bytes. The default is 256 MiB.
     pub fn max_state_bytes(mut self, max: usize) -> Self {

@@ -33,4 +33,6 @@ pub(super) use self::history::{Version, writer_id};
 pub(super) use self::messages::{Claim, Claimed, Verdict};
 pub(super) use self::recovery::{Progress, Recovery, Surroundings};
 pub(super) use self::server::StoreServer;
-pub(super) use self::store::{Batch, Budget, Change, Copies, Rejection, Responses, Sent, Store, Target};
+pub(super) use self::store::{
+    Batch, Budget, Change, Copies, Rejection, Responses, Sent, State, Store, Target,
+};

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::activation::Activation;
 use super::clock;
-use super::copies::{Change, Format, Rejection, Responses};
+use super::copies::{Change, Format, Rejection, Responses, State};
+use super::key::StopReason;
 use super::messages::{HandedState, Outcome};
 use super::state_types::StateTypes;
 
@@ -47,12 +48,12 @@ impl<A> Keeping<A> {
         let mut committed = Ok(());
         let encoded = (self.encode)(actor, &mut |bytes| {
             let last_request = activation.has_begun.load().then(|| activation.last_active.load());
-            let change = Change { format: &self.format, bytes, last_request };
+            let state = State { format: &self.format, bytes, last_request };
             if count < FIRST_CHECKS || count.is_multiple_of(CHECK_INTERVAL) {
-                committed = types.check(&to_state(change));
+                committed = types.check(&to_state(state));
             }
             if committed.is_ok() {
-                committed = commit(activation, Some(change), responses).map_err(|why| why.to_string());
+                committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
             }
         });
         respond(encoded.and(committed), responses)
@@ -61,24 +62,23 @@ impl<A> Keeping<A> {
 
 /// Removes the state of an actor that has stopped for good, and sends the `responses` as soon as that is safe.
 pub(super) fn discard(activation: &Activation, responses: &mut Responses) {
-    let _ = respond(commit(activation, None, responses).map_err(|why| why.to_string()), responses);
+    let is_idle = activation.key.stop_reason() == Some(StopReason::Idle);
+    let change = if is_idle { Change::Expired } else { Change::Stopped };
+    let _ = respond(commit(activation, change, responses).map_err(|why| why.to_string()), responses);
 }
 
-fn to_state(Change { format, bytes, last_request }: Change<'_>) -> HandedState {
+fn to_state(State { format, bytes, last_request }: State<'_>) -> HandedState {
     let (kind, description) = (format.kind.clone(), format.description.clone());
     HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
 }
 
-fn commit(
-    activation: &Activation,
-    change: Option<Change<'_>>,
-    responses: &mut Responses,
-) -> Result<(), Rejection> {
+fn commit(activation: &Activation, change: Change<'_>, responses: &mut Responses) -> Result<(), Rejection> {
     let Some(copies) = &activation.host.copies else { return Ok(()) };
     // The lock orders this change with the release of the slot.
     let mut store = copies.lock();
     if let Some(late) = activation.late.get() {
-        late.lock().commit(change.map(to_state), responses);
+        let state = if let Change::Ran(state) = change { Some(to_state(state)) } else { None };
+        late.lock().commit(state, responses);
         copies.has_work.notify_one();
         return Ok(());
     }

@@ -14,6 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::clock::before;
 use super::placement::{HostId, Slot};
 
+/// A bit in a request's ticket, which is set if a keyed actor has sent the request. Versions up to 0.1.3 treat
+/// tickets as opaque.
+pub(super) const IS_NESTED: u64 = 1 << 63;
+
 /// A request for the actor of a key. It has the same `KIND` as the application's message.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Deliver<M> {

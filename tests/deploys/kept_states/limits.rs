@@ -37,6 +37,19 @@ fn host_at_its_limit_refuses_new_keys_immediately_and_serves_the_existing_keys()
 }
 
 #[test]
+fn existing_states_grow_to_twice_the_limit_on_bytes() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 1, app_with(&None, |counters| counters.keep_state().max_state_bytes(50_000)))
+            .await;
+        let counters = cluster.app::<Keyed>(0);
+        let grown =
+            try_all(&counters, KEYS, Step::Grow(2000)).await.iter().filter(|result| result.is_ok()).count();
+        assert!((44..=46).contains(&grown), "{grown}");
+        assert_eq!(all(&cluster, 0, Step::Add(1)).await, [2; KEYS]);
+    });
+}
+
+#[test]
 fn release_with_a_lower_limit_takes_over_all_existing_keys() {
     TestCluster::run(1, async |cluster| {
         start_counted(&cluster, 2, app(&None)).await;
@@ -49,7 +62,7 @@ fn release_with_a_lower_limit_takes_over_all_existing_keys() {
 
 #[test]
 fn crowded_host_unloads_quiet_actors_but_not_those_with_timers() {
-    const MANY: usize = 12_000;
+    const MANY: usize = 4_000;
     TestCluster::run(1, async |cluster| {
         cluster.start(1, app(&None)).await;
         let counters = cluster.app::<Keyed>(0);

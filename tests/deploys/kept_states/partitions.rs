@@ -63,3 +63,63 @@ fn two_replicas_both_continue_and_the_later_request_wins() {
         assert_eq!((all(&cluster, 0, READ).await, counted_losses(&cluster)), (expected, 10));
     });
 }
+
+#[test]
+fn unplugged_replica_does_not_expire_the_keys_that_the_others_keep_using() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 3, app_with(&None, |counters| counters.keep_state().idle(secs(60)))).await;
+        cluster.partition(&[0], &[1, 2]);
+        for count in 2..=10 {
+            sleep(secs(20)).await;
+            assert_eq!(all(&cluster, 1, Step::Add(1)).await, [count; KEYS]);
+        }
+        cluster.heal();
+        for _ in 0..4 {
+            sleep(secs(20)).await;
+            assert_eq!(all(&cluster, 1, READ).await, [10; KEYS]);
+        }
+        assert_eq!(counted_losses(&cluster), 0);
+    });
+}
+
+#[test]
+fn unacknowledged_stop_on_an_unplugged_replica_does_not_remove_later_changes() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 3, app(&None)).await;
+        let isolated = cluster.app::<Keyed>(0);
+        cluster.partition(&[0], &[1, 2]);
+        let stops =
+            join_all((0..KEYS).map(|key| isolated.at(&key.to_string()).ask(&Step::Stop, ms(400)))).await;
+        assert!(stops.iter().all(Result::is_err));
+        sleep(secs(45)).await;
+        assert_eq!(all(&cluster, 1, Step::Add(1)).await, [2; KEYS]);
+        sleep(secs(90)).await;
+        cluster.heal();
+        sleep(secs(60)).await;
+        assert_eq!(all(&cluster, 1, READ).await, [2; KEYS]);
+    });
+}
+
+#[test]
+fn replica_that_starts_unplugged_does_not_overwrite_the_states_of_the_cluster() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 3, app(&None)).await;
+        let alone = async {
+            // `join` polls this directly after the start, so it needs no waker.
+            let has_started = || cluster.replicas().len() == 4;
+            std::future::poll_fn(|_| {
+                if has_started() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+            })
+            .await;
+            cluster.partition(&[3], &[0, 1, 2]);
+            sleep(secs(60)).await;
+            assert!(!cluster.node(3).join_state().is_ready(), "the replica has joined before the cut");
+            // Only reads, whatever their results.
+            try_all(&cluster.app(3), KEYS, READ).await;
+            cluster.heal();
+            sleep(secs(90)).await;
+        };
+        futures_util::future::join(cluster.start(1, app(&None)), alone).await;
+        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+    });
+}

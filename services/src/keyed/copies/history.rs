@@ -37,9 +37,11 @@ pub(in crate::keyed) struct Version {
 /// The changes that a copy includes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::keyed) struct History {
-    /// The last version of each recent epoch, in ascending order.
+    /// The last version of each recent epoch, oldest first.
     versions: Vec<Version>,
-    /// All epochs below this one count as included.
+    /// The first epoch. Copies that began independently of each other have different origins.
+    origin: Epoch,
+    /// The highest epoch that is no longer listed. Earlier epochs of the same origin count as included.
     floor: Epoch,
 }
 
@@ -52,30 +54,45 @@ impl History {
         self.versions.last().copied().unwrap_or_default()
     }
 
+    /// Returns whether this history includes one of its own earlier versions.
     pub(super) fn includes(&self, version: Version) -> bool {
-        let is_later = |own: &Version| own.epoch == version.epoch && own.sequence >= version.sequence;
-        version.epoch < self.floor || self.versions.iter().rev().any(is_later)
+        self.includes_from(self, version)
+    }
+
+    /// Returns whether this history includes a version of the history `other`.
+    pub(super) fn includes_from(&self, other: &Self, version: Version) -> bool {
+        match self.versions.iter().rfind(|own| own.epoch == version.epoch) {
+            Some(own) => own.sequence >= version.sequence,
+            None => version.epoch <= self.floor && self.origin == other.origin,
+        }
     }
 
     pub(super) fn covers(&self, other: &Self) -> bool {
-        other.versions.iter().all(|version| self.includes(*version))
+        other.versions.iter().all(|version| self.includes_from(other, *version))
     }
 
-    /// Adds the changes of `other`.
-    pub(super) fn join(&mut self, other: &Self) {
-        self.versions.extend(&other.versions);
-        self.versions.sort_by_key(|version| (version.epoch, u64::MAX - version.sequence));
-        self.versions.dedup_by_key(|version| version.epoch);
-        self.floor = self.floor.max(other.floor);
+    /// Adds the changes of `other`. A new epoch must begin afterwards.
+    pub(super) fn join(&mut self, mut other: Self) {
+        // The longer history keeps its origin, and the versions of the other stay listed for longer.
+        if other.floor > self.floor {
+            std::mem::swap(self, &mut other);
+        }
+        for version in other.versions {
+            match self.versions.iter_mut().find(|own| own.epoch == version.epoch) {
+                Some(own) => *own = version.max(*own),
+                None => self.versions.push(version),
+            }
+        }
     }
 
     /// Starts an epoch, which must be higher than all others.
     pub(super) fn begin(&mut self, epoch: Epoch) {
-        self.versions.push(Version { epoch, sequence: 0 });
-        if self.versions.len() > MAX_EPOCHS {
-            self.versions.drain(..self.versions.len() - MAX_EPOCHS);
-            self.floor = self.floor.max(self.versions[0].epoch);
+        if self.is_empty() {
+            self.origin = epoch;
         }
+        self.versions.push(Version { epoch, sequence: 0 });
+        let unlisted = self.versions.drain(..self.versions.len().saturating_sub(MAX_EPOCHS));
+        self.floor = unlisted.map(|version| version.epoch).fold(self.floor, Epoch::max);
     }
 
     /// Records one more change in the last epoch, and returns its version.
@@ -124,7 +141,7 @@ mod tests {
         let base = continued(&History::default(), 1, 9);
         let (mut left, right) = (continued(&base.up_to(Some(5)), 2, 3), continued(&base, 3, 4));
         let before = left.clone();
-        left.join(&right);
+        left.join(right.clone());
         assert!(left.covers(&before) && left.covers(&right));
     }
 
@@ -134,5 +151,12 @@ mod tests {
         let last = (2..100).fold(first.clone(), |history, writer| continued(&history, writer, 1));
         assert_eq!(last.versions.len(), MAX_EPOCHS);
         assert!(last.covers(&first) && !first.covers(&last));
+
+        let mut independent = continued(&History::default(), 200, 3);
+        let before = independent.clone();
+        assert!(!last.covers(&independent));
+        independent.join(last.clone());
+        independent.begin(last.last().epoch.next(200));
+        assert!([before, first, last].iter().all(|history| independent.covers(history)));
     }
 }

@@ -27,7 +27,12 @@ pub(super) enum Update {
     /// Makes the receiver the slot's backup.
     Replace(PackedCopy),
     /// Advances the backup from `base` to `sequence`. A key without an entry is removed.
-    Apply { base: Version, sequence: u64, changes: Vec<(Arc<str>, Option<PackedEntry>)> },
+    Apply {
+        base: Version,
+        sequence: u64,
+        since_stop: Option<Duration>,
+        changes: Vec<(Arc<str>, Option<PackedEntry>)>,
+    },
     /// Reports that the slot is safe elsewhere, so that the receiver drops its copy.
     Retire(History),
 }
@@ -86,6 +91,7 @@ impl Report {
 pub(super) struct PackedCopy {
     pub(super) history: History,
     lost_for: Option<Duration>,
+    since_stop: Option<Duration>,
     entries: Vec<(Arc<str>, PackedEntry)>,
 }
 
@@ -112,7 +118,7 @@ impl Formats {
         });
         PackedEntry {
             format: index as u32,
-            bytes: entry.bytes.clone(),
+            bytes: Bytes::copy_from_slice(&entry.bytes),
             created: entry.created,
             written: entry.written,
             idle_millis: now.saturating_duration_since(entry.last_request).as_millis() as u64,
@@ -123,7 +129,7 @@ impl Formats {
     pub(super) fn unpack(&self, entry: PackedEntry, now: Instant) -> Entry {
         Entry {
             format: self.0.get(entry.format as usize).cloned().unwrap_or_default(),
-            bytes: entry.bytes,
+            bytes: Vec::from(entry.bytes).into(),
             created: entry.created,
             written: entry.written,
             last_request: before(now, Duration::from_millis(entry.idle_millis)),
@@ -136,12 +142,16 @@ impl Formats {
         PackedCopy {
             history: copy.history.clone(),
             lost_for: copy.lost_at.map(|at| now.saturating_duration_since(at)),
+            since_stop: copy.last_stop.map(|at| now.saturating_duration_since(at)),
             entries: copy.entries().iter().map(|(key, entry)| (key.clone(), self.pack(entry, now))).collect(),
         }
     }
 
     pub(super) fn unpack_copy(&self, copy: PackedCopy, now: Instant) -> SlotCopy {
         let entries = copy.entries.into_iter().map(|(key, entry)| (key, self.unpack(entry, now))).collect();
-        SlotCopy::new(copy.history, entries, copy.lost_for.map(|age| before(now, age)))
+        let mut unpacked = SlotCopy::new(copy.history, entries);
+        [unpacked.lost_at, unpacked.last_stop] =
+            [copy.lost_for, copy.since_stop].map(|age| age.map(|age| before(now, age)));
+        unpacked
     }
 }

@@ -150,7 +150,7 @@ impl Recovery {
         let (keeps_own, has_copy) = (holders.len() < needed.len(), !needed.is_empty());
         let is_lost = missing.is_some() && !is_handed_off;
         let copies = holders.iter().filter_map(|host| self.reports.remove(host)?.1).collect();
-        let conflicts = store.take_over(self.slot, self.epoch, keeps_own, copies, is_lost.then_some(now));
+        let conflicts = store.take_over(self.slot, self.epoch, keeps_own, copies, is_lost, now);
         Progress::Done { conflicts, has_copy, is_lost }
     }
 }

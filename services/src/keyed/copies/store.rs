@@ -10,9 +10,10 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 pub(in crate::keyed) use self::outbox::{Batch, Sent, Target};
-pub(in crate::keyed) use self::writes::{Change, Rejection};
+pub(in crate::keyed) use self::writes::{Change, Rejection, State};
 use super::copy::{Entry, Format, SlotCopy};
 use super::history::{Epoch, History, Version};
+use crate::keyed::clock::before;
 use crate::keyed::envelope::Caller;
 use crate::keyed::messages::Outcome;
 use crate::keyed::placement::{HostId, SLOTS, Slot};
@@ -256,20 +257,22 @@ impl Store {
         epoch: Epoch,
         keeps_own: bool,
         copies: Vec<SlotCopy>,
-        lost_at: Option<Instant>,
+        is_lost: bool,
+        now: Instant,
     ) -> usize {
+        let (previous, idle_before) = (self.at(slot).copy.history.clone(), before(now, self.budget.idle));
         let conflicts = self.edit(slot, |own| {
             if !keeps_own {
                 *own = SlotCopy::default();
             }
-            let conflicts = copies.into_iter().map(|copy| own.merge(copy)).sum();
+            let conflicts = copies.into_iter().map(|copy| own.merge(copy, idle_before)).sum();
             own.history.begin(epoch);
-            own.lost_at = own.lost_at.max(lost_at);
+            own.lost_at = own.lost_at.max(is_lost.then_some(now));
             conflicts
         });
         let StoredSlot { copy, retired, tenure, held, .. } = self.at_mut(slot);
         (*tenure, *retired) = (Some(Tenure::default()), History::default());
-        held.retain(|(version, ..)| copy.history.includes(*version));
+        held.retain(|(version, ..)| copy.history.includes_from(&previous, *version));
         conflicts
     }
 

@@ -165,7 +165,11 @@ impl Host {
     /// Sends backups whenever the store reports work.
     pub(super) fn watch_store(&mut self, ctx: &mut Context<Self>) {
         let Some(copies) = self.copies().cloned() else { return };
-        let has_work = async move { copies.has_work.notified().await };
+        let has_work = async move {
+            copies.has_work.notified().await;
+            // The requests that have already arrived then share the batch.
+            tokio::task::yield_now().await;
+        };
         ctx.spawn(has_work.into_actor(self).map(|(), host, ctx| {
             host.send_backups(ctx);
             host.announce_late_states(ctx);
@@ -231,10 +235,12 @@ impl Host {
         }
         (self.backups.may_be_alone, self.backups.needs_review) = (self.may_be_alone(now), true);
         let mut store = copies.lock();
-        store.is_in_minority = self.partitions.is_outnumbered();
-        (0..SLOTS)
-            .filter(|slot| self.slots.phase(*slot) == Phase::Open)
-            .for_each(|slot| store.expire(slot, now));
+        let is_detached = matches!(&self.source, Source::View(by_view) if by_view.is_detached);
+        store.is_in_minority = is_detached || self.partitions.is_outnumbered();
+        // A key that is busy on another host has no actor here, but is not idle.
+        let may_expire =
+            |slot: &Slot| self.slots.phase(*slot) == Phase::Open && !self.busy_keys.has_any_in(*slot);
+        (0..SLOTS).filter(may_expire).for_each(|slot| store.expire(slot, now));
         drop(store);
         self.send_backups(ctx);
     }

@@ -44,6 +44,8 @@ struct Awaited {
     receipt: Receipt,
     /// The number of a collected change that is waiting for its backup, and its version in the store.
     unacknowledged: Option<(u64, Version)>,
+    /// The version of the first collected change, which stands in for the base of a key that had no state yet.
+    first: Option<Version>,
 }
 
 /// The requests to one host that has stragglers.
@@ -90,6 +92,13 @@ impl BusyKeys {
         self.stragglers.get(&key).map(|_| me).or_else(|| self.awaited.get(&key).map(|awaited| &awaited.host))
     }
 
+    pub(super) fn has_any_in(&self, slot: Slot) -> bool {
+        let is_empty = self.stragglers.is_empty() && self.awaited.is_empty();
+        !is_empty
+            && (of_slot(&self.awaited, slot).next().is_some()
+                || of_slot(&self.stragglers, slot).next().is_some())
+    }
+
     /// Returns the busy keys of a slot, each with the host of its actor.
     pub(super) fn of_slot(&self, slot: Slot, me: &HostId) -> impl Iterator<Item = (Arc<str>, HostId)> {
         let awaited = of_slot(&self.awaited, slot).map(|(key, awaited)| (key.clone(), awaited.host.clone()));
@@ -99,8 +108,10 @@ impl BusyKeys {
     pub(super) fn wait_for(&mut self, key: SlotKey, host: HostId, until: u64) {
         if self.awaited.get(&key).is_none_or(|known| known.host != host) {
             self.ask_again(&host);
-            self.awaited
-                .insert(key, Awaited { host, until, receipt: Receipt::Nothing, unacknowledged: None });
+            self.awaited.insert(
+                key,
+                Awaited { host, until, receipt: Receipt::Nothing, unacknowledged: None, first: None },
+            );
         }
     }
 
@@ -316,8 +327,14 @@ impl Host {
         }
         if let Some(copies) = &self.keys.shared.copies {
             let mut store = copies.lock();
-            match store.owns(slot).then(|| store.write_late((slot, &key.1), base, state, now)) {
-                Some(Ok(version)) => return awaited.unacknowledged = Some((number, version)),
+            match store
+                .owns(slot)
+                .then(|| store.write_late((slot, &key.1), base.or(awaited.first), state, now))
+            {
+                Some(Ok(version)) => {
+                    awaited.first.get_or_insert(version);
+                    return awaited.unacknowledged = Some((number, version));
+                }
                 Some(Err(_)) => awaited.receipt = Receipt::Rejected,
                 None => return,
             }

@@ -86,7 +86,7 @@ impl Host {
             self.handoffs.start_over();
         }
         let settles = by_view.settles;
-        if !self.inner.is_up_to_date() {
+        if !self.inner.is_up_to_date() || self.store.is_some() && self.awaits_reunion(node, now) {
             return was_out_of_touch.store(true);
         }
         if was_out_of_touch.take() {
@@ -110,6 +110,11 @@ impl Host {
         if now < settles {
             self.advance_at(settles, ctx);
         }
+    }
+
+    fn awaits_reunion(&mut self, node: &Cluster, now: Instant) -> bool {
+        let knows_all_hosts = self.partitions.has_returned(&self.inner.node) && self.knows_all_hosts();
+        self.partitions.awaits_reunion(node, knows_all_hosts, now)
     }
 
     /// Updates this host's offer. A host that has not joined publishes no offer, and therefore opens no slot.

@@ -152,8 +152,14 @@ struct ActivationEnded {
 
 impl Host {
     /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it
-    /// can.
-    pub(super) fn queue(&mut self, slot: Slot, key: Arc<str>, envelope: Envelope, ctx: &mut Context<Self>) {
+    /// can. Returns whether the actor has already handled all its requests.
+    pub(super) fn queue(
+        &mut self,
+        slot: Slot,
+        key: Arc<str>,
+        envelope: Envelope,
+        ctx: &mut Context<Self>,
+    ) -> bool {
         let (expires, entry) = (envelope.expires, self.keys.get_or_add(slot, &key));
         entry.queue.push(envelope);
         match (&entry.task, &entry.activation) {
@@ -162,7 +168,7 @@ impl Host {
             (_, None) => {}
         }
         if entry.queue.is_empty() {
-            return;
+            return entry.activation.as_ref().is_some_and(|actor| actor.unanswered.load() == 0);
         }
         let is_new = !std::mem::replace(&mut entry.is_in_backlog, true);
         if entry.activation.is_none() {
@@ -173,6 +179,7 @@ impl Host {
             self.keys.backlog.push((slot, key));
         }
         self.sweep_by(clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
+        false
     }
 
     /// Ensures that the next scan for expired requests runs no later than `at`.
@@ -213,9 +220,12 @@ impl Host {
         &mut self,
         slot: Slot,
         key: &Arc<str>,
+        is_resumed: bool,
     ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
         if let Some(copies) = &self.keys.shared.copies {
-            let state = copies.lock().attach(slot, key, clock::now())?;
+            let store = &mut copies.lock();
+            let state = store.attach(slot, key, !is_resumed, clock::now())?;
+            copies.wake_host(store);
             self.slots.at(slot).started(key);
             return Ok(state);
         }
@@ -261,7 +271,7 @@ impl Host {
             }
         };
         let (state, origin) =
-            self.take_state(slot, key).inspect_err(|why| self.refuse_key(&queue, why)).ok()?;
+            self.take_state(slot, key, is_resumed).inspect_err(|why| self.refuse_key(&queue, why)).ok()?;
         let (actor_key, shared) = (ActorKey::new(key.clone(), origin), self.keys.shared.clone());
         let activation =
             Arc::new(Activation::new((slot, actor_key), token, queue, self.permit.clone(), shared));

@@ -44,7 +44,7 @@ impl Host {
 
     /// Returns whether the local registry has the entries of all members. Until then, an ineligible host cannot
     /// tell that it has no better competitor.
-    fn knows_all_hosts(&self) -> bool {
+    pub(super) fn knows_all_hosts(&self) -> bool {
         let members = self.inner.node.upgrade().map_or(0, |node| node.view().alive_count());
         let registry = &self.inner.read().registry;
         *self.inner.complete.borrow()

@@ -60,7 +60,7 @@ impl Host {
                 self.leave_busy_keys_behind(*slot, now);
             }
             self.slots.may_release(*slot, &from)
-                && (takes_busy_keys || self.busy_keys.of_slot(*slot, &self.slots.me).next().is_none())
+                && (takes_busy_keys || !self.busy_keys.has_any_in(*slot))
                 && (!exports || self.export(*slot, ctx))
         });
         let released = self.slots.release(&from, &slots, max_bytes, now);

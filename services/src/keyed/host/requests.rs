@@ -15,9 +15,10 @@ use tokio::time::timeout_at;
 use tracing::Span;
 
 use super::{Host, Source};
+use crate::keyed::activation::Activation;
 use crate::keyed::clock;
 use crate::keyed::envelope::{Caller, Envelope, Load, Outlet, margin};
-use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
+use crate::keyed::messages::{Answer, Deliver, IS_NESTED, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::runner::Runner;
 use crate::keyed::slot::Phase;
@@ -28,6 +29,9 @@ use crate::registry::inner::Inner;
 /// For any further request, the host responds immediately and sends the result later as a separate message.
 /// The value is half of a message handler's limit on requests in flight.
 const MAX_HELD: usize = 32;
+
+/// Replaces `MAX_HELD` for a request that waits only for its backup, which takes one round trip.
+const MAX_HELD_FOR_BACKUP: usize = 60;
 
 /// The timeout that applies to a request that arrives without a deadline.
 const NO_DEADLINE: Duration = Duration::from_secs(60);
@@ -132,11 +136,13 @@ impl Host {
         let outlet = Arc::<Outlet>::default();
         let caller = Caller::new(&self.keys.load, key.len() + body.len(), outlet.clone());
         let expires = deadline - margin(deadline.saturating_duration_since(now));
-        self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
+        let is_handled =
+            self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
+        let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
         let load = &self.keys.load;
         match outlet.take() {
             Some(outcome) => Admission::Done(outcome),
-            None if load.held.load() < MAX_HELD => match self.settings.runner {
+            None if load.held.load() < max_held => match self.settings.runner {
                 Runner::Local(_) => Admission::Held(outlet, load.clone()),
                 Runner::Threads(_) => Admission::HeldForWorker(outlet, load.clone()),
             },
@@ -177,9 +183,10 @@ impl Host {
         {
             return Err(Refusal::NoLease(by_lease.problem.clone()));
         }
+        let serves_late = |actor: &Arc<Activation>| request.ticket & IS_NESTED != 0 && actor.serves_late();
         let busy_on = self.busy_keys.host_of(slot, &request.key, &self.slots.me);
         if (busy_on.is_some() || self.slots.phase(slot) == Phase::Elsewhere)
-            && !self.keys.activation(slot, &request.key).is_some_and(|actor| actor.serves_late())
+            && !self.keys.activation(slot, &request.key).is_some_and(serves_late)
         {
             let owner =
                 busy_on.filter(|_| self.slots.phase(slot) != Phase::Elsewhere).or(self.slots.owner(slot));
@@ -191,7 +198,9 @@ impl Host {
         if self.is_suspended() || !self.slots.at(slot).is_used() && self.may_miss_hosts() {
             return Err(Refusal::Moving);
         }
-        if self.copies().is_some() && self.backups.is_stalled() {
+        let has_returned =
+            || matches!(self.source, Source::View(_)) && self.partitions.has_returned(&self.inner.node);
+        if self.store.is_some() && (self.backups.is_stalled() || has_returned()) {
             return Err(Refusal::OutOfTouch);
         }
         if !(self.keys.load.has_capacity(request.body.len()) && self.keys.has_capacity(slot, &request.key)) {

@@ -55,7 +55,9 @@ impl Host {
             let store = &mut *copies.lock();
             let new = || Recovery::new(slot, around.me, store, now);
             let recovery = self.takeovers.recoveries.entry(slot).or_insert_with(new);
-            match recovery.advance(store, &around, self.slots.has_custody(slot), now) {
+            // A slot that was only paused is in this host's custody too, but has a copy here.
+            let is_handed_off = self.slots.has_custody(slot) && !store.has_copy(slot);
+            match recovery.advance(store, &around, is_handed_off, now) {
                 Progress::Needs(needed) => {
                     needed.into_iter().for_each(|(id, claim)| claims.entry(id).or_default().push(claim));
                 }
@@ -139,7 +141,10 @@ impl Host {
             self.advance_soon(ctx);
             return false;
         }
-        store.export(slot).into_iter().for_each(|(key, state)| self.slots.at(slot).keep_state(key, state));
+        store
+            .export(slot, clock::now())
+            .into_iter()
+            .for_each(|(key, state)| self.slots.at(slot).keep_state(key, state));
         self.advance_soon(ctx);
         true
     }

@@ -119,7 +119,13 @@ impl Store {
             changes.push((key, entry.map(|entry| batch.message.formats.pack(entry, now))));
         }
         let base = Version { sequence: std::mem::replace(sent, version.sequence), ..version };
-        batch.push(slot, version, Update::Apply { base, sequence: version.sequence, changes }, bytes);
+        let since_stop = copy.last_stop.map(|at| now.saturating_duration_since(at));
+        batch.push(
+            slot,
+            version,
+            Update::Apply { base, sequence: version.sequence, since_stop, changes },
+            bytes,
+        );
     }
 
     /// Returns whether `store` has yet to learn that the slot is safe without it.

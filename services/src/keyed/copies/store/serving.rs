@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::Store;
-use crate::keyed::copies::copy::SlotCopy;
+use crate::keyed::clock::before;
 use crate::keyed::copies::history::{Epoch, History};
 use crate::keyed::copies::messages::{Backup, Claim, Claimed, Formats, Report, SlotClaim, Update, Verdict};
 use crate::keyed::placement::{SLOTS, Slot};
@@ -27,11 +27,12 @@ impl Store {
         match update {
             Update::Apply { base, .. } if base.epoch < stored.promised => return Verdict::Refused,
             Update::Apply { base, .. } if base != stored.copy.history.last() => return Verdict::Missing,
-            Update::Apply { sequence, changes, .. } => self.edit(slot, |copy| {
+            Update::Apply { sequence, since_stop, changes, .. } => self.edit(slot, |copy| {
                 for (key, entry) in changes {
                     copy.set(&key, entry.map(|entry| formats.unpack(entry, now)));
                 }
                 copy.history.set_sequence(sequence);
+                copy.last_stop = since_stop.map(|age| before(now, age));
             }),
             Update::Replace(copy) if self.gives_way_to(slot, &copy.history) => {
                 self.give_way(slot, &copy.history);
@@ -54,11 +55,11 @@ impl Store {
     fn give_way(&mut self, slot: Slot, history: &History) {
         self.promise(slot, history.last().epoch);
         self.depose(slot);
-        self.edit(slot, |copy| *copy = SlotCopy::default());
+        let own = self.edit(slot, std::mem::take).history;
         let stored = &mut self.slots[usize::from(slot)];
         (stored.tenure, stored.retired) = (None, history.clone());
         // The callers of the other responses learn that their outcome is unknown.
-        let safe = stored.held.drain(..).filter(|(version, ..)| history.includes(*version));
+        let safe = stored.held.drain(..).filter(|(version, ..)| history.includes_from(&own, *version));
         self.released.extend(safe.map(|(_, caller, outcome)| (caller, outcome)));
     }
 

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-
 use super::{Copies, Protection, Responses, Store, StoredSlot};
 use crate::keyed::copies::copy::{Entry, Format};
 use crate::keyed::copies::history::Version;
@@ -20,9 +18,16 @@ const AGE_DIVISOR: u32 = 16;
 /// The minimum time between two scans of one slot for idle states.
 const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The current state of an actor.
+/// What has become of an actor.
 #[derive(Clone, Copy)]
-pub(in crate::keyed) struct Change<'s> {
+pub(in crate::keyed) enum Change<'s> {
+    Ran(State<'s>),
+    Stopped,
+    Expired,
+}
+
+#[derive(Clone, Copy)]
+pub(in crate::keyed) struct State<'s> {
     pub(in crate::keyed) format: &'s Arc<Format>,
     pub(in crate::keyed) bytes: &'s [u8],
     /// `None` if the actor has had no request.
@@ -58,8 +63,13 @@ impl Store {
         &mut self,
         slot: Slot,
         key: &Arc<str>,
+        has_request: bool,
         now: Instant,
     ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
+        // A request counts as activity even if the actor fails to start, or a bad release would let the state expire.
+        if has_request {
+            self.touch(slot, key, now);
+        }
         let (budget, copy) = (self.budget, &mut self.slots[usize::from(slot)].copy);
         if let Some(entry) = copy.get_mut(key) {
             entry.has_actor = true;
@@ -102,36 +112,47 @@ impl Store {
         self.entry(slot, key).is_some()
     }
 
-    /// Saves an actor's state, or removes it for `None`. Takes the `responses` that must wait for the backup.
+    /// Updates the idle age of a state, unless it is precise enough.
+    fn touch(&mut self, slot: Slot, key: &Arc<str>, last_request: Instant) {
+        let precision = self.budget.idle / AGE_DIVISOR;
+        if let Some(old) = self.entry(slot, key).filter(|old| last_request > old.last_request + precision) {
+            let entry = Entry { last_request, ..old.clone() };
+            self.record(slot, key, |_| Some(entry));
+        }
+    }
+
+    fn stop(&mut self, slot: Slot, key: &Arc<str>, now: Instant) {
+        self.at_mut(slot).copy.last_stop = Some(now);
+        self.record(slot, key, |_| None);
+    }
+
+    /// Saves or removes an actor's state. Takes the `responses` that must wait for the backup.
     pub(in crate::keyed) fn commit(
         &mut self,
         (slot, key): (Slot, &Arc<str>),
-        change: Option<Change<'_>>,
+        change: Change<'_>,
         responses: &mut Responses,
         now: Instant,
     ) -> Result<(), Rejection> {
-        let (stored, precision) = (self.at(slot), self.budget.idle / AGE_DIVISOR);
+        let (stored, has_ended) = (self.at(slot), !matches!(change, Change::Ran(_)));
         let old = stored.copy.entries().get(key);
-        let may_write =
-            old.map_or_else(|| change.is_none() || self.reserved.contains(key), |old| old.has_actor);
+        let may_write = old.map_or_else(|| has_ended || self.reserved.contains(key), |old| old.has_actor);
         if stored.tenure.is_none() || !may_write {
             return Err(Rejection::Replaced);
         }
         match (old, change) {
-            (None, None) => {}
-            (Some(_), None) => self.record(slot, key, |_| None),
-            (Some(old), Some(new)) if old.bytes == new.bytes && old.format == *new.format => {
-                if let Some(last_request) = new.last_request.filter(|at| *at > old.last_request + precision) {
-                    let entry = Entry { last_request, ..old.clone() };
-                    self.record(slot, key, |_| Some(entry));
-                }
+            (None, Change::Stopped | Change::Expired) => {}
+            (Some(_), Change::Stopped) => self.stop(slot, key, now),
+            (Some(_), Change::Expired) => self.record(slot, key, |_| None),
+            (Some(old), Change::Ran(new)) if *old.bytes == *new.bytes && old.format == *new.format => {
+                new.last_request.into_iter().for_each(|at| self.touch(slot, key, at));
             }
-            (old, Some(new)) => {
+            (old, Change::Ran(new)) => {
                 self.check_size(slot, key, old, new.bytes)?;
                 let created = old.map(|old| old.created);
                 let last_request = new.last_request.or(old.map(|old| old.last_request)).unwrap_or(now);
-                let (format, bytes) = (new.format.clone(), Bytes::copy_from_slice(new.bytes));
-                let is_from_minority = self.is_in_minority;
+                let (format, bytes, is_from_minority) =
+                    (new.format.clone(), new.bytes.into(), self.is_in_minority);
                 if created.is_none() {
                     self.reserved.remove(key);
                 }
@@ -161,7 +182,14 @@ impl Store {
     fn check_size(&self, slot: Slot, key: &str, old: Option<&Entry>, new: &[u8]) -> Result<(), Rejection> {
         let (before, max) = (self.at(slot).copy.bytes(), self.budget.max_slot_bytes);
         let bytes = before + Entry::size(key, new) - old.map_or(0, |old| Entry::size(key, &old.bytes));
-        if bytes > max.max(before) { Err(Rejection::TooLarge { bytes, max }) } else { Ok(()) }
+        if bytes > max.max(before) {
+            return Err(Rejection::TooLarge { bytes, max });
+        }
+        // Existing states may grow beyond the limit for new keys, but not without bound.
+        if bytes > before && self.bytes / 2 >= self.budget.max_bytes {
+            return Err(Rejection::TooManyBytes(self.budget.max_bytes));
+        }
+        Ok(())
     }
 
     /// Makes one change to an owned slot. `entry` receives the version of the change.
@@ -197,7 +225,7 @@ impl Store {
             (self.intern(Arc::new(Format { kind, description })), self.is_in_minority);
         self.record(slot, key, |version| {
             let (created, written) = old.map_or((version, version), |old| (old.created, old.written));
-            let last_request = last_request.unwrap_or(now);
+            let (bytes, last_request) = (bytes[..].into(), last_request.unwrap_or(now));
             Some(Entry { format, bytes, created, written, last_request, is_from_minority, has_actor: false })
         });
     }
@@ -213,7 +241,7 @@ impl Store {
     ) -> Result<Version, Rejection> {
         let old = self.entry(slot, key).cloned();
         match state {
-            _ if old.as_ref().map(|old| &old.bytes) == state.as_ref().map(|state| &state.bytes) => {}
+            _ if old.as_ref().map(|old| &*old.bytes) == state.as_ref().map(|state| &*state.bytes) => {}
             _ if old.as_ref().is_some_and(|old| old.has_actor)
                 || old.as_ref().map(|old| old.written) != base =>
             {
@@ -223,7 +251,7 @@ impl Store {
                 self.check_size(slot, key, old.as_ref(), &state.bytes)?;
                 self.put(slot, key, state, old.as_ref(), now);
             }
-            None => self.record(slot, key, |_| None),
+            None => self.stop(slot, key, now),
         }
         Ok(self.at(slot).copy.history.last())
     }
@@ -237,19 +265,19 @@ impl Store {
     ) -> usize {
         let mut conflicts = 0;
         for (key, state) in states {
-            conflicts += usize::from(self.entry(slot, &key).is_some_and(|old| old.bytes != state.bytes));
+            conflicts += usize::from(self.entry(slot, &key).is_some_and(|old| *old.bytes != *state.bytes));
             self.put(slot, &key, state, None, now);
         }
         conflicts
     }
 
     /// Takes all states of an owned slot for a host without a store. The slot's backup is then retired.
-    pub(in crate::keyed) fn export(&mut self, slot: Slot) -> Vec<(Arc<str>, HandedState)> {
+    pub(in crate::keyed) fn export(&mut self, slot: Slot, now: Instant) -> Vec<(Arc<str>, HandedState)> {
         let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return Vec::new() };
         (tenure.protection, tenure.informed) = (Protection::Exported, Vec::new());
         let states: Vec<_> =
             copy.entries().iter().map(|(key, entry)| (key.clone(), entry.to_state())).collect();
-        states.iter().for_each(|(key, _)| self.record(slot, key, |_| None));
+        states.iter().for_each(|(key, _)| self.stop(slot, key, now));
         let version = self.at_mut(slot).copy.history.advance();
         self.acknowledge(slot, version.sequence);
         states
