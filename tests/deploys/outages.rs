@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix_memberlist::testing::{Replica, TestCluster};
-use actix_memberlist::{Cluster, NodeId};
+use actix_memberlist::{Cluster, NodeId, View};
 use actix_memberlist_services::Keyed;
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, abortable};
@@ -92,8 +92,20 @@ impl Traffic {
                 cluster.heal();
             }
         }
-        // A load balancer needs some probes before it trusts the replica again.
+        // Until the replica has found its peers again, requests to it would make the outage a partition.
+        let has_rejoined = || {
+            let (replicas, own) = (cluster.replicas(), victim.node().view());
+            let knows = |view: &View, other: &View| view.alive().any(|member| member.id == other.local().id);
+            replicas
+                .iter()
+                .map(|replica| replica.node().view())
+                .all(|view| knows(&view, &own) && knows(&own, &view))
+        };
+        // The replica may still declare its peers dead just after the outage.
         sleep(secs(5)).await;
+        while victim.node().is_running() && !has_rejoined() {
+            sleep(ms(100)).await;
+        }
         self.unreachable.set(None);
     }
 }

@@ -5,7 +5,6 @@
 //! therefore never runs after its lease has expired, even after a process pause. An actor that does not stop
 //! in time is dropped.
 
-use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -19,6 +18,9 @@ use futures_util::future::LocalBoxFuture;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
 
+use self::nested::CURRENT;
+pub(super) use self::nested::NestedRequest;
+pub(super) use self::unloading::Unloading;
 use super::clock;
 use super::copies::Copies;
 use super::envelope::Queue;
@@ -29,6 +31,9 @@ use super::permit::Permit;
 use super::placement::Slot;
 use super::slot::Loss;
 use super::turns;
+
+mod nested;
+mod unloading;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,17 +52,6 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 /// their results, and one to save the state.
 const FINAL_POLLS: u8 = 3;
 
-/// With more running actors than this, a host unloads the quiet actors whose states it keeps.
-const MAX_LOADED: usize = 2_000;
-
-/// How long an actor must have had no request before it is unloaded.
-const QUIET_TIME: Duration = Duration::from_secs(1);
-
-thread_local! {
-    /// The activation that this thread is polling.
-    static CURRENT: Cell<Option<Arc<Activation>>> = const { Cell::new(None) };
-}
-
 /// What all activations of a host share.
 pub(super) struct HostShared {
     pub(super) limits: Limits,
@@ -66,34 +60,6 @@ pub(super) struct HostShared {
     pub(super) with_state: AtomicCell<usize>,
     /// The store, if the actors use `keep_state`.
     pub(super) copies: Option<Arc<Copies>>,
-}
-
-/// Whether an actor may be stopped to save memory, while the store keeps its state.
-#[derive(Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub(super) enum Unloading {
-    Never,
-    Allowed,
-    Due,
-}
-
-/// A guard that marks an actor as waiting for the response of another keyed actor.
-pub(super) struct NestedRequest(Arc<Activation>);
-
-impl NestedRequest {
-    /// Returns `None` if the caller is not a keyed actor.
-    pub(super) fn begin() -> Option<Self> {
-        let current = CURRENT.take()?;
-        CURRENT.set(Some(current.clone()));
-        current.nested_requests.fetch_add(1);
-        Some(Self(current))
-    }
-}
-
-impl Drop for NestedRequest {
-    fn drop(&mut self) {
-        self.0.nested_requests.fetch_sub(1);
-    }
 }
 
 /// The timeouts of an actor.
@@ -302,30 +268,6 @@ impl Activation {
 
     pub(super) fn is_moving(&self) -> bool {
         self.key.stop_reason() == Some(StopReason::Moved)
-    }
-
-    /// Returns whether a moving actor still begins the requests of other keyed actors. It does while it waits for another keyed actor,
-    /// because that actor may need a response from this one. Only requests from before the move count, so that
-    /// steady traffic cannot keep the actor busy.
-    pub(super) fn serves_late(&self) -> bool {
-        self.is_moving()
-            && self.nested_requests.load() > 0
-            && self.unanswered.load() > self.unanswered_late.load() as usize
-    }
-
-    /// Decides whether the actor is to be unloaded. Returns when to decide again, if that is before `idle_at`.
-    fn check_unloading(&self, now: Instant, idle_at: Instant) -> Instant {
-        if self.unloading.load() == Unloading::Never {
-            return idle_at;
-        }
-        let (quiet_at, is_crowded) =
-            (self.last_active.load() + QUIET_TIME, self.host.running.load() > MAX_LOADED);
-        self.unloading.store(if is_crowded && quiet_at <= now { Unloading::Due } else { Unloading::Allowed });
-        if is_crowded {
-            idle_at.min(if now < quiet_at { quiet_at } else { now + QUIET_TIME })
-        } else {
-            idle_at
-        }
     }
 
     /// Checks the host's lease and the actor's timeouts, and returns the time of the next check. If the actor

@@ -49,6 +49,7 @@ use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 
+mod actors;
 mod announcement;
 mod backups;
 mod busy_keys;

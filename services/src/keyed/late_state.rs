@@ -86,8 +86,10 @@ impl LateState {
 impl Changes {
     /// Records the actor's state. Takes the `responses` if they must wait for the new owner.
     pub(super) fn commit(&mut self, state: Option<HandedState>, responses: &mut Responses) {
-        let bytes = |state: &Option<HandedState>| state.as_ref().map(|state| state.bytes.clone());
-        if self.state.as_ref().is_none_or(|old| bytes(old) != bytes(&state)) {
+        let content = |state: &Option<HandedState>| {
+            state.as_ref().map(|state| (state.bytes.clone(), state.last_request))
+        };
+        if self.state.as_ref().is_none_or(|old| content(old) != content(&state)) {
             (self.latest, self.state) = (self.latest + 1, Some(state));
         }
         if self.stored < self.latest {

@@ -1,13 +1,14 @@
 //! Announces a store in the registry, and serves it on the node's thread. A blocked application therefore delays
 //! neither the backups of other hosts nor their recoveries.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use actix_memberlist::internal::panic_error;
 use actix_memberlist::{Receiver, Subscription, channel};
 
 use super::messages::{Backup, Claim};
 use super::store::{Budget, Copies, Store};
-use crate::keyed::activation::catch;
 use crate::keyed::clock;
 use crate::keyed::hosts::store_record;
 use crate::registry::error::ServicesError;
@@ -57,7 +58,7 @@ async fn serve(
 ) {
     let with_store = |respond: Box<dyn FnOnce(&mut Store)>| {
         let store = &mut copies.lock();
-        if let Err(cause) = catch(|| respond(store)) {
+        if let Err(cause) = catch_unwind(AssertUnwindSafe(|| respond(store))).map_err(panic_error) {
             tracing::error!(name = &*name, cause, "the store of keyed states failed to handle a request");
         }
         copies.wake_host(store);

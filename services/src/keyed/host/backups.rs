@@ -283,7 +283,6 @@ impl Host {
             async move { peer.ok_or(AskError::Send(SendError::Gone))?.ask(&message, BATCH_TIMEOUT).await };
         ctx.spawn(verdicts.into_actor(self).map(move |verdicts, host, ctx| {
             host.handle_verdicts(&id, now, &sent, verdicts);
-            host.send_backups(ctx);
             if host.leaving.is_some() || host.busy_keys.awaits_backup() {
                 host.advance_soon(ctx);
             }
@@ -315,7 +314,10 @@ impl Host {
             self.backups.needs_review |= verdict == Verdict::Missing;
             store.on_verdict(id, update, verdict);
         }
+        let released = std::mem::take(&mut store.released);
         drop(store);
+        released.into_iter().for_each(|(caller, outcome)| caller.send(outcome));
+        copies.has_work.notify_one();
         if let Err(error) = verdicts
             && was_slow
         {

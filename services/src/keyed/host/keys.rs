@@ -1,23 +1,22 @@
-//! The keys on a host: their request queues and the lifecycle of their actors.
+//! The keys on a host: their request queues, and the effect of changes in their slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::internal::{self, lock};
+use actix_memberlist::internal;
 
 use super::busy_keys::DRAIN_TIME;
 use super::{Host, Source};
-use crate::keyed::activation::{Activation, Ending, HostShared, Unloading};
-use crate::keyed::copies::Rejection;
+use crate::keyed::activation::{Activation, HostShared};
 use crate::keyed::envelope::{Envelope, Load, Queue};
 use crate::keyed::hosts::Hosting;
-use crate::keyed::key::{ActorKey, StateOrigin, StopReason};
-use crate::keyed::messages::{HandedState, Refusal};
+use crate::keyed::key::StopReason;
+use crate::keyed::messages::Refusal;
 use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
-use crate::keyed::runner::{EndReport, LocalTask};
+use crate::keyed::runner::LocalTask;
 use crate::keyed::slot::{Loss, Phase, SlotAction};
 use crate::keyed::{clock, turns};
 
@@ -32,16 +31,12 @@ const MAX_BYTES_PER_KEY: usize = 16 << 20;
 /// are queued.
 const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
-/// The maximum length, in characters, of the error message that a caller receives when an actor fails to
-/// start.
-const MAX_REASON: usize = 1000;
-
 #[derive(Default)]
-struct KeyState {
-    queue: Arc<Queue>,
-    activation: Option<Arc<Activation>>,
+pub(super) struct KeyState {
+    pub(super) queue: Arc<Queue>,
+    pub(super) activation: Option<Arc<Activation>>,
     /// The task of the activation, if it runs on the host's thread.
-    task: Option<LocalTask>,
+    pub(super) task: Option<LocalTask>,
     is_in_backlog: bool,
 }
 
@@ -87,11 +82,11 @@ impl Keys {
         })
     }
 
-    fn get(&mut self, slot: Slot, key: &str) -> Option<&mut KeyState> {
+    pub(super) fn get(&mut self, slot: Slot, key: &str) -> Option<&mut KeyState> {
         self.by_slot[usize::from(slot)].get_mut(key)
     }
 
-    fn get_or_add(&mut self, slot: Slot, key: &Arc<str>) -> &mut KeyState {
+    pub(super) fn get_or_add(&mut self, slot: Slot, key: &Arc<str>) -> &mut KeyState {
         self.by_slot[usize::from(slot)].entry(key.clone()).or_insert_with(|| {
             self.len += 1;
             KeyState::default()
@@ -99,7 +94,7 @@ impl Keys {
     }
 
     /// Removes a key from this host's table if the key has no actor and no queued requests.
-    fn remove_if_unused(&mut self, slot: Slot, key: &str) {
+    pub(super) fn remove_if_unused(&mut self, slot: Slot, key: &str) {
         if self.get(slot, key).is_some_and(|entry| entry.activation.is_none() && entry.queue.is_empty()) {
             self.by_slot[usize::from(slot)].remove(key);
             self.len -= 1;
@@ -141,15 +136,6 @@ impl Keys {
     }
 }
 
-/// Notifies the host that the task of one of its actors has finished.
-#[derive(Message)]
-#[rtype(result = "()")]
-struct ActivationEnded {
-    slot: Slot,
-    key: Arc<str>,
-    ending: Ending,
-}
-
 impl Host {
     /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it
     /// can. Returns whether the actor has already handled all its requests.
@@ -187,114 +173,6 @@ impl Host {
         let at = self.keys.sweep_at.map_or(at, |planned| planned.min(at));
         self.keys.sweep_at = Some(at);
         self.advance_at(at, ctx);
-    }
-
-    /// Starts the actor for a key that has queued requests. Does nothing if the key already has an actor, or
-    /// if its slot is not open.
-    pub(super) fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
-        let is_job = self.settings.hosting == Hosting::Job;
-        if self.keys.get(slot, key).is_some_and(|entry| is_job || !entry.queue.is_empty()) {
-            self.start_actor(slot, key, false, ctx);
-        }
-        self.keys.remove_if_unused(slot, key);
-    }
-
-    /// Starts the actor for a key that has moved to this host, without waiting for a request.
-    pub(super) fn start_without_request(
-        &mut self,
-        slot: Slot,
-        key: &Arc<str>,
-        ctx: &mut Context<Self>,
-    ) -> Option<Arc<Activation>> {
-        if !self.keys.has_capacity(slot, key) {
-            return None;
-        }
-        self.keys.get_or_add(slot, key);
-        let activation = self.start_actor(slot, key, true, ctx);
-        self.keys.remove_if_unused(slot, key);
-        activation
-    }
-
-    /// Takes the saved state for an actor that is about to start. Fails if the key is new, and the host is full.
-    fn take_state(
-        &mut self,
-        slot: Slot,
-        key: &Arc<str>,
-        is_resumed: bool,
-    ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
-        if let Some(copies) = &self.keys.shared.copies {
-            let store = &mut copies.lock();
-            let state = store.attach(slot, key, !is_resumed, clock::now())?;
-            copies.wake_host(store);
-            self.slots.at(slot).started(key);
-            return Ok(state);
-        }
-        let (running, max) = (self.keys.shared.running.load(), self.settings.max_keys);
-        // The published number is an upper bound that saves the exact count.
-        let may_be_full = running + self.reporter.borrow().stats.states >= max;
-        if may_be_full
-            && !self.slots.at(slot).states().contains_key(key)
-            && running + self.slots.held_states() >= max
-        {
-            return Err(Rejection::TooManyKeys(max));
-        }
-        let state = self.slots.at(slot).started(key);
-        let origin = if state.is_some() { StateOrigin::Restored } else { StateOrigin::New };
-        Ok((state, origin))
-    }
-
-    fn start_actor(
-        &mut self,
-        slot: Slot,
-        key: &Arc<str>,
-        is_resumed: bool,
-        ctx: &mut Context<Self>,
-    ) -> Option<Arc<Activation>> {
-        let may_start =
-            self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
-        let queue =
-            self.keys.get(slot, key).filter(|entry| may_start && entry.activation.is_none())?.queue.clone();
-        if let Some(host) = self.busy_keys.host_of(slot, key, &self.slots.me) {
-            queue.refuse_all(&Refusal::Elsewhere(Some(host.clone())));
-            return None;
-        }
-        let token = match &mut self.source {
-            Source::View(_) => None,
-            Source::Lease(by_lease) => {
-                let Some(token) = by_lease.next_token() else {
-                    // All fencing tokens for this lease store version are used up. More become available with
-                    // the next version.
-                    queue.refuse_all(&Refusal::Busy);
-                    return None;
-                };
-                Some(token)
-            }
-        };
-        let (state, origin) =
-            self.take_state(slot, key, is_resumed).inspect_err(|why| self.refuse_key(&queue, why)).ok()?;
-        let (actor_key, shared) = (ActorKey::new(key.clone(), origin), self.keys.shared.clone());
-        let activation =
-            Arc::new(Activation::new((slot, actor_key), token, queue, self.permit.clone(), shared));
-        activation.set_has_state(state.is_some() && self.copies().is_none());
-        *lock(&activation.state) = state.map(Box::new);
-        activation.is_resumed.store(is_resumed);
-        if self.copies().is_some() && !self.settings.resumes_after_move {
-            activation.unloading.store(Unloading::Allowed);
-        }
-        self.keys.shared.running.fetch_add(1);
-        self.reporter.borrow_mut().stats.started += 1;
-        let (host, ended) = (ctx.address(), key.clone());
-        let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key: ended, ending }));
-        let task = self.settings.runner.start(activation.clone(), report);
-        let entry = self.keys.get_or_add(slot, key);
-        (entry.activation, entry.task) = (Some(activation.clone()), task);
-        Some(activation)
-    }
-
-    fn refuse_key(&self, queue: &Queue, why: &Rejection) {
-        queue.refuse_all(&Refusal::Start(why.to_string()));
-        self.reporter.borrow_mut().stats.refused_keys += 1;
-        self.warn("a new key was refused", why);
     }
 
     /// Applies the pending slot actions to the actors and queued requests in each
@@ -394,64 +272,5 @@ impl Host {
         if let Some(next) = next {
             self.sweep_by(now + (next - time).clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
         }
-    }
-}
-
-impl Handler<ActivationEnded> for Host {
-    type Result = ();
-
-    fn handle(&mut self, ActivationEnded { slot, key, ending }: ActivationEnded, ctx: &mut Context<Self>) {
-        let Some(entry) = self.keys.get(slot, &key) else { return };
-        let Some(activation) = entry.activation.take() else { return };
-        entry.task = None;
-        self.keys.shared.running.fetch_sub(1);
-        let state = activation.take_state(&ending).unwrap_or_else(|(loss, details)| {
-            self.reporter.borrow_mut().count_lost(loss, 1, || details);
-            None
-        });
-        let is_straggler = activation.late.get().is_some();
-        if is_straggler {
-            self.straggler_ended(&(slot, key.clone()), state, ctx);
-        } else if let Some(copies) = self.copies() {
-            if copies.lock().detach(slot, &key).is_some() {
-                self.resume_later();
-            }
-        } else if let Some(state) = state {
-            self.slots.at(slot).keep_state(key.clone(), state);
-            self.slots.at(slot).reset_age(clock::now());
-            self.resume_later();
-        }
-        if self.slots.phase(slot) == Phase::Elsewhere {
-            activation.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
-        }
-        match ending {
-            Ending::Stopped => {}
-            Ending::Failed(why) => {
-                activation.queue.refuse_all(&Refusal::Start(why.chars().take(MAX_REASON).collect()));
-                self.reporter.borrow_mut().stats.failed_starts += 1;
-                self.warn("a keyed actor could not be started", &why);
-            }
-            Ending::Panicked(why) => {
-                self.reporter.borrow_mut().stats.panics += 1;
-                self.warn("a keyed actor panicked; its next message starts a new actor", &why);
-            }
-            Ending::Unsaved(why) => {
-                self.reporter.borrow_mut().stats.failed_saves += 1;
-                self.warn("a keyed actor cannot be saved; it continues from its last saved state", &why);
-            }
-            Ending::Late => {
-                self.reporter.borrow_mut().stats.stopped_late += 1;
-                self.warn("a keyed actor was dropped", &"it did not stop in time");
-            }
-        }
-        let reason = activation.key.stop_reason();
-        self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
-        self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
-        if !is_straggler && self.slots.at(slot).ended() {
-            self.slots.at(slot).reset_age(clock::now());
-            self.handoffs.has_more();
-            self.advance_soon(ctx);
-        }
-        self.start_if_wanted(slot, &key, ctx);
     }
 }

@@ -1,5 +1,6 @@
 //! Remembers which hosts were recently cut off from this host. After a partition, this decides whose state wins
-//! for a key that both sides have used. Used only in best-effort placement.
+//! for a key that both sides have used. It also tells a host with a store when it
+//! may be on the wrong side. Used only in best-effort placement.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -241,7 +241,12 @@ impl Store {
     ) -> Result<Version, Rejection> {
         let old = self.entry(slot, key).cloned();
         match state {
-            _ if old.as_ref().map(|old| &*old.bytes) == state.as_ref().map(|state| &*state.bytes) => {}
+            _ if old.as_ref().map(|old| &*old.bytes) == state.as_ref().map(|state| &*state.bytes) => {
+                state
+                    .and_then(|state| state.last_request)
+                    .into_iter()
+                    .for_each(|at| self.touch(slot, key, at));
+            }
             _ if old.as_ref().is_some_and(|old| old.has_actor)
                 || old.as_ref().map(|old| old.written) != base =>
             {

@@ -1,0 +1,41 @@
+//! Tracks the requests that keyed actors send to each other, so that a move does not make them deadlock.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use super::Activation;
+
+thread_local! {
+    /// The activation that this thread is polling.
+    pub(super) static CURRENT: Cell<Option<Arc<Activation>>> = const { Cell::new(None) };
+}
+
+/// A guard that marks an actor as waiting for the response of another keyed actor.
+pub(in crate::keyed) struct NestedRequest(Arc<Activation>);
+
+impl NestedRequest {
+    /// Returns `None` if the caller is not a keyed actor.
+    pub(in crate::keyed) fn begin() -> Option<Self> {
+        let current = CURRENT.take()?;
+        CURRENT.set(Some(current.clone()));
+        current.nested_requests.fetch_add(1);
+        Some(Self(current))
+    }
+}
+
+impl Drop for NestedRequest {
+    fn drop(&mut self) {
+        self.0.nested_requests.fetch_sub(1);
+    }
+}
+
+impl Activation {
+    /// Returns whether a moving actor still begins the requests of other keyed actors. It does while it waits for another keyed actor,
+    /// because that actor may need a response from this one. Only requests from before the move count, so that
+    /// steady traffic cannot keep the actor busy.
+    pub(in crate::keyed) fn serves_late(&self) -> bool {
+        self.is_moving()
+            && self.nested_requests.load() > 0
+            && self.unanswered.load() > self.unanswered_late.load() as usize
+    }
+}
