@@ -123,3 +123,17 @@ fn replica_that_starts_unplugged_does_not_overwrite_the_states_of_the_cluster() 
         assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
     });
 }
+
+#[test]
+fn request_that_the_network_has_held_up_does_not_outrank_the_changes_since() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 2, app(&None)).await;
+        cluster.network().unplug(cluster.replica(1).addr());
+        let held_up = try_all(&cluster.app(0), KEYS, Step::Add(100)).await;
+        assert!(held_up.iter().any(Result::is_err));
+        let counts = all(&cluster, 0, Step::Add(1)).await;
+        sleep(secs(5)).await;
+        heal(&cluster).await;
+        assert_eq!(all(&cluster, 1, READ).await, counts);
+    });
+}

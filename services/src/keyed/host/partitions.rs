@@ -100,6 +100,14 @@ impl Partitions {
         self.cut_off_as.is_some() && self.cut_off_as != current()
     }
 
+    /// Returns whether a request comes from the other side of a partition. Such a request was held up in the
+    /// network. Its caller has given up, and the other side may have changed the key since.
+    pub(super) fn is_from_other_side(&self, node: &WeakCluster, from: &NodeId) -> bool {
+        let is_gone =
+            |node: Cluster| node.with_view(|view| state_of(view, from).is_some_and(MemberState::is_gone));
+        self.cut_off_as.is_some() && node.upgrade().is_some_and(is_gone)
+    }
+
     /// Returns whether this host must not serve yet, because it has returned from a partition and may not know
     /// the stores of the other side.
     pub(super) fn awaits_reunion(&mut self, node: &Cluster, knows_all_hosts: bool, now: Instant) -> bool {

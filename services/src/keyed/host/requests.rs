@@ -198,9 +198,13 @@ impl Host {
         if self.is_suspended() || !self.slots.at(slot).is_used() && self.may_miss_hosts() {
             return Err(Refusal::Moving);
         }
-        let has_returned =
-            || matches!(self.source, Source::View(_)) && self.partitions.has_returned(&self.inner.node);
-        if self.store.is_some() && (self.backups.is_stalled() || has_returned()) {
+        let may_be_outdated = || {
+            let node = &self.inner.node;
+            matches!(self.source, Source::View(_))
+                && (self.partitions.has_returned(node)
+                    || self.partitions.is_from_other_side(node, &request.from))
+        };
+        if self.store.is_some() && (self.backups.is_stalled() || may_be_outdated()) {
             return Err(Refusal::OutOfTouch);
         }
         if !(self.keys.load.has_capacity(request.body.len()) && self.keys.has_capacity(slot, &request.key)) {
