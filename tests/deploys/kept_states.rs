@@ -178,11 +178,14 @@ fn silent_backup_is_replaced_and_its_outdated_copy_never_comes_back() {
         // Only the link to one backup fails, so that replica stays a member, and keeps its copies.
         cluster.partition(&[0], &[1]);
         let began = Instant::now();
+        let first = join_all(own.iter().map(|counter| counter.ask(&Step::Add(1), secs(5)))).await;
+        assert_eq!(first, vec![Ok(2); own.len()]);
+        assert!(began.elapsed() > ms(400), "no response has waited for the silent backup");
+        // The network still holds those changes for the old backup, but never the following ones.
         let stops = join_all(stopped.iter().map(|counter| counter.ask(&Step::Stop, secs(5))));
         let changes = join_all(changed.iter().map(|counter| counter.ask(&Step::Add(1), secs(5))));
         let (stops, changes) = tokio::join!(stops, changes);
-        assert_eq!((stops, changes), (vec![Ok(1); stopped.len()], vec![Ok(2); changed.len()]));
-        assert!(began.elapsed() > ms(400), "no response has waited for the silent backup");
+        assert_eq!((stops, changes), (vec![Ok(2); stopped.len()], vec![Ok(3); changed.len()]));
 
         let keys: Vec<_> =
             (0..KEYS).filter(|key| counters.at(&key.to_string()).node().as_ref() == Some(&owner)).collect();
@@ -190,7 +193,7 @@ fn silent_backup_is_replaced_and_its_outdated_copy_never_comes_back() {
         cluster.heal();
         sleep(secs(1)).await;
         let counts = all(&cluster, 0, READ).await;
-        let expected = [vec![0; stopped.len()], vec![2; changed.len()]].concat();
+        let expected = [vec![0; stopped.len()], vec![3; changed.len()]].concat();
         assert_eq!(Vec::from_iter(keys.iter().map(|key| counts[*key])), expected);
     });
 }
