@@ -18,8 +18,8 @@ const SLOTS: u64 = 1024;
 /// that does not recognize the other version's claim would also be running the job.
 const JOB_CLAIM_DELAY: Duration = Duration::from_millis(1500);
 
-struct Bank {
-    replicas: Replicas,
+pub struct Bank {
+    pub replicas: Replicas,
     /// The balance that each account must have.
     balance: u64,
     /// The latest fencing tokens of the accounts and of the job. The tokens are `None` without a lease store.
@@ -29,7 +29,7 @@ struct Bank {
 
 impl Bank {
     /// Starts three replicas of the release.
-    fn start(mut replicas: Replicas) -> Self {
+    pub fn start(mut replicas: Replicas) -> Self {
         for number in REPLICAS {
             replicas.start(number, Version::Released);
         }
@@ -38,14 +38,14 @@ impl Bank {
         bank
     }
 
-    fn replace(&mut self, number: usize, version: Version) {
+    pub fn replace(&mut self, number: usize, version: Version) {
         self.replicas.leave(number);
         self.check();
         self.replicas.start(number, version);
         self.check();
     }
 
-    fn check(&mut self) {
+    pub fn check(&mut self) {
         self.replicas.wait_until("each replica hosts its share of the slots", "open_slots", |open| {
             open.iter().all(|slots| *slots != 0)
                 && open.iter().filter_map(Value::as_u64).sum::<u64>() == SLOTS
@@ -135,37 +135,6 @@ fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reope
     assert!(bank.account_terms.iter().zip(last_terms).all(|(term, last)| *term > last));
     assert!(bank.job_term > last_job_term);
 }
-
-/// Switches from `hand_over` to `keep_state`, survives a crash, and rolls back.
-fn switch_to_kept_states_and_back(replicas: Replicas, has_voters: bool) {
-    let mut bank = Bank::start(replicas.with_json_state());
-    for version in [Version::Current, Version::Released] {
-        for number in REPLICAS {
-            if has_voters {
-                bank.replicas.wait_for_voters();
-            }
-            bank.replace(number, version);
-        }
-        if version == Version::Current && !has_voters {
-            bank.replicas.kill(0);
-            bank.replicas.start(0, version);
-            bank.check();
-        }
-    }
-}
-
-fn states_survive_a_switch_to_keep_state_and_its_rollback(release: &'static str) {
-    switch_to_kept_states_and_back(Replicas::new(release), false);
-}
-
-fn fenced_states_survive_a_switch_to_keep_state_and_its_rollback(release: &'static str) {
-    switch_to_kept_states_and_back(Replicas::with_voters(release), true);
-}
-
-since_0_1_3!(
-    states_survive_a_switch_to_keep_state_and_its_rollback,
-    fenced_states_survive_a_switch_to_keep_state_and_its_rollback,
-);
 
 since_0_1_2!(
     keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback,
