@@ -52,7 +52,7 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 /// their results, and one to save the state.
 const FINAL_POLLS: u8 = 3;
 
-/// What all activations of a host share.
+/// The limits, counters and store that all activations of a host share.
 pub(super) struct HostShared {
     pub(super) limits: Limits,
     /// The number of activations. `with_state` counts those whose state would be lost if they were dropped.

@@ -15,7 +15,7 @@
 //! ```
 //!
 //! The placement and the handoff decide who may run a slot's actors. This module decides only which states
-//! those actors start from. It keeps three rules:
+//! the actors start from. It keeps three rules:
 //!
 //! - A response leaves only when two stores have every change that the response could reveal.
 //! - A store that has answered a claim refuses older epochs, so a former owner can acknowledge nothing more.

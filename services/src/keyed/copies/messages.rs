@@ -68,7 +68,7 @@ pub(in crate::keyed) struct Claimed {
     pub(super) slots: Vec<(Slot, Report, Option<PackedCopy>)>,
 }
 
-/// What a store knows about a slot.
+/// A store's description of its copy of a slot.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Report {
     /// The highest epoch that the store has seen.

@@ -16,7 +16,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a recovery waits for a store that may exist, but that is not in the local registry yet.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the host knows about the other nodes.
+/// The host's knowledge of the other nodes.
 pub(in crate::keyed) struct Surroundings<'h> {
     /// The writer ID of the local store.
     pub(in crate::keyed) me: u32,

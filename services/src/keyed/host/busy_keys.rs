@@ -2,7 +2,7 @@
 //!
 //! The previous owner lists the busy keys in its release, and keeps running their actors, which are then called
 //! stragglers. The new owner serves the slot's other keys. It collects the stragglers' states, and serves each of
-//! those keys when the previous owner no longer lists it. If the slot moves again, the list moves with it.
+//! the busy keys when the previous owner no longer lists it. The list moves with the slot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -18,7 +18,7 @@ const AGE_DIVISOR: u32 = 16;
 /// The minimum time between two scans of one slot for idle states.
 const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What has become of an actor.
+/// The result of an actor's latest run.
 #[derive(Clone, Copy)]
 pub(in crate::keyed) enum Change<'s> {
     Ran(State<'s>),
