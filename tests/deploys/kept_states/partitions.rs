@@ -137,3 +137,23 @@ fn request_that_the_network_has_held_up_does_not_outrank_the_changes_since() {
         assert_eq!(all(&cluster, 1, READ).await, counts);
     });
 }
+
+#[test]
+fn paused_replica_whose_peer_was_replaced_does_not_continue_alone() {
+    for seed in 0..6 {
+        TestCluster::run(seed, async |cluster| {
+            start_counted(&cluster, 2, app(&None)).await;
+            all(&cluster, 0, Step::AddLater(secs(5))).await;
+            let replace_peer = async {
+                sleep(secs(10)).await;
+                all(&cluster, 0, Step::Add(10)).await;
+                cluster.start(1, app(&None)).await;
+                cluster.terminate(0, secs(10)).await;
+            };
+            tokio::join!(cluster.pause(1, secs(25)), replace_peer);
+            sleep(secs(60)).await;
+            assert!(all(&cluster, 0, READ).await.iter().all(|count| (11..=12).contains(count)));
+            assert_eq!(counted_losses(&cluster), 0);
+        });
+    }
+}

@@ -26,6 +26,9 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How often an empty batch tests whether a slow store has recovered.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long a host that was out of contact waits for the registry entries of members that it has not met.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The size at which a batch takes no further slots that no response waits for. This bounds the rate at which
 /// backups are restored, and the delay of the changes in the same batch.
 const MAX_RESTORED_BYTES: usize = 256 << 10;
@@ -63,6 +66,8 @@ pub(super) struct Backups {
     stores: Vec<RemoteStore>,
     /// Whether responses may leave without a backup if no other store stays.
     may_be_alone: bool,
+    /// When this host was last out of contact with its peers.
+    out_of_contact_at: Option<Instant>,
     /// Whether any slot may need a new backup, or any store may have a copy to drop.
     needs_review: bool,
     /// The registry entry that asks other hosts to move their backups away from this node.
@@ -208,7 +213,13 @@ impl Host {
     /// partition, as far as this host can tell.
     fn may_be_alone(&self, now: Instant) -> bool {
         match &self.source {
-            Source::View(_) => !self.partitions.is_newly_outnumbered(now),
+            // During a pause, this host's peers may have left and handed its slots to hosts that it does not know.
+            Source::View(_) => {
+                let is_recent = |at: Instant| now < at + DISCOVERY_TIMEOUT;
+                let may_miss_hosts = self.backups.out_of_contact_at.is_some_and(is_recent)
+                    && !(self.permit.may_begin() && self.knows_all_hosts());
+                !may_miss_hosts && !self.partitions.is_newly_outnumbered(now)
+            }
             Source::Lease(by_lease) => {
                 let is_known = |host: &HostId| self.hosts.all.binary_search(host).is_ok();
                 let placement = &by_lease.lease.placement;
@@ -232,6 +243,9 @@ impl Host {
             |store: &&mut RemoteStore| store.in_flight_since.is_some_and(|at| at + SLOW_BATCH <= now);
         for store in self.backups.stores.iter_mut().filter(is_overdue) {
             (store.is_silent, store.is_slow) = (true, true);
+        }
+        if !self.permit.may_begin() {
+            self.backups.out_of_contact_at = Some(now);
         }
         (self.backups.may_be_alone, self.backups.needs_review) = (self.may_be_alone(now), true);
         let mut store = copies.lock();
