@@ -44,7 +44,7 @@ pub(super) const STATE_RETENTION: Duration = Duration::from_secs(30);
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The minimum time between two scans of one slot for idle states.
-const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PlacementMode {

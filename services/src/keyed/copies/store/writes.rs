@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::{Copies, Protection, Responses, Store, StoredSlot};
 use crate::keyed::copies::copy::{Entry, Format};
@@ -10,13 +10,11 @@ use crate::keyed::copies::history::Version;
 use crate::keyed::key::StateOrigin;
 use crate::keyed::messages::HandedState;
 use crate::keyed::placement::Slot;
+use crate::keyed::slot::MIN_EXPIRY_INTERVAL;
 
 /// Requests that change nothing update a state's idle age only after this fraction of the idle timeout, so that
 /// they cause almost no traffic. States expire later by the same fraction, and therefore never too early.
 const AGE_DIVISOR: u32 = 16;
-
-/// The minimum time between two scans of one slot for idle states.
-const MIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of an actor's latest run.
 #[derive(Clone, Copy)]
