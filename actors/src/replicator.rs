@@ -32,6 +32,7 @@ mod broadcasts;
 mod budget;
 mod clocks;
 mod contents;
+mod eviction;
 mod file_state;
 mod fill;
 mod flush;
@@ -40,15 +41,16 @@ mod history;
 mod holders;
 mod job;
 pub(crate) mod legacy;
+mod loading;
 mod options;
 pub(crate) mod peer_call;
-mod persistence;
 mod pull;
 mod push;
 mod refresh;
 mod replica;
 mod replicas;
 mod replication;
+mod saving;
 mod search;
 mod serving;
 mod transfer;
@@ -96,6 +98,9 @@ impl Replicator {
             ToReplicator::Advance { map } => self.advance(map),
             ToReplicator::Flush { map, within, reply } => self.flush(map, within, reply),
             ToReplicator::Refresh { map, within, reply } => self.refresh(map, within, reply),
+            ToReplicator::LookUp { map, keys, reply } => {
+                self.report("lookup", map, reply, async |map| map.look_up(keys).await)
+            }
             ToReplicator::Close { map, within, reply } => self.close(map, within, reply),
             ToReplicator::HandOver { within, reply } => self.hand_over(within, reply),
         }
@@ -157,14 +162,14 @@ impl Replicator {
         self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
     }
 
-    /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the resulting `FlushReport`
+    /// Spawns `task` to serve a request from a map handle, such as a flush. Sends the result
     /// through `reply`. Closing the map or dropping the receiver of `reply` cancels the task.
-    fn report(
+    fn report<T: 'static>(
         &self,
         task_name: &'static str,
         number: u64,
-        mut reply: Reply<FlushReport>,
-        task: impl AsyncFnOnce(&Replication) -> FlushReport + 'static,
+        mut reply: Reply<T>,
+        task: impl AsyncFnOnce(&Replication) -> T + 'static,
     ) {
         let Some(map) = self.get(number) else { return };
         self.node.spawn(task_name, async move {

@@ -19,9 +19,13 @@ use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use self::memory::Usage;
+pub use self::comparison::{Digest, Page};
+use self::eviction::Eviction;
+use self::memory::{INDEX_ENTRY, Usage};
 use self::table::{Slot, Table};
 
+mod comparison;
+pub mod eviction;
 mod memory;
 mod table;
 #[cfg(test)]
@@ -39,10 +43,6 @@ const BUCKETS: usize = 2048;
 /// write hashes in each bucket. The cache takes 16 KiB. Smaller maps compute the sums on demand. The cache is
 /// freed when the map shrinks below half of the threshold.
 const CACHE_SUMS_FROM: usize = 64 << 10;
-
-/// Limits the time spent collecting one page of writes for another replica. The scan visits at most this many
-/// times the page size in bytes. It then stops, even if the page is not full.
-const SCAN_FACTOR: usize = 8;
 
 /// A value together with the timestamp of its write. If two versions of a key conflict, the later timestamp
 /// wins, and ties are broken by comparing the values.
@@ -161,20 +161,6 @@ pub enum Applied {
     Removed,
 }
 
-/// A summary of a map, consisting of the sum of the write hashes in each bucket. The default digest matches
-/// no map, so comparing with it yields all writes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Digest(Vec<u64>);
-
-/// One page of the writes that another replica may be missing, in key order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
-    /// The writes in this page.
-    pub writes: Vec<Write>,
-    /// The key after which the next page begins, or `None` on the last page.
-    pub next: Option<Vec<u8>>,
-}
-
 /// One node's replica of a last-write-wins map. Two replicas are equal if they hold the same writes.
 #[derive(Clone, Debug, Default)]
 pub struct LwwMap {
@@ -186,6 +172,7 @@ pub struct LwwMap {
     /// The expiry cutoff. Writes with an earlier timestamp have been dropped and are rejected.
     expired_before: u64,
     totals: Totals,
+    eviction: Option<Box<Eviction>>,
 }
 
 impl PartialEq for LwwMap {
@@ -276,7 +263,8 @@ impl LwwMap {
     ///
     /// This method runs in constant time. Removing a key never increases the result.
     pub fn memory(&self) -> usize {
-        self.totals.usage.memory(self.indexes_values)
+        let expiry_index = if self.eviction.is_some() { self.entries.len() * INDEX_ENTRY } else { 0 };
+        self.totals.usage.memory(self.indexes_values) + expiry_index
     }
 
     /// Returns the expiry cutoff, in microseconds since the Unix epoch. This replica has dropped all writes
@@ -288,7 +276,28 @@ impl LwwMap {
     /// Returns the time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
     /// in any other map.
     pub fn oldest_indexed(&self) -> Option<u64> {
-        self.by_time.first().map(|(time, _)| *time)
+        self.time_indexes().filter_map(|index| Some(index.first()?.0)).min()
+    }
+
+    /// Returns the time of the write that has `count` older writes. The map must be
+    /// [expiring](Self::expiring), and must not be [evicting](Self::evicting).
+    pub fn nth_oldest(&self, count: usize) -> Option<u64> {
+        self.by_time.iter().nth(count).map(|(time, _)| *time)
+    }
+
+    fn time_indexes(&self) -> impl Iterator<Item = &BTreeSet<(u64, EcoBytes)>> {
+        [&self.by_time].into_iter().chain(self.eviction.as_ref().map(|eviction| &eviction.protected))
+    }
+
+    fn indexed_before<'a>(
+        &'a self,
+        index: &'a BTreeSet<(u64, EcoBytes)>,
+        time: u64,
+    ) -> impl Iterator<Item = (&'a EcoBytes, &'a Version)> {
+        index
+            .iter()
+            .take_while(move |(indexed, _)| *indexed < time)
+            .filter_map(|(_, key)| self.entries.get(key))
     }
 
     /// Creates a write at time `now`, without [applying](Self::apply) it.
@@ -312,6 +321,7 @@ impl LwwMap {
         now: u64,
         room: Room,
     ) -> Result<(Applied, Key), NoRoom> {
+        let now = self.eviction.as_mut().map_or(now, |eviction| eviction.next_write_time(now));
         let slot = self.entries.find(key);
         let write = self.write_at(slot, key, value, now);
         let key = write.shared_key();
@@ -357,6 +367,14 @@ impl LwwMap {
         if known.is_some_and(|known| *known >= version) {
             return Ok(Applied::Outdated);
         }
+        let rank = match self.eviction.as_ref().map(|eviction| eviction.admit(&version)) {
+            // The write is evicted on arrival, but still overrides the older write.
+            Some(None) => {
+                let had_value = self.take(&key).is_some_and(|known| known.value.is_some());
+                return Ok(if had_value { Applied::Removed } else { Applied::Outdated });
+            }
+            rank => rank.flatten(),
+        };
 
         let before = self.totals.usage;
         let replaced = known.map_or_else(Usage::default, |known| Usage::of(&key, known));
@@ -378,12 +396,16 @@ impl LwwMap {
         };
         if let Some(known) = known {
             self.totals.subtract(&key, known);
-            if self.indexes_values || known.value.is_none() {
+            if let Some(eviction) = &mut self.eviction {
+                eviction.remove(&mut self.by_time, &key, known);
+            } else if self.indexes_values || known.value.is_none() {
                 self.by_time.remove(&(known.time, key.clone()));
             }
         }
         self.totals.add(&key, &version);
-        if self.indexes_values || version.value.is_none() {
+        if let Some((eviction, rank)) = self.eviction.as_mut().zip(rank) {
+            eviction.add(&mut self.by_time, &key, &version, rank);
+        } else if self.indexes_values || version.value.is_none() {
             self.by_time.insert((version.time, key.clone()));
         }
         self.entries.set(slot, key, version);
@@ -399,7 +421,9 @@ impl LwwMap {
     fn take(&mut self, key: &[u8]) -> Option<Version> {
         let (key, version) = self.entries.remove(key)?;
         self.totals.subtract(&key, &version);
-        if self.indexes_values || version.value.is_none() {
+        if let Some(eviction) = &mut self.eviction {
+            eviction.remove(&mut self.by_time, &key, &version);
+        } else if self.indexes_values || version.value.is_none() {
             self.by_time.remove(&(version.time, key));
         }
         self.update_cached_sums();
@@ -454,95 +478,10 @@ impl LwwMap {
         if time <= self.expired_before {
             Box::new(std::iter::empty())
         } else if self.indexes_values {
-            let old = self.by_time.iter().take_while(move |(written, _)| *written < time);
-            Box::new(old.filter_map(|(_, key)| self.entries.get(key)))
+            Box::new(self.time_indexes().flat_map(move |index| self.indexed_before(index, time)))
         } else {
             Box::new(self.entries.unordered().filter(move |(_, version)| version.time < time))
         }
-    }
-
-    /// Returns a checksum that is the same for equal replicas and almost certainly differs otherwise.
-    pub fn checksum(&self) -> u64 {
-        self.totals.checksum
-    }
-
-    /// Returns the [checksum](Self::checksum) of the writes at or after `since`.
-    pub fn checksum_since(&self, since: u64) -> u64 {
-        self.older_than(since)
-            .fold(self.checksum(), |sum, (key, version)| sum.wrapping_sub(version.hash(key)))
-    }
-
-    /// Returns a digest of the map with at most `max` buckets. A small map uses fewer buckets, because a
-    /// longer digest would cost more bytes than it saves in transferred entries.
-    pub fn digest(&self, max: usize) -> Digest {
-        self.digest_since(0, max)
-    }
-
-    /// Returns the [digest](Self::digest) of the writes at or after `since`.
-    pub fn digest_since(&self, since: u64, max: usize) -> Digest {
-        let count = self.entries.len() - self.older_than(since).count();
-        let wanted = (4 * count.isqrt()).next_power_of_two();
-        Digest(self.sums_since(since, wanted.min(1 << max.clamp(1, BUCKETS).ilog2())))
-    }
-
-    /// Divides the writes into `count` buckets and returns the sum of the write hashes in each. `count` must
-    /// be a power of two and at most [`BUCKETS`].
-    fn sums(&self, count: usize) -> Vec<u64> {
-        let mut sums = vec![0_u64; count];
-        if self.totals.sums.is_empty() {
-            self.entries.unordered().for_each(|(key, version)| add(&mut sums, version.hash(key)));
-        }
-        for (bucket, sum) in self.totals.sums.iter().enumerate() {
-            sums[bucket % count] = sums[bucket % count].wrapping_add(*sum);
-        }
-        sums
-    }
-
-    fn sums_since(&self, since: u64, count: usize) -> Vec<u64> {
-        let mut sums = self.sums(count);
-        self.older_than(since).for_each(|(key, version)| subtract(&mut sums, version.hash(key)));
-        sums
-    }
-
-    /// Returns the next page of writes that another replica may be missing, starting after the key `after`.
-    ///
-    /// `other` is the digest of that replica. The page includes only writes from buckets whose local sum
-    /// differs from the sum in `other`. If `other` has an invalid bucket count, all buckets are treated as
-    /// different.
-    ///
-    /// A page holds at most `max` bytes, or a single larger write.
-    pub fn page(&self, other: &Digest, after: Option<&[u8]>, max: usize) -> Page {
-        self.page_since(0, other, after, max)
-    }
-
-    /// Like [`page`](Self::page), but compares and returns only the writes at or after `since`.
-    pub fn page_since(&self, since: u64, Digest(other): &Digest, after: Option<&[u8]>, max: usize) -> Page {
-        let differs: Vec<bool> = if other.len().is_power_of_two() && other.len() <= BUCKETS {
-            self.sums_since(since, other.len()).iter().zip(other).map(|(own, other)| own != other).collect()
-        } else {
-            vec![true]
-        };
-        let mut page = Page::default();
-        if !differs.contains(&true) {
-            return page;
-        }
-        let all_differ = !differs.contains(&false);
-        let (mut size, mut searched, mut last) = (0, 0, None::<&EcoBytes>);
-        for (key, version) in self.entries.ordered(after) {
-            let is_wanted =
-                version.time >= since && (all_differ || differs[bucket(version.hash(key), differs.len())]);
-            searched += version.size(key);
-            size += if is_wanted { version.size(key) } else { 0 };
-            if (size > max || searched / SCAN_FACTOR > max) && last.is_some() {
-                page.next = last.map(|key| key.to_vec());
-                break;
-            }
-            if is_wanted {
-                page.writes.push(Write::of((key, version)));
-            }
-            last = Some(key);
-        }
-        page
     }
 }
 

@@ -14,6 +14,7 @@ use bytes::BufMut;
 
 use super::lww_map::Write;
 
+pub mod journal;
 #[cfg(test)]
 mod tests;
 
@@ -63,6 +64,11 @@ pub enum MapFileError {
     /// The file is truncated, or its checksum or structure is wrong.
     #[error("the file is damaged or truncated; restore it from a backup, or remove it")]
     Damaged,
+    /// The map's [`journal`] is damaged before its end, or is not a journal.
+    #[error(
+        "its journal (the file with the suffix .journal) is damaged; remove it to lose only the latest changes"
+    )]
+    DamagedJournal,
 }
 
 crate::debug_as_display!(MapFileError);

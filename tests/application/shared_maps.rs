@@ -24,6 +24,8 @@ mod flush;
 #[cfg(feature = "full")]
 mod holders;
 #[cfg(feature = "full")]
+mod journal;
+#[cfg(feature = "full")]
 mod persistence;
 
 /// A timeout that is shorter than the push/pull interval.

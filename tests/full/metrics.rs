@@ -122,13 +122,15 @@ fn map_gauges_have_their_values_until_the_map_is_closed() {
     let map = metrics.maps.entry("a\"b".into()).or_default();
     (map.entries, map.tombstones, map.bytes, map.budget, map.budget_used) = (4, 5, 6, 8, 7);
     (map.holders, map.is_synced, map.save_failures) = (9, true, 10);
+    (map.evictions, map.evictions_in_use) = (11, 12);
     (map.differing_holders, map.holders_without_ttl) = (vec!["n".into(); 2], vec!["n".into(); 3]);
     let expected = "entries 4, tombstones 5, bytes 6, budget_bytes 8, budget_used_bytes 7, holders 9, synced 1, \
-                    differing_holders 2, holders_without_ttl 3, save_failures 10, save_failing 0";
+                    differing_holders 2, holders_without_ttl 3, save_failures 10, save_failing 0, \
+                    evictions 11, evictions_in_use 12";
     assert_eq!(scrape(&metrics), expected.split(", ").map(str::to_owned).collect());
     let with_values: Vec<_> =
         scrape(&Metrics::default()).into_iter().filter(|line| !line.ends_with(" NaN")).collect();
-    assert_eq!(with_values, ["save_failures 10"]);
+    assert_eq!(with_values, ["evictions 11", "evictions_in_use 12", "save_failures 10"]);
 }
 
 #[test]

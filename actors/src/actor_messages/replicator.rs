@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use memberlist_protocol::sync::lww_map::Write;
+
 use crate::public_types::FlushReport;
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, Reply};
@@ -22,6 +24,8 @@ messages! {
     /// Fetches the latest entries from every reachable node that holds a replica of the map. Sent by a handle
     /// to the map.
     "refresh" Refresh { map: u64, within: Duration, reply: Reply<FlushReport> },
+    /// Asks another node for entries that this node's copy of the map may have evicted. Sent by the session store.
+    "look_up" LookUp { map: u64, keys: Vec<Vec<u8>>, reply: Reply<Option<Vec<Write>>> },
     /// Hands off the map's entries to other nodes, and then releases the local replica. Sent by a handle to
     /// the map.
     "close" Close { map: u64, within: Duration, reply: Reply<FlushReport> },

@@ -16,6 +16,7 @@ use crate::replicator::{MapOptions, Replicator, wire};
 mod cell;
 mod counter;
 mod encoding;
+mod local_copy;
 mod map;
 mod replication;
 mod set;
@@ -24,6 +25,7 @@ mod watch;
 pub use self::cell::SharedCell;
 pub use self::counter::SharedCounter;
 pub use self::encoding::Shareable;
+pub use self::local_copy::LocalCopy;
 pub use self::map::SharedMap;
 pub use self::set::SharedSet;
 pub use self::watch::{MapEvents, Watcher};
@@ -175,7 +177,7 @@ impl Cluster {
 
 /// Returns the handler and subscriber registrations that the `Replicator` actor needs. The node registers
 /// them only when the first map is opened. A node without maps therefore has no replication overhead.
-fn registrations(replicator: Addr<Replicator>) -> [Registration; 11] {
+fn registrations(replicator: Addr<Replicator>) -> [Registration; 14] {
     fn without_sender<M: PeerMessage>(to: &Recipient<PeerCall>, variant: fn(M) -> PeerCall) -> Registration {
         Registration::variant(to.clone(), move |_| Some(variant))
     }
@@ -195,6 +197,9 @@ fn registrations(replicator: Addr<Replicator>) -> [Registration; 11] {
         without_sender(&to, PeerCall::Push),
         without_sender(&to, PeerCall::Confirm),
         without_sender(&to, PeerCall::GetLimits),
+        without_sender(&to, PeerCall::Compare),
+        without_sender(&to, PeerCall::FetchKept),
+        without_sender(&to, PeerCall::LookUp),
         with_sender(&to, PeerCall::Announce),
         with_sender(&to, PeerCall::Changes),
         Registration::variant(to.clone(), |from| {

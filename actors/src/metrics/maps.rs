@@ -17,7 +17,8 @@ pub struct MapMetrics {
     /// [`Config::max_shared_state`](crate::Config::max_shared_state).
     pub budget: u64,
     /// The number of bytes of `budget` that are in use. This equals `bytes` if the map has its own budget.
-    /// Otherwise it is the total size of all maps that share `max_shared_state`.
+    /// Otherwise it is the total size of all maps that share `max_shared_state`. For the sessions of a session
+    /// store, it excludes the entries that are evicted first.
     pub budget_used: u64,
     /// The number of other members that are known to have the map open.
     pub holders: u64,
@@ -39,11 +40,15 @@ pub struct MapMetrics {
     pub save_failures: u64,
     /// True if the most recent attempt to save the map failed.
     pub is_save_failing: bool,
+    /// The number of entries that a session store has evicted without logging a user out.
+    pub evictions: u64,
+    /// The number of sessions that a session store has evicted although they had been used and had not expired.
+    pub evictions_in_use: u64,
 }
 
 impl MapMetrics {
     /// Returns the map's metric values for export, in the order in which the metrics table lists them.
-    pub(super) fn values(&self) -> [u64; 11] {
+    pub(super) fn values(&self) -> [u64; 13] {
         [
             self.entries,
             self.tombstones,
@@ -56,6 +61,8 @@ impl MapMetrics {
             self.holders_without_ttl.len() as u64,
             self.save_failures,
             self.is_save_failing.into(),
+            self.evictions,
+            self.evictions_in_use,
         ]
     }
 }

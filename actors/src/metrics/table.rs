@@ -458,5 +458,7 @@ metrics_table! {
         Gauge "memberlist_map_holders_without_ttl" "" ["name"] "holders without a TTL while another holder has one"
         Counter "memberlist_map_save_failures" "" ["name"] "failed attempts to save a shared map"
         Gauge "memberlist_map_save_failing" "" ["name"] "1 while a shared map cannot be saved"
+        Counter "memberlist_map_evictions" "" ["name"] "entries that a session store has evicted without logging a user out"
+        Counter "memberlist_map_evictions_in_use" "" ["name"] "sessions that were evicted although they had been used"
     } = part(&metrics.maps, MapMetrics::values);
 }

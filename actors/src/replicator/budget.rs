@@ -24,6 +24,10 @@ impl Replica {
 
     /// Returns by how much a write from `writer` may grow the map.
     pub(super) fn room(&self, contents: &Contents, writer: Writer) -> Room {
+        // Other entries make room afterwards, but a single write must not displace most of them.
+        if self.options.eviction.is_some() {
+            return Room::Memory(self.budget() / 4);
+        }
         let free = self.limit(writer).saturating_sub(self.budget_used(contents));
         if self.options.has_own_budget() { Room::Memory(free) } else { Room::Size(free) }
     }
@@ -54,11 +58,19 @@ impl Replica {
         }
     }
 
-    /// Runs `change` on the map's contents. If the map shares the `max_shared_state` budget with other maps,
+    /// Returns the bytes of the budget that are in use and that the map cannot free without a loss.
+    pub(super) fn budget_needed(&self, contents: &Contents) -> usize {
+        contents.map.protected_memory().unwrap_or_else(|| self.budget_used(contents))
+    }
+
+    /// Runs `change` on the map's contents, and then evicts entries if necessary. If the map shares the `max_shared_state` budget with other maps,
     /// also updates the total byte and tombstone counts of those maps.
     pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
         let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
         let result = change(contents);
+        if self.options.eviction.is_some() && contents.map.memory() > self.budget() {
+            contents.evict(self.budget(), self.now());
+        }
         if self.options.budget == Budget::Pooled {
             for (total, before, after) in [
                 (&self.common.pooled_bytes, bytes, contents.map.size()),

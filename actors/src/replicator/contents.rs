@@ -10,6 +10,9 @@ use crate::public_types::MapEvent;
 /// Maximum number of queued events per receiver.
 const MAX_EVENTS: usize = 1024;
 
+/// The number of unsaved keys that are tracked in addition to the number of entries.
+const MIN_UNSAVED: usize = 1024;
+
 pub(super) struct Contents {
     pub(super) map: LwwMap,
     pub(super) log: WriteLog,
@@ -19,6 +22,8 @@ pub(super) struct Contents {
     /// A counter that is incremented by every change that is visible to readers.
     pub(super) visible_changes: u64,
     pub(super) phase: Phase,
+    /// The keys that have changed since the last save, or `None` if the next save must write all entries.
+    unsaved: Option<Vec<Key>>,
     /// The channel for change events. It is created when the application first subscribes.
     events: Option<broadcast::Sender<MapEvent<Key>>>,
 }
@@ -34,13 +39,22 @@ pub(super) enum Phase {
 impl Contents {
     pub(super) fn new(map: LwwMap, origin: u64) -> Self {
         let (log, history) = (WriteLog::default(), History { origin, gap: None });
-        Self { map, log, history, revision: 0, visible_changes: 0, phase: Phase::Running, events: None }
+        Self {
+            map,
+            log,
+            history,
+            revision: 0,
+            visible_changes: 0,
+            phase: Phase::Running,
+            unsaved: None,
+            events: None,
+        }
     }
 
     /// Frees all memory, and closes the event channel.
     pub(super) fn close(&mut self) {
         (self.map, self.log) = (LwwMap::default(), WriteLog::default());
-        (self.phase, self.events) = (Phase::Closed, None);
+        (self.phase, self.unsaved, self.events) = (Phase::Closed, None, None);
     }
 
     pub(super) fn subscribe(&mut self) -> broadcast::Receiver<MapEvent<Key>> {
@@ -51,7 +65,7 @@ impl Contents {
     }
 
     pub(super) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
-        let key = self.events.is_some().then(|| write.shared_key());
+        let key = self.needs_keys().then(|| write.shared_key());
         let applied = self.map.apply(write, room)?;
         self.record(applied, key);
         Ok(applied)
@@ -66,22 +80,45 @@ impl Contents {
         room: Room,
     ) -> Result<Applied, NoRoom> {
         let (applied, key) = self.map.set(key, value, now, room)?;
-        self.record(applied, self.events.is_some().then(|| key.clone()));
+        self.record(applied, self.needs_keys().then(|| key.clone()));
         if !matches!(applied, Applied::Outdated | Applied::Expired) {
             self.log.push(key, &self.map);
         }
         Ok(applied)
     }
 
-    /// Records the effect of a write. `key` is only needed if the map has subscribers.
+    fn needs_keys(&self) -> bool {
+        self.events.is_some() || self.unsaved.is_some()
+    }
+
+    /// Records the effect of a write. `key` is set if the map [needs it](Self::needs_keys).
     fn record(&mut self, applied: Applied, key: Option<Key>) {
         match applied {
             Applied::Outdated | Applied::Expired => return,
             Applied::Unchanged => {}
-            Applied::Written => self.publish(key.map(MapEvent::Written)),
-            Applied::Removed => self.publish(key.map(MapEvent::Removed)),
+            Applied::Written => self.publish(key.clone().map(MapEvent::Written)),
+            Applied::Removed => self.publish(key.clone().map(MapEvent::Removed)),
         }
         self.revision += 1;
+        self.unsaved.iter_mut().zip(key).for_each(|(unsaved, key)| unsaved.push(key));
+        // The list must not grow without limit while the disk hangs.
+        self.unsaved.take_if(|keys| keys.len() > MIN_UNSAVED + self.map.len() + self.map.tombstones());
+    }
+
+    /// Returns the writes since the last call, or `None` if all entries must be saved. Changes are tracked only
+    /// while the map has at least the size `journal_from`.
+    pub(super) fn take_unsaved(&mut self, journal_from: usize) -> Option<Vec<Write>> {
+        let next = (self.map.size() >= journal_from).then(Vec::new);
+        let mut keys = std::mem::replace(&mut self.unsaved, next)?;
+        keys.sort_unstable();
+        keys.dedup();
+        Some(keys.iter().filter_map(|key| self.map.get(key)).collect())
+    }
+
+    /// Evicts entries until the map fits into `budget`.
+    pub(super) fn evict(&mut self, budget: usize, now: u64) {
+        let visible_changes = &mut self.visible_changes;
+        self.map.evict(budget, now, |_| *visible_changes += 1);
     }
 
     /// Removes all writes with a timestamp earlier than `before`, and rejects such writes from then on.
@@ -98,6 +135,8 @@ impl Contents {
     /// Removes a write that was restored from an outdated file, without leaving a tombstone.
     pub(super) fn forget(&mut self, write: &Write) {
         self.map.forget(write.key());
+        // A journal cannot express this.
+        self.unsaved = None;
         self.revision += 1;
         if write.value().is_some() {
             self.publish(Some(MapEvent::Removed(write.shared_key())));

@@ -5,6 +5,7 @@
 //! it from now on, and fetches the writes that they have made in the meantime. One more pull from each holder
 //! performs the last two steps.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
@@ -63,7 +64,7 @@ impl Replication {
             let age = peer.clock.saturating_sub(peer.expired_before);
             let cutoff = peer.expired_before.min(now.saturating_sub(age));
             // The map's file may be from a release with a shorter TTL that was rolled back.
-            if !self.is_filled() {
+            if !self.is_filled() && !self.has_made_room.get() {
                 contents.map.reset_expired_before(cutoff);
             }
             cutoff
@@ -101,6 +102,15 @@ impl Replication {
             contents.revision += u64::from(cutoff > contents.map.expired_before());
             self.replica.account(contents, |contents| contents.expire(cutoff));
         });
+    }
+
+    /// Drops the entries that some holder has let expire early, after this copy had no room for a peer's entries. A
+    /// filled copy leaves that to the application.
+    pub(super) fn make_room(&self) {
+        if self.replica.options.expires_early && !self.is_filled() {
+            self.has_made_room.set(true);
+            self.inherit_cutoff(self.replica.highest_cutoff.load(Relaxed));
+        }
     }
 
     /// Notifies the other holders that this copy is complete, and then reports `state` to the application.

@@ -113,14 +113,9 @@ impl Replication {
             has_writes && timeout_at(deadline.into(), self.find_successor(ending)).await == Ok(true);
         let mut report =
             self.flush(if is_taken { deadline.min(after(LAST_WRITES_TIMEOUT)) } else { deadline }).await;
-        if let Some(file) = self.file.get() {
-            // Saving the file may take longer than the holders' timeout.
-            let revision = self.replica.contents().revision;
-            while !file.is_settled(revision)
-                && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
-            {}
-            report.save_error = file.error(revision);
-        }
+        // Saving the file may take longer than the holders' timeout.
+        report.save_error = self.wait_until_saved(deadline).await;
+        self.wait_until_compacted(deadline).await;
         drop(flushing);
         let is_saved = self.file.get().is_some() && report.save_error.is_none();
         let entries = self.replica.read(|map| map.len());

@@ -20,7 +20,7 @@ impl Replication {
     /// for too long.
     pub(super) fn report(&self, turn: &mut Turn) {
         let (name, holders) = (&*self.replica.name, self.holders.borrow());
-        let (used, budget) = (self.replica.budget_used(&self.replica.contents()), self.replica.budget());
+        let (used, budget) = (self.replica.budget_needed(&self.replica.contents()), self.replica.budget());
         let is_nearly_full = used >= budget - budget / 5;
         if is_nearly_full && !self.is_nearly_full.get() {
             let line = LogLine::MapNearlyFull.of(self.subject());

@@ -74,6 +74,10 @@ pub(super) struct Holder {
     /// a `Profile`.
     pub(super) has_ttl: Option<bool>,
     pub(super) max_message: usize,
+    /// The memory budget of the peer's copy, if both copies evict.
+    pub(super) budget: Option<u64>,
+    /// Whether a pull from the peer's evicting copy has finished.
+    pub(super) is_read: bool,
     opening: Option<u64>,
     /// The log position of the first write that has not yet been sent to the peer.
     pub(super) pushed: u64,
@@ -114,6 +118,8 @@ impl Holder {
             has_other_types: false,
             has_ttl: None,
             max_message: usize::MAX,
+            budget: None,
+            is_read: false,
             opening: None,
             pushed: log_end,
             confirmed: 0,

@@ -1,12 +1,15 @@
 //! The options of one shared map.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use memberlist_protocol::sync::lww_map::eviction::Policy;
+
 use crate::public_types::ShareError;
+use crate::runtime::store::MapStore;
 #[cfg(feature = "testing")]
 use crate::runtime::store::MemoryStore;
-use crate::runtime::store::StorePlace;
 
 const MIN_TTL: Duration = Duration::from_millis(1);
 
@@ -16,6 +19,10 @@ const MIN_TTL: Duration = Duration::from_millis(1);
 /// that fits into the default `max_shared_state`, even a map of minimal entries. Opening a map with options
 /// therefore never reduces the map's capacity.
 const DEFAULT_MAX_BYTES: usize = 80 << 20;
+
+/// The size from which a persistent map has a journal, in bytes. After a crash, version 0.1.3 would miss the
+/// journal's changes, so the maps that it could rewrite quickly stay below this size.
+const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and
 /// counters. The options apply only to this node's copy, so they can be changed in a rolling deploy.
@@ -34,6 +41,13 @@ pub struct MapOptions {
     pub(super) file: Option<File>,
     pub(super) allows_other_types: bool,
     pub(crate) accepts_future_writes: bool,
+    /// If set, the map evicts entries instead of refusing writes. It must have a TTL and its own budget.
+    pub(crate) eviction: Option<&'static Policy>,
+    /// Whether the application lets old entries expire early. Two copies can then be too large to merge.
+    pub(crate) expires_early: bool,
+    /// Whether this node confirms a peer's write only after it has saved the write.
+    pub(crate) confirms_when_saved: bool,
+    pub(crate) journal_from: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +63,8 @@ pub(super) enum Budget {
 pub(super) enum File {
     Disk(PathBuf),
     #[cfg(feature = "testing")]
-    Memory(MemoryStore),
+    /// A store, and the name of the file in it.
+    Memory(MemoryStore, &'static str),
 }
 
 impl MapOptions {
@@ -62,6 +77,10 @@ impl MapOptions {
             file: None,
             allows_other_types: false,
             accepts_future_writes: false,
+            eviction: None,
+            expires_early: false,
+            confirms_when_saved: false,
+            journal_from: DEFAULT_JOURNAL_FROM,
         }
     }
 
@@ -88,8 +107,8 @@ impl MapOptions {
 
     /// Persists the map in a file, so that it survives a shutdown of all replicas.
     ///
-    /// The directory must exist, and each node needs a separate file for each map. Every save rewrites the
-    /// whole file, so use this only for small maps. The file is not encrypted.
+    /// The directory must exist, and each node needs a separate file for each map. A map of 1 MiB or
+    /// more appends its changes to `PATH.journal`. The files are not encrypted.
     pub fn persist(self, path: impl Into<PathBuf>) -> Self {
         Self { file: Some(File::Disk(path.into())), ..self }
     }
@@ -98,7 +117,16 @@ impl MapOptions {
     /// the same file. See [`persist`](Self::persist).
     #[cfg(feature = "testing")]
     pub fn persist_in_memory(self, store: MemoryStore) -> Self {
-        Self { file: Some(File::Memory(store)), ..self }
+        Self { file: Some(File::Memory(store, "")), ..self }
+    }
+
+    /// Selects another file of the store that was passed to `persist_in_memory`.
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_memory_file(mut self, name: &'static str) -> Self {
+        if let Some(File::Memory(_, file)) = &mut self.file {
+            *file = name;
+        }
+        self
     }
 
     /// Opens the map even if other members have it open with incompatible key or value types. This node does
@@ -134,11 +162,11 @@ impl Default for MapOptions {
 }
 
 impl File {
-    pub(super) fn place(&self) -> StorePlace {
+    pub(super) fn open(&self) -> io::Result<MapStore> {
         match self {
-            Self::Disk(path) => StorePlace::locked_file(path.clone()),
+            Self::Disk(path) => MapStore::on_disk(path.clone()),
             #[cfg(feature = "testing")]
-            Self::Memory(store) => StorePlace::Memory(store.clone()),
+            Self::Memory(store, name) => Ok(MapStore::in_memory(store.clone(), name)),
         }
     }
 }
@@ -148,7 +176,9 @@ impl PartialEq for File {
         match (self, other) {
             (Self::Disk(path), Self::Disk(other)) => path == other,
             #[cfg(feature = "testing")]
-            (Self::Memory(store), Self::Memory(other)) => store.is(other),
+            (Self::Memory(store, name), Self::Memory(other, other_name)) => {
+                store.is(other) && name == other_name
+            }
             #[cfg(feature = "testing")]
             _ => false,
         }

@@ -1,13 +1,14 @@
 //! The messages from peers, as one message type of the Replicator. With a type for each of them, the queue
-//! and the pump of a handler would be compiled nine times.
+//! and the pump of a handler would be compiled a dozen times.
 
 use actix::dev::{MessageResponse, OneshotSender};
-use actix::{ActorFutureExt, Context, Handler, Message, ResponseActFuture};
+use actix::{ActorFutureExt, Context, Handler, Message, ResponseActFuture, fut};
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
 use super::Replicator;
 use super::legacy::{Changes, HandOver, Pull};
-use super::wire::{Announce, Confirm, Fetch, GetLimits, Greet, Push};
+use super::wire::{Announce, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push};
 use crate::public_types::peer_message::PeerMessage;
 use crate::send_queues::answers::HandlerResult;
 
@@ -20,6 +21,9 @@ pub(crate) enum PeerCall {
     Push(Push),
     Confirm(Confirm),
     GetLimits(GetLimits),
+    Compare(Compare),
+    FetchKept(FetchKept),
+    LookUp(LookUp),
     Announce(NodeId, Announce),
     Changes(NodeId, Changes),
     /// The sender is `None` if its address cannot be verified.
@@ -61,8 +65,24 @@ impl Handler<PeerCall> for Replicator {
         let max = self.node.config.max_message_size;
         match call {
             PeerCall::Greet(greet) => Response::ready::<Greet>(self.on_greet(greet), max),
-            PeerCall::Fetch(fetch) => Response::pending::<Fetch>(self.on_fetch(fetch), max),
-            PeerCall::Push(push) => Response::ready::<Push>(self.on_push(push), max),
+            PeerCall::Fetch(fetch) => {
+                Response::pending::<Fetch>(self.on_fetch(fetch, Cutoffs::default()), max)
+            }
+            PeerCall::FetchKept(FetchKept(fetch, cutoffs)) => {
+                Response::pending::<FetchKept>(self.on_fetch(fetch, cutoffs), max)
+            }
+            PeerCall::Compare(request) => Response::ready::<Compare>(
+                self.find(&request.name).and_then(|map| map.on_compare(&request)),
+                max,
+            ),
+            PeerCall::LookUp(request) => Response::ready::<LookUp>(self.on_look_up(&request), max),
+            PeerCall::Push(push) => match self.on_push(push) {
+                (receipt, None) => Response::ready::<Push>(receipt, max),
+                (receipt, Some(map)) => {
+                    let saved = fut::wrap_future(async move { map.when_saved(receipt).await });
+                    Response::pending::<Push>(Box::pin(saved), max)
+                }
+            },
             PeerCall::Confirm(confirm) => Response::pending::<Confirm>(self.on_confirm(confirm), max),
             PeerCall::GetLimits(request) => Response::ready::<GetLimits>(self.on_get_limits(&request), max),
             PeerCall::Announce(from, announce) => {

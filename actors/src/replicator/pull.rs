@@ -2,9 +2,11 @@
 //! used for the initial sync, for repair and for handoff.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 
 use super::clocks::ClockSkew;
 use super::history::History;
@@ -12,7 +14,7 @@ use super::job::Turn;
 use super::legacy::{Pull, Pulled};
 use super::replication::{Fill, MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
-use super::wire::{Fetch, Fetched, Greet, Greeting, Profile};
+use super::wire::{Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
 use crate::metrics::DropReason;
 use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, after, log, logs, now};
@@ -88,6 +90,9 @@ impl Replication {
         let (own, greeting) = self.exchange_greetings(from).await?;
         let skew = self.compare_clocks(from, &greeting.profile, own.clock);
         let result = self.fetch_differences(from, &own, &greeting, skew).await;
+        if let Err(PullError::Refused(MissingReason::Full)) = result {
+            self.make_room();
+        }
         if own.is_synced
             && let Err(PullError::Refused(reason)) = result
         {
@@ -147,6 +152,11 @@ impl Replication {
             return Err(PullError::Refused(MissingReason::Expired));
         }
         let cutoff = (peer.is_synced && skew.is_none()).then(|| self.learn_cutoff(from, peer));
+        let compared_since = sent.expired_before.max(peer.expired_before);
+        self.replica.highest_cutoff.fetch_max(compared_since, Relaxed);
+        let compared = self.compare(from, compared_since).await?;
+        let (cutoffs, checksum) = compared
+            .map_or((Cutoffs::default(), *checksum), |compared| (compared.cutoffs, compared.checksum));
         let _permits = self.acquire_permits().await;
         let (own, retention) = (self.replica.contents().history, self.replica.retention());
         // If this copy started empty while an older copy existed, treat it as new and fill it from the older
@@ -155,18 +165,18 @@ impl Replication {
             || peer.history.origin < own.origin;
         let provisional_before = own.yields_to(&peer.history, retention);
         let peer_provisional_before = peer.history.yields_to(&own, retention);
-        let compared_since = sent.expired_before.max(peer.expired_before);
         let is_equal = self.replica.update(|contents, _| {
             // Update the history before merging entries, so that a copy with provisional entries never
             // appears fresh.
             if provisional_before.is_none() && peer_provisional_before.is_none() {
                 contents.set_history(History { gap: own.gap.max(peer.history.gap), ..own });
             }
-            contents.map.checksum_since(compared_since) == *checksum
+            contents.map.checksum_within(compared_since, cutoffs) == checksum
         });
         if !is_equal || provisional_before.is_some() {
             let transfer = Transfer {
                 since: compared_since.max(peer_provisional_before.unwrap_or(0)),
+                cutoffs,
                 trusts_timestamps: is_filling && cutoff.is_some(),
                 lists_keys: provisional_before.is_some(),
             };
@@ -182,10 +192,18 @@ impl Replication {
                         after,
                         max_message,
                     };
-                    self.node.ask(from, &fetch, PAGE_TIMEOUT).await?.ok_or(PullError::Interrupted)
+                    let fetched = match compared {
+                        Some(_) => self.node.ask(from, &FetchKept(fetch, cutoffs), PAGE_TIMEOUT).await?,
+                        None => self.node.ask(from, &fetch, PAGE_TIMEOUT).await?,
+                    };
+                    fetched.ok_or(PullError::Interrupted)
                 })
                 .await?;
             provisional_before.inspect(|before| self.drop_provisional(from, *before, &keys));
+        }
+        if let Some(compared) = compared.filter(|_| peer.is_synced) {
+            self.record_source(from, compared.capacity.cutoffs);
+            self.check_capacity(compared.capacity)?;
         }
         self.merge_history(peer.history, provisional_before.is_some());
         if is_filling && peer.is_synced {
@@ -222,7 +240,12 @@ impl Replication {
         let is_filling = !self.is_filled();
         // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
         // an upgrade.
-        let transfer = Transfer { since, trusts_timestamps: is_filling, lists_keys: own.gap.is_some() };
+        let transfer = Transfer {
+            since,
+            cutoffs: Cutoffs::default(),
+            trusts_timestamps: is_filling,
+            lists_keys: own.gap.is_some(),
+        };
         let keys = self.transfer(from, &transfer, fetch).await?;
         // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
         let gap = own.gap.filter(|gap| keys.values().any(|time| *time < gap.provisional_before));

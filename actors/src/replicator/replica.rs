@@ -3,7 +3,7 @@
 
 use std::hash::Hasher;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
@@ -78,6 +78,12 @@ pub(crate) struct Replica {
     pub(crate) writer_id: u64,
     /// The number of keys inserted so far. It determines which keys are checked for a stable encoding.
     inserted_keys: AtomicUsize,
+    /// Whether a holder of this evicting map has a larger budget.
+    pub(crate) has_larger_holder: AtomicBool,
+    /// Whether this copy was filled from a copy that had evicted entries, and is still fetching from other holders.
+    pub(crate) has_unread_holder: AtomicBool,
+    /// The highest expiry cutoff that this copy or a peer had during a pull, in microseconds since 1970.
+    pub(crate) highest_cutoff: AtomicU64,
     pub(super) common: Arc<Common>,
     contents: RwLock<Contents>,
     changed: Latest<()>,
@@ -90,7 +96,11 @@ impl Replica {
     pub(super) fn new(common: Arc<Common>, name: &str, types: Schema, options: MapOptions) -> Self {
         let mut hasher = SipHasher13::new();
         hasher.write(&types.to_bytes());
-        let map = if options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
+        let map = match options.eviction {
+            Some(policy) => LwwMap::evicting(policy),
+            None if options.ttl.is_some() => LwwMap::expiring(),
+            None => LwwMap::default(),
+        };
         let (number, created, local) =
             (common.node.number(), common.now(), common.node.view().local().id.clone());
         // Hash more than the instance id, because nodes with the same `rng_seed` get the same id.
@@ -108,6 +118,9 @@ impl Replica {
             status: Latest::new(Status { opened: None, sync_state: SyncState::Unsynced, is_closed: false }),
             health: Mutex::default(),
             created,
+            highest_cutoff: AtomicU64::new(0),
+            has_larger_holder: AtomicBool::new(false),
+            has_unread_holder: AtomicBool::new(false),
             common,
             contents: RwLock::new(Contents::new(map, created)),
             changed: Latest::new(()),
@@ -120,7 +133,7 @@ impl Replica {
     }
 
     /// Returns the wall-clock time, in microseconds since 1970.
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         self.common.now()
     }
 
@@ -173,6 +186,18 @@ impl Replica {
             return self.update(|contents, _| look(&contents.map));
         }
         look(&contents.map)
+    }
+
+    pub(crate) fn visible_changes(&self) -> u64 {
+        self.contents().visible_changes
+    }
+
+    pub(crate) fn origin(&self) -> u64 {
+        self.contents().history.origin
+    }
+
+    pub(crate) fn has_other_holders(&self) -> bool {
+        lock(&self.health).holders > 0
     }
 
     pub(crate) fn watch(&self) -> Follower<()> {
@@ -229,6 +254,9 @@ impl Replica {
         contents.history.end_gap(now, self.retention());
         if self.options.ttl.is_some() {
             contents.expire(expired_before);
+            if self.options.eviction.is_some() {
+                contents.evict(self.budget(), now);
+            }
         } else {
             // Keep a restored copy's tombstones, because other old files may still contain the removed
             // entries.
@@ -281,7 +309,9 @@ impl Replica {
             tombstones: contents.map.tombstones() as u64,
             bytes: bytes as u64,
             budget: self.budget() as u64,
-            budget_used: self.budget_used(&contents) as u64,
+            budget_used: self.budget_needed(&contents) as u64,
+            evictions: health.evictions + contents.map.evicted().unprotected,
+            evictions_in_use: contents.map.evicted().protected,
             is_synced,
             ..health
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use memberlist_protocol::internal::{SortedMap, btree_map, lock};
 use memberlist_protocol::membership::Name;
+use memberlist_protocol::sync::lww_map::Write;
 use memberlist_protocol::wire::schema::Schema;
 use tokio::sync::oneshot;
 
@@ -163,6 +164,11 @@ impl Replica {
         let report =
             request(self.node(), |reply| ToReplicator::Refresh { map: self.number, within, reply }).await;
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+    }
+
+    pub(crate) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
+        request(self.node(), |reply| ToReplicator::LookUp { map: self.number, keys: keys.clone(), reply })
+            .await?
     }
 
     pub(crate) async fn close(&self, within: Duration) -> FlushReport {

@@ -85,6 +85,10 @@ pub(super) struct Replication {
     /// The end of the current [`BURST_INTERVAL`], and the position in the write log at its start.
     burst: Cell<(Instant, u64)>,
     pub(super) is_nearly_full: Cell<bool>,
+    /// Whether this copy has fetched entries from a copy that had evicted some.
+    pub(super) has_evicting_source: Cell<bool>,
+    /// Whether this copy has raised its expiry cutoff to make room, and therefore adopts no lower cutoff.
+    pub(super) has_made_room: Cell<bool>,
 }
 
 /// The state of the search for other members that have the map open.
@@ -148,6 +152,8 @@ impl Replication {
             last_turn: Cell::new(None),
             burst: Cell::new((now(), 0)),
             is_nearly_full: Cell::new(false),
+            has_evicting_source: Cell::new(false),
+            has_made_room: Cell::new(false),
             node,
             replica,
         }
@@ -181,6 +187,7 @@ impl Replication {
             self.plan_pulls(turn);
             self.plan_save(turn);
             self.report(turn);
+            self.report_evictions();
         }
         self.progress.notify_waiters();
     }

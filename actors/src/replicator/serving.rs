@@ -5,14 +5,17 @@ use std::rc::Rc;
 use actix::{Context, Handler, MessageResult, ResponseActFuture, fut};
 use memberlist_protocol::internal::sort_by_key;
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::Write;
+use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::wire::native;
 
 use super::Replicator;
+use super::holders::STALL_TIMEOUT;
 use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::{
-    Announce, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance, Limits, Push, Receipt,
+    Announce, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance, Limits, LookUp, Push, Receipt,
 };
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
@@ -27,6 +30,9 @@ const MESSAGE_OVERHEAD: usize = 1024;
 
 /// The size of one item in `Greeting::holders`, excluding the node name, in bytes.
 const INSTANCE_OVERHEAD: usize = 12;
+
+/// Maximum number of keys in one [`LookUp`].
+const MAX_LOOKED_UP: usize = 2;
 
 impl Replicator {
     pub(super) fn on_greet(&self, greet: Greet) -> Option<Greeting> {
@@ -71,7 +77,11 @@ impl Replicator {
         }
     }
 
-    pub(super) fn on_fetch(&self, fetch: Fetch) -> ResponseActFuture<Self, Option<Fetched>> {
+    pub(super) fn on_fetch(
+        &self,
+        fetch: Fetch,
+        cutoffs: Cutoffs,
+    ) -> ResponseActFuture<Self, Option<Fetched>> {
         let map = self.find(&fetch.name).filter(|map| map.replica.number == fetch.opening);
         self.answer_with_page(map, move |map| {
             let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
@@ -80,8 +90,9 @@ impl Replicator {
             if map.replica.contents().history.gap != fetch.gap {
                 return None;
             }
-            let mut page =
-                map.replica.read(|map| map.page_since(fetch.since, &fetch.digest, after, max_bytes));
+            let mut page = map
+                .replica
+                .read(|map| map.page_within(fetch.since, cutoffs, &fetch.digest, after, max_bytes));
             let (count, max_entry) = (page.writes.len(), max_message.min(map.node.max_message()));
             page.writes.retain(|write| {
                 write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes
@@ -90,23 +101,34 @@ impl Replicator {
         })
     }
 
-    pub(super) fn on_push(&self, push: Push) -> Receipt {
+    /// Merges a peer's writes. Also returns the map if the receipt must wait until the writes are saved.
+    pub(super) fn on_push(&self, push: Push) -> (Receipt, Option<Rc<Replication>>) {
         let (Some(map), from) = (self.find(&push.name), push.from.id()) else {
-            return Receipt::NotOpen;
+            return (Receipt::NotOpen, None);
         };
-        match map.accepts_types(&from, push.fingerprint) {
+        let receipt = match map.accepts_types(&from, push.fingerprint) {
             Ok(()) => {
                 map.merge_pushed(&from, push.writes).refusal().map_or(Receipt::Merged, Receipt::Refused)
             }
             Err(reason) => Receipt::Refused(reason),
-        }
+        };
+        (receipt, Some(map).filter(|map| map.confirms_when_saved()))
+    }
+
+    pub(super) fn on_look_up(&self, request: &LookUp) -> Option<Vec<Write>> {
+        let (map, keys) = (
+            self.find(&request.name).filter(|map| map.is_filled())?,
+            request.keys.iter().take(MAX_LOOKED_UP),
+        );
+        Some(map.replica.read(|map| keys.filter_map(|key| map.get(key)).collect()))
     }
 
     pub(super) fn on_confirm(&self, confirm: Confirm) -> ResponseActFuture<Self, Receipt> {
         let map = self.find(&confirm.name);
         Box::pin(fut::wrap_future(async move {
             let Some(map) = map else { return Receipt::NotOpen };
-            map.take_over(&confirm.from.id()).await
+            let receipt = map.take_over(&confirm.from.id()).await;
+            if map.confirms_when_saved() { map.when_saved(receipt).await } else { receipt }
         }))
     }
 
@@ -217,6 +239,20 @@ impl Replicator {
 }
 
 impl Replication {
+    fn confirms_when_saved(&self) -> bool {
+        self.replica.options.confirms_when_saved && self.file.get().is_some()
+    }
+
+    /// Returns `receipt` once the map is saved. A node whose disk fails appears unresponsive instead, so that
+    /// its peers stop waiting for it.
+    pub(super) async fn when_saved(&self, receipt: Receipt) -> Receipt {
+        let is_merged = matches!(receipt, Receipt::Merged | Receipt::MergedButLeaving);
+        if is_merged && self.wait_until_saved(after(STALL_TIMEOUT)).await.is_some() {
+            return Receipt::Refused(MissingReason::Timeout);
+        }
+        receipt
+    }
+
     fn checksum(&self) -> u64 {
         self.replica.update(|contents, _| contents.map.checksum())
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Key, Page};
 
 use super::budget::Writer;
@@ -57,6 +58,8 @@ impl From<AskError> for PullError {
 pub(super) struct Transfer {
     /// Writes with a timestamp earlier than this time are omitted from the transfer.
     pub(super) since: u64,
+    /// Writes before these cutoffs are omitted too, if both copies evict.
+    pub(super) cutoffs: Cutoffs,
     /// Whether writes with future timestamps are accepted.
     pub(super) trusts_timestamps: bool,
     /// Whether to fetch all of the peer's keys. The full list is needed to verify entries that were restored
@@ -80,7 +83,7 @@ impl Replication {
         let digest = if transfer.lists_keys {
             Digest::default()
         } else {
-            self.replica.read(|map| map.digest_since(transfer.since, buckets))
+            self.replica.read(|map| map.digest_within(transfer.since, transfer.cutoffs, buckets))
         };
         let gap = self.replica.contents().history.gap;
         // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.

@@ -5,6 +5,7 @@
 
 use actix::Message;
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
 use serde::{Deserialize, Serialize};
 
@@ -167,6 +168,62 @@ pub(crate) struct Limits {
     pub(super) max_bytes: u64,
     pub(super) max_message: u64,
     pub(super) clock: u64,
+}
+
+/// How much a copy of an evicting map keeps.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Capacity {
+    /// The memory budget, in bytes.
+    pub(super) budget: u64,
+    pub(super) cutoffs: Cutoffs,
+}
+
+/// Compares two copies of an evicting map, after a greeting. The response is `None` unless the member has an
+/// evicting copy. Requires wire version 5.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<Compared>")]
+pub(crate) struct Compare {
+    pub(super) name: String,
+    pub(super) from: Instance,
+    /// Writes with an earlier timestamp are left out.
+    pub(super) since: u64,
+    pub(super) capacity: Capacity,
+}
+
+impl PeerMessage for Compare {
+    const KIND: &'static str = "memberlist.map.compare/1";
+    const LANE: Lane = Lane::Bulk;
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Compared {
+    pub(super) capacity: Capacity,
+    /// The higher cutoffs of the two copies, and the checksum of the responder's writes after them.
+    pub(super) cutoffs: Cutoffs,
+    pub(super) checksum: u64,
+}
+
+/// A [`Fetch`] that also omits the writes before the cutoffs. Requires wire version 5.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<Fetched>")]
+pub(crate) struct FetchKept(pub(super) Fetch, pub(super) Cutoffs);
+
+impl PeerMessage for FetchKept {
+    const KIND: &'static str = "memberlist.map.fetch_kept/1";
+    const LANE: Lane = Lane::Bulk;
+}
+
+/// Asks for the latest writes to a few keys that the sender may have evicted. The response is `None` unless the
+/// member has a synced copy. Requires wire version 5.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<Vec<Write>>")]
+pub(crate) struct LookUp {
+    pub(super) name: String,
+    pub(super) keys: Vec<Vec<u8>>,
+}
+
+impl PeerMessage for LookUp {
+    const KIND: &'static str = "memberlist.map.look_up/1";
 }
 
 /// The response to [`Push`] and [`Confirm`].

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use memberlist_protocol::internal::lock;
 use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, OVERHEAD, Write};
 
 use super::budget::Writer;
@@ -68,6 +69,28 @@ impl Replica {
             let keys: Vec<_> = contents.map.entries().map(|write| write.shared_key()).collect();
             keys.iter().try_for_each(|key| self.set(contents, key, None, now))
         })
+    }
+
+    /// Removes the key of `write` with the earliest possible timestamp, so that any later write wins.
+    pub(crate) fn remove_version(&self, write: &Write) {
+        self.update(|contents, _| {
+            if self.check_writable(contents).is_ok() && contents.map.get(write.key()).as_ref() == Some(write)
+            {
+                // Removing a key that has a value needs no memory.
+                let _ = self.set(contents, write.key(), None, 0);
+            }
+        });
+    }
+
+    /// Raises the expiry cutoff to `time`.
+    pub(crate) fn evict_before(&self, time: u64) {
+        let evicted = self.update(|contents, _| {
+            let before = contents.map.len();
+            contents.revision += 1;
+            self.account(contents, |contents| contents.expire(time));
+            before - contents.map.len()
+        });
+        lock(&self.health).evictions += evicted as u64;
     }
 
     fn check_writable(&self, contents: &Contents) -> Result<(), ShareError> {

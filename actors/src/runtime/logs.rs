@@ -125,6 +125,7 @@ log_lines! {
     MapDiffers WARN "shared values whose copies differ"
     MapNotPulled WARN "failed pulls of shared values"
     MapNearlyFull WARN "shared values that are nearly full"
+    MapEvicted WARN "evictions of sessions that had not expired"
     MapClock WARN "clock problems on holders of shared values"
     MapUnsynced WARN "shared values that are no longer synced"
     MapOutdated WARN "shared values with outdated entries from a file"

@@ -44,6 +44,15 @@ impl Restarts {
         }
     }
 
+    /// Like [`run_task`](Self::run_task), but the returned future is `Send`.
+    pub(crate) async fn run_send_task(mut self, start: impl Fn() -> SendTask + Send) {
+        loop {
+            let task = CatchPanic(start());
+            let Err(panic) = task.await else { return };
+            self.report_and_wait(panic).await;
+        }
+    }
+
     /// Runs an actor until its last address is dropped. After a panic, the same actor instance continues with
     /// the next message.
     pub(crate) async fn run_actor<A>(mut self, actor: A, mailbox: AddressReceiver<A>)

@@ -61,16 +61,18 @@
 //! only when the application asks it to.
 
 use std::io;
-use std::path::PathBuf;
 
 mod file;
 mod locked;
+mod map_store;
 #[cfg(feature = "testing")]
 mod memory;
 mod replace;
 mod running;
 
 pub use file::FileStore;
+pub(crate) use locked::FileChange;
+pub(crate) use map_store::{Base, MapStore};
 #[cfg(feature = "testing")]
 pub use memory::MemoryStore;
 pub(crate) use running::RunningStore;
@@ -108,12 +110,5 @@ pub(crate) enum StorePlace {
 impl StorePlace {
     pub(crate) fn new<S: Store>(store: S) -> Self {
         Self::Thread { thread_name: "rejoin file", place: store.place(), store: Box::new(store) }
-    }
-
-    /// Creates the store for a persistent map's file, without performing I/O. The first `load` locks the
-    /// file, waiting up to two seconds if it is already locked. `save` fails until a `load` has succeeded.
-    pub(crate) fn locked_file(path: PathBuf) -> Self {
-        let store = locked::LockedFile::new(path);
-        Self::Thread { thread_name: "shared map file", place: store.place(), store: Box::new(store) }
     }
 }

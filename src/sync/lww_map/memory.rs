@@ -14,7 +14,7 @@ const ROOTS: usize = 1024;
 
 /// The estimated memory per entry of the time index, in bytes. It assumes the worst case for a B-tree, where
 /// each node uses only 5 of its 11 slots.
-const INDEX_ENTRY: usize = 61;
+pub(super) const INDEX_ENTRY: usize = 61;
 
 /// The size and memory use of a set of writes, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,7 +23,7 @@ pub(super) struct Usage {
     /// The memory that the writes use in a map whose time index contains only tombstones.
     plain: usize,
     /// The memory that the writes use in a map whose time index contains all writes.
-    indexed: usize,
+    pub(super) indexed: usize,
 }
 
 impl Usage {

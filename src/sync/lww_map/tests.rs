@@ -5,6 +5,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::wire::native::{decode_payload, encode_payload};
 
+mod eviction;
 mod expiry;
 mod memory;
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use memberlist_protocol::snapshot::MAX_RECORD;
@@ -25,6 +25,10 @@ impl FileStore {
     /// Creates a store for the file at `path`. The parent directory must exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
     }
 
     /// Returns a store whose path is this store's path with `suffix` appended.

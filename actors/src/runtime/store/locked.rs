@@ -1,12 +1,12 @@
-//! The file of a persistent shared map.
+//! The files of a persistent shared map.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::file::no_file;
-use super::replace::{explain_missing_directory, owner_only, sibling};
+use super::replace::{RealDisk, explain_missing_directory, owner_only, remove, rename, sibling};
 use super::{FileStore, Store};
 
 #[cfg(test)]
@@ -18,6 +18,18 @@ const MAX_LEN: usize = 1 << 30;
 /// or map that holds the lock may still be shutting down. The attempts last two seconds in total.
 const LOCK_RETRIES: u32 = 100;
 const LOCK_BACKOFF: Duration = Duration::from_millis(20);
+
+pub(super) const JOURNAL_SUFFIX: &str = ".journal";
+pub(super) const NEXT_BASE_SUFFIX: &str = ".base.new";
+
+/// A change to the files of a map with a journal. Each change except `Append` is atomic.
+pub(crate) enum FileChange {
+    ReplaceJournal(Vec<u8>),
+    Append(Vec<u8>),
+    RemoveJournal,
+    /// Replaces the base with the prepared next base.
+    SwitchBase,
+}
 
 /// A [`FileStore`] that holds up to 1 GiB and takes an exclusive lock on its file.
 ///
@@ -39,12 +51,55 @@ impl LockedFile {
         Self { path, max_len: MAX_LEN, locked: None, is_loaded: false }
     }
 
-    fn check_len(&self, len: u64) -> io::Result<()> {
-        if len <= self.max_len as u64 {
-            return Ok(());
+    pub(super) fn len_check(&self) -> impl Fn(u64) -> io::Result<()> + use<> {
+        let max = self.max_len;
+        move |len| {
+            if len <= max as u64 {
+                return Ok(());
+            }
+            let message = format!("too large for a shared map file: {len} bytes (max {max})");
+            Err(io::Error::new(ErrorKind::FileTooLarge, message))
         }
-        let message = format!("too large for a shared map file: {len} bytes (max {})", self.max_len);
-        Err(io::Error::new(ErrorKind::FileTooLarge, message))
+    }
+
+    fn loaded(&self) -> io::Result<&FileStore> {
+        let file = self.locked.as_ref().filter(|_| self.is_loaded).map(|(_, file)| file);
+        file.ok_or_else(|| io::Error::other("refusing to replace a file that has not been read"))
+    }
+
+    fn read(&self, file: &FileStore) -> io::Result<Option<Vec<u8>>> {
+        // Check the size first, to avoid reading a gigabyte of a file that is then refused.
+        self.len_check()(fs::metadata(file.path()).map_or(0, |data| data.len()))?;
+        let record = file.read(self.max_len)?;
+        self.len_check()(record.as_ref().map_or(0, |record| record.len() as u64))?;
+        Ok(record)
+    }
+
+    /// Reads the journal, and removes what an interrupted compaction has left.
+    pub(super) fn load_journal(&self) -> io::Result<Option<Vec<u8>>> {
+        // The first save reports a directory that is not writable.
+        let _ = remove(&mut RealDisk, &self.next_base()?);
+        self.read(&self.loaded()?.with_suffix(JOURNAL_SUFFIX))
+    }
+
+    pub(super) fn next_base(&self) -> io::Result<PathBuf> {
+        sibling(self.loaded()?.path(), NEXT_BASE_SUFFIX)
+    }
+
+    pub(super) fn change(&self, change: &FileChange) -> io::Result<()> {
+        let mut journal = self.loaded()?.with_suffix(JOURNAL_SUFFIX);
+        match change {
+            FileChange::ReplaceJournal(bytes) => journal.save(bytes),
+            FileChange::Append(record) => {
+                // Opening the file each time detects that it was removed.
+                let mut file = File::options().append(true).open(journal.path())?;
+                self.len_check()(file.metadata()?.len() + record.len() as u64)?;
+                file.write_all(record)?;
+                file.sync_data()
+            }
+            FileChange::RemoveJournal => remove(&mut RealDisk, journal.path()),
+            FileChange::SwitchBase => rename(&mut RealDisk, &self.next_base()?, self.loaded()?.path()),
+        }
     }
 }
 
@@ -94,20 +149,14 @@ impl Store for LockedFile {
                 self.locked.insert((lock(&path)?, FileStore::new(path))).1.clone()
             }
         };
-        // Check the size first, to avoid reading a gigabyte of a file that is then refused.
-        self.check_len(fs::metadata(&self.path).map_or(0, |data| data.len()))?;
-        let record = file.read(self.max_len)?;
-        self.check_len(record.as_ref().map_or(0, |record| record.len() as u64))?;
+        let record = self.read(&file)?;
         self.is_loaded = true;
         Ok(record)
     }
 
     fn save(&mut self, record: &[u8]) -> io::Result<()> {
-        self.check_len(record.len() as u64)?;
-        match &mut self.locked {
-            Some((_, file)) if self.is_loaded => file.save(record),
-            _ => Err(io::Error::other("refusing to replace a file that has not been read")),
-        }
+        self.len_check()(record.len() as u64)?;
+        self.loaded()?.clone().save(record)
     }
 
     fn place(&self) -> String {

@@ -1,11 +1,14 @@
 //! An in-memory store for tests, with injected failures, torn writes and delays.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use memberlist_protocol::internal::lock;
 use tokio::time::{Instant, sleep};
+
+mod maps;
 
 /// Initial time of a store's clock, in seconds since the Unix epoch.
 const INITIAL_TIME: u64 = 1_700_000_000;
@@ -20,7 +23,11 @@ pub struct MemoryStore(Arc<Mutex<Inner>>);
 #[derive(Debug)]
 struct Inner {
     record: Option<Vec<u8>>,
+    /// The files of maps other than `record`, by name.
+    files: BTreeMap<String, Vec<u8>>,
     saves: u64,
+    saved_bytes: u64,
+    power: maps::Power,
     fails: Option<io::ErrorKind>,
     delay: Duration,
     max_saved_len: usize,
@@ -43,7 +50,10 @@ impl MemoryStore {
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(Inner {
             record: None,
+            files: BTreeMap::new(),
             saves: 0,
+            saved_bytes: 0,
+            power: maps::Power::On,
             fails: None,
             delay: Duration::ZERO,
             max_saved_len: usize::MAX,

@@ -82,16 +82,25 @@ pub(super) fn explain_missing_directory(error: io::Error) -> io::Error {
 pub(super) fn replace(disk: &mut impl Disk, path: &Path, record: &[u8]) -> io::Result<()> {
     // The name is always the same, so that crashes leave at most one temporary file.
     let temporary = sibling(path, ".new")?;
+    create(disk, &temporary, record)?;
+    rename(disk, &temporary, path)
+}
+
+/// Writes a durable temporary file, which replaces any earlier file at that path.
+pub(super) fn create(disk: &mut impl Disk, temporary: &Path, record: &[u8]) -> io::Result<()> {
     // An existing file is not reused, because it might be a link to another file.
-    match disk.remove(&temporary) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    if let Err(error) = write_and_rename(disk, &temporary, path, record) {
-        // This frees the space on a full disk.
-        let _ = disk.remove(&temporary);
-        return Err(error);
-    }
+    remove(disk, temporary)?;
+    let written = disk.create_new(temporary).map_err(explain_missing_directory).and_then(|mut file| {
+        file.write_all(record)?;
+        disk.sync_file(&file)
+    });
+    // This frees the space on a full disk.
+    written.inspect_err(|_| drop(disk.remove(temporary)))
+}
+
+/// Moves a temporary file to `path`, and makes that durable.
+pub(super) fn rename(disk: &mut impl Disk, temporary: &Path, path: &Path) -> io::Result<()> {
+    disk.rename(temporary, path).inspect_err(|_| drop(disk.remove(temporary)))?;
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     disk.sync_directory(directory).or_else(|error| match error.kind() {
         // The directory is unreadable, or its file system cannot sync directories. The record is written.
@@ -100,9 +109,7 @@ pub(super) fn replace(disk: &mut impl Disk, path: &Path, record: &[u8]) -> io::R
     })
 }
 
-fn write_and_rename(disk: &mut impl Disk, temporary: &Path, path: &Path, record: &[u8]) -> io::Result<()> {
-    let mut file = disk.create_new(temporary).map_err(explain_missing_directory)?;
-    file.write_all(record)?;
-    disk.sync_file(&file)?;
-    disk.rename(temporary, path)
+/// Removes a file if it exists.
+pub(super) fn remove(disk: &mut impl Disk, path: &Path) -> io::Result<()> {
+    disk.remove(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

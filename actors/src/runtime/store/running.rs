@@ -68,16 +68,4 @@ impl RunningStore {
             Access::Memory(store) => Ok(store.save(&record).await?),
         }
     }
-
-    /// Saves the record that `encode` returns. `encode` runs on the store's thread.
-    pub(crate) async fn save_with(
-        &self,
-        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
-    ) -> Result<(), ThreadError> {
-        match &self.access {
-            Access::Thread(thread) => thread.run(move |store, _| Ok(store.save(&encode())?)).await,
-            #[cfg(feature = "testing")]
-            Access::Memory(store) => Ok(store.save(&encode()).await?),
-        }
-    }
 }

@@ -1,7 +1,7 @@
-use std::thread;
+use memberlist_protocol::sync::map_file::MapFile;
 
 use super::*;
-use crate::runtime::store::{RunningStore, StorePlace};
+use crate::runtime::store::MapStore;
 
 /// A temporary directory that is removed at the end of the test.
 struct Directory(PathBuf);
@@ -31,12 +31,17 @@ fn assert_fails<T: std::fmt::Debug>(result: io::Result<T>, expected: &str) {
 }
 
 #[actix_rt::test]
-async fn large_record_is_encoded_on_the_store_thread_and_survives_a_restart() {
+async fn base_and_journal_are_private_and_survive_a_restart() {
     let directory = Directory::new("restart");
     let path = directory.0.join("map");
-    let store = RunningStore::start(StorePlace::locked_file(path.clone())).unwrap();
-    assert_eq!(store.load(Duration::MAX).await.unwrap(), None);
-    store.save_with(|| thread::current().name().unwrap().repeat(100_000).into()).await.unwrap();
+    let store = MapStore::on_disk(path.clone()).unwrap();
+    assert_eq!(store.load(|base, journal| base.or(journal)).await.unwrap(), None);
+    let contents = MapFile { name: "name".repeat(100_000), ..MapFile::default() };
+    store.replace_base(MapFile::default()).await.unwrap();
+    store.prepare_base(contents.clone()).await.unwrap();
+    for change in [FileChange::ReplaceJournal(vec![1]), FileChange::Append(vec![2]), FileChange::SwitchBase] {
+        store.change(change).await.unwrap();
+    }
     drop(store);
 
     // The first store's thread releases the lock when it gets to run.
@@ -47,9 +52,12 @@ async fn large_record_is_encoded_on_the_store_thread_and_survives_a_restart() {
             loaded => break loaded.unwrap(),
         }
     };
-    assert!(record == Some("shared map file".repeat(100_000).into()));
+    assert!(record == Some(contents.to_bytes()));
+    assert_eq!(restarted.load_journal().unwrap(), Some(vec![1, 2]));
     #[cfg(unix)]
-    assert_eq!(std::os::unix::fs::MetadataExt::mode(&fs::metadata(path).unwrap()) & 0o777, 0o600);
+    for path in [path.with_extension("journal"), path] {
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&fs::metadata(path).unwrap()) & 0o777, 0o600);
+    }
 }
 
 #[test]

@@ -1,0 +1,230 @@
+//! Keeps a map's files up to date.
+//!
+//! A small map rewrites its file for each change. A large map appends its changes to a
+//! [journal](memberlist_protocol::sync::map_file::journal). A *compaction* writes a new base in the background,
+//! and shortens the journal. A power failure at any step leaves files that have every saved change.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::internal::lock;
+use memberlist_protocol::sync::lww_map::{Digest, Write};
+use memberlist_protocol::sync::map_file::{MapFile, journal};
+use tokio::task::yield_now;
+use tokio::time::timeout_at;
+
+use super::file_state::{FileState, Files, SavedState};
+use super::job::Turn;
+use super::replication::{MAX_PAGE_BYTES, Replication};
+use crate::runtime::store::FileChange;
+use crate::runtime::{LogLine, ThreadError, log, now};
+
+/// The minimum time between two saves of a map to its file. The minimum does not apply while a flush is
+/// waiting for the save.
+const SAVE_INTERVAL: Duration = Duration::from_millis(100);
+
+const MAX_SAVE_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_COMPACTION_BACKOFF: Duration = Duration::from_secs(60);
+
+/// The minimum interval between periodic saves of an unchanged map. These saves update the time of the last
+/// sync, which is stored in the file. The actual interval is one eighth of the tombstone retention period,
+/// clamped between this value and `MAX_REFRESH_INTERVAL`.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+
+impl Replication {
+    pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
+        let Some(file) = self.file.get() else { return };
+        let (revision, log_end) = {
+            let contents = self.replica.contents();
+            (contents.revision, contents.log.end())
+        };
+        let (view, time, retention) = (self.node.view(), self.replica.now(), self.replica.retention());
+        file.absences.borrow_mut().update(&self.holders.borrow(), &view, log_end, time, retention);
+        let is_changed = file.saved.get() != self.state_to_save(file, revision);
+        let delay = match (is_changed, self.is_flushing()) {
+            (true, true) => Duration::ZERO,
+            (true, false) => SAVE_INTERVAL,
+            (false, _) => {
+                (self.node.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
+            }
+        };
+        if turn.has_reached(file.saved_at.get() + delay)
+            && let Some(attempt) = file.job.borrow_mut().try_start(turn, MAX_SAVE_BACKOFF)
+        {
+            self.spawn(attempt, Self::save_and_report);
+        }
+        if file.is_compaction_due.get()
+            && let Some(attempt) = file.compaction.borrow_mut().try_start(turn, MAX_COMPACTION_BACKOFF)
+        {
+            file.is_compaction_due.set(false);
+            self.spawn(attempt, Self::compact_and_report);
+        }
+    }
+
+    /// Waits until the map's current contents are saved. Returns the error if they are not saved by `deadline`.
+    pub(super) async fn wait_until_saved(&self, deadline: Instant) -> Option<String> {
+        let (file, _flushing) = (self.file.get()?, self.flushes.clone());
+        let revision = self.replica.contents().revision;
+        self.replica.schedule();
+        while !file.is_settled(revision)
+            && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
+        {}
+        file.error(revision)
+    }
+
+    /// Moves the journal's changes into the base, where a release without journals finds them too.
+    pub(super) async fn wait_until_compacted(&self, deadline: Instant) {
+        let Some(file) = self.file.get().filter(|file| file.may_have_journal()) else { return };
+        file.is_compaction_due.set(true);
+        file.compaction.borrow_mut().reset_backoff();
+        self.replica.schedule();
+        while (file.is_compaction_due.get() || file.compaction.borrow().is_running())
+            && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
+        {}
+    }
+
+    fn state_to_save(&self, file: &FileState, revision: u64) -> SavedState {
+        let is_synced = self.replica.sync_state().is_synced();
+        SavedState { revision, is_synced, absent_since: file.absences.borrow().earliest() }
+    }
+
+    async fn save_and_report(&self) {
+        let Some(file) = self.file.get() else { return };
+        let error = self.save(file).await.err().map(|error| error.to_string());
+        lock(&self.replica.health).is_save_failing = error.is_some();
+        file.last_error.replace(error.clone());
+        match error {
+            None => file.reset_backoff(),
+            Some(error) => self.report_failure(file, &error),
+        }
+    }
+
+    async fn compact_and_report(&self) {
+        let Some(file) = self.file.get() else { return };
+        let result = self.compact(file).await;
+        file.files.lock().await.tail = None;
+        match result {
+            Ok(()) => file.compaction.borrow_mut().reset_backoff(),
+            Err(error) => self.report_failure(file, &error.to_string()),
+        }
+    }
+
+    fn report_failure(&self, file: &FileState, error: &str) {
+        lock(&self.replica.health).save_failures += 1;
+        let (name, path, line) =
+            (&*self.replica.name, file.store.place(), LogLine::MapNotSaved.of(self.subject()));
+        log!(self.node, line, warn, name, path, error, "cannot save a shared value; retrying");
+    }
+
+    pub(super) async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
+        let files = &mut *file.files.lock().await;
+        // The flag stays off if this save fails or panics, so that nothing is appended to a torn record.
+        let may_append = std::mem::take(&mut files.is_intact) && !files.is_journal_overlong();
+        let (state, mut contents) = self.describe(file);
+        file.last_sync.set(contents.last_sync);
+        let journal_from = self.replica.options.journal_from;
+        let changes = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
+        if let Some(writes) = changes.filter(|_| may_append) {
+            append(file, files, journal::changes_record(&MapFile { writes, ..contents })).await?;
+            file.is_compaction_due.set(file.is_compaction_due.get() || files.needs_compaction());
+        } else {
+            files.tail = None;
+            contents.writes = self.all_writes().await;
+            files.base = file.store.replace_base(contents).await?;
+            if files.journal_len > 0 {
+                file.store.change(FileChange::RemoveJournal).await?;
+                files.journal_len = 0;
+            }
+        }
+        files.is_intact = true;
+        file.saved.set(state);
+        file.saved_at.set(now());
+        Ok(())
+    }
+
+    async fn compact(&self, file: &FileState) -> Result<(), ThreadError> {
+        {
+            let files = &mut *file.files.lock().await;
+            if files.journal_len == 0 {
+                return Ok(());
+            }
+            files.tail = Some(Vec::new());
+        }
+        let (_, mut contents) = self.describe(file);
+        contents.writes = self.all_writes().await;
+        let base = file.store.prepare_base(contents).await?;
+
+        let files = &mut *file.files.lock().await;
+        // Otherwise a save has failed or has rewritten the base in the meantime.
+        let Some(tail) = files.tail.take().filter(|_| files.is_intact) else { return Ok(()) };
+        files.is_intact = false;
+        // Until the journal is replaced, it is valid for both bases.
+        append(file, files, journal::base_record(base.checksum)).await?;
+        file.store.change(FileChange::SwitchBase).await?;
+        (files.base, files.journal_len) = if tail.is_empty() {
+            file.store.change(FileChange::RemoveJournal).await?;
+            (base, 0)
+        } else {
+            let rest = [journal::start(base.checksum), tail].concat();
+            let len = rest.len();
+            file.store.change(FileChange::ReplaceJournal(rest)).await?;
+            (base, len)
+        };
+        files.is_intact = true;
+        Ok(())
+    }
+
+    /// Returns the map's current state, and a file with everything except the entries.
+    fn describe(&self, file: &FileState) -> (SavedState, MapFile) {
+        let replica = &self.replica;
+        let (label, types) = (self.node.credentials.read().labels.own, replica.types.to_bytes());
+        replica.update(|contents, now| {
+            let state = self.state_to_save(file, contents.revision);
+            let description = MapFile {
+                name: self.name(),
+                label,
+                types,
+                ttl: replica.ttl(),
+                expired_before: contents.map.expired_before(),
+                last_sync: if state.is_synced {
+                    state.absent_since.unwrap_or(now)
+                } else {
+                    file.last_sync.get()
+                },
+                origin: contents.history.origin,
+                gap: contents.history.gap.map(|gap| (gap.last_sync, gap.provisional_before)),
+                writes: Vec::new(),
+            };
+            (state, description)
+        })
+    }
+
+    /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the
+    /// changes in the meantime.
+    async fn all_writes(&self) -> Vec<Write> {
+        let (mut writes, mut after) = (Vec::new(), None);
+        loop {
+            let mut page =
+                self.replica.read(|map| map.page(&Digest::default(), after.as_deref(), MAX_PAGE_BYTES));
+            writes.append(&mut page.writes);
+            after = page.next;
+            if after.is_none() {
+                return writes;
+            }
+            yield_now().await;
+        }
+    }
+}
+
+async fn append(file: &FileState, files: &mut Files, mut record: Vec<u8>) -> Result<(), ThreadError> {
+    files.tail.iter_mut().for_each(|tail| tail.extend(&record));
+    let is_first = files.journal_len == 0;
+    if is_first {
+        record = [journal::start(files.base.checksum), record].concat();
+    }
+    files.journal_len += record.len();
+    file.store
+        .change(if is_first { FileChange::ReplaceJournal(record) } else { FileChange::Append(record) })
+        .await
+}

@@ -1,0 +1,288 @@
+//! Maps that evict entries instead of refusing writes.
+//!
+//! Eviction leaves no tombstones. As with a TTL, a replica raises a cutoff time, drops the writes before it,
+//! and ignores them from then on. Each replica has its own [`Cutoffs`], so two replicas compare only the writes
+//! that both of them keep. All times are in microseconds since the Unix epoch.
+
+use std::collections::BTreeSet;
+
+use ecow::EcoBytes;
+use serde::{Deserialize, Serialize};
+
+use super::memory::{INDEX_ENTRY, Usage};
+use super::{Key, LwwMap, Version};
+
+/// How long an expired entry is kept. It may still override older writes on a replica that is cut off.
+const EXPIRED_RETENTION: u64 = 3600 * 1_000_000;
+
+/// Replaces [`EXPIRED_RETENTION`] if protected entries would be evicted otherwise.
+const MIN_EXPIRED_RETENTION: u64 = 60 * 1_000_000;
+
+/// Unprotected entries may always use this fraction of the budget. Otherwise a map that is full of protected
+/// entries would evict each new entry before it could become protected.
+const UNPROTECTED_DIVISOR: usize = 16;
+
+/// Describes the entries of an [evicting](LwwMap::evicting) map. The functions must give the same results on
+/// all replicas.
+#[derive(Debug)]
+pub struct Policy {
+    rank: fn(value: &[u8]) -> Rank,
+    twin: fn(key: &[u8]) -> Vec<u8>,
+}
+
+impl Policy {
+    /// Creates a policy. `rank` gets a value. `twin` gets a key, and returns the key of the other entry that may
+    /// hold the same item. An item counts as evicted only when both entries are gone.
+    pub const fn new(rank: fn(value: &[u8]) -> Rank, twin: fn(key: &[u8]) -> Vec<u8>) -> Self {
+        Self { rank, twin }
+    }
+
+    fn rank(&self, version: &Version) -> Rank {
+        let rank = version.value.as_deref().map_or(Rank::Unprotected { expires: 0 }, self.rank);
+        match rank {
+            Rank::Unprotected { expires } => Rank::Unprotected { expires: expires.max(version.time) },
+            Rank::Protected { expires } => Rank::Protected { expires: expires.max(version.time) },
+        }
+    }
+}
+
+impl PartialEq for Policy {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Policy {}
+
+/// The class of an entry, and the time at which it expires. Within a class, the oldest write is evicted first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rank {
+    /// The entry is evicted before protected entries. All tombstones have this class.
+    Unprotected {
+        /// The time after which the entry is no longer needed.
+        expires: u64,
+    },
+    /// The entry is evicted last.
+    Protected {
+        /// The time after which the entry is no longer needed.
+        expires: u64,
+    },
+}
+
+impl Rank {
+    fn expires(self) -> u64 {
+        let (Self::Unprotected { expires } | Self::Protected { expires }) = self;
+        expires
+    }
+
+    fn is_protected(self) -> bool {
+        matches!(self, Self::Protected { .. })
+    }
+}
+
+/// The times before which a replica has dropped entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Cutoffs {
+    /// Applies to the expiry time of all entries.
+    pub expired: u64,
+    /// Applies to the write time of unprotected entries. It is never below `protected`.
+    pub unprotected: u64,
+    /// Applies to the write time of protected entries.
+    pub protected: u64,
+}
+
+impl Cutoffs {
+    /// Returns the cutoffs under which two replicas compare their entries.
+    #[must_use]
+    pub fn max(self, other: Self) -> Self {
+        Self {
+            expired: self.expired.max(other.expired),
+            unprotected: self.unprotected.max(other.unprotected),
+            protected: self.protected.max(other.protected),
+        }
+    }
+
+    fn is_before_class(&self, rank: Rank, time: u64) -> bool {
+        time < if rank.is_protected() { self.protected } else { self.unprotected }
+    }
+
+    fn excludes(&self, rank: Rank, time: u64) -> bool {
+        self.is_before_class(rank, time) || rank.expires() < self.expired
+    }
+}
+
+/// The numbers of items that were evicted before they expired.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Evicted {
+    /// The number of unprotected items.
+    pub unprotected: u64,
+    /// The number of protected items.
+    pub protected: u64,
+}
+
+type Index = BTreeSet<(u64, EcoBytes)>;
+
+fn oldest(index: &Index) -> Option<u64> {
+    index.first().map(|(time, _)| *time)
+}
+
+/// The additional state of an evicting map. `LwwMap::by_time` has only the unprotected entries of such a map.
+#[derive(Clone, Debug)]
+pub(super) struct Eviction {
+    policy: &'static Policy,
+    pub(super) protected: Index,
+    by_expiry: Index,
+    protected_memory: usize,
+    unprotected_memory: usize,
+    cutoffs: Cutoffs,
+    last_local_write: u64,
+    evicted: Evicted,
+}
+
+impl Eviction {
+    /// Returns the rank of a write, or `None` if the write is before the cutoffs.
+    pub(super) fn admit(&self, version: &Version) -> Option<Rank> {
+        Some(self.policy.rank(version)).filter(|rank| !self.cutoffs.excludes(*rank, version.time))
+    }
+
+    pub(super) fn excludes(&self, cutoffs: &Cutoffs, version: &Version) -> bool {
+        *cutoffs != Cutoffs::default() && cutoffs.excludes(self.policy.rank(version), version.time)
+    }
+
+    pub(super) fn add(&mut self, unprotected: &mut Index, key: &EcoBytes, version: &Version, rank: Rank) {
+        self.by_expiry.insert((rank.expires(), key.clone()));
+        let (index, memory) = self.class(unprotected, rank);
+        index.insert((version.time, key.clone()));
+        *memory += Usage::of(key, version).indexed + INDEX_ENTRY;
+    }
+
+    pub(super) fn remove(&mut self, unprotected: &mut Index, key: &EcoBytes, version: &Version) {
+        let rank = self.policy.rank(version);
+        self.by_expiry.remove(&(rank.expires(), key.clone()));
+        let (index, memory) = self.class(unprotected, rank);
+        index.remove(&(version.time, key.clone()));
+        *memory -= Usage::of(key, version).indexed + INDEX_ENTRY;
+    }
+
+    fn class<'a>(&'a mut self, unprotected: &'a mut Index, rank: Rank) -> (&'a mut Index, &'a mut usize) {
+        if rank.is_protected() {
+            (&mut self.protected, &mut self.protected_memory)
+        } else {
+            (unprotected, &mut self.unprotected_memory)
+        }
+    }
+
+    /// Returns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
+    pub(super) fn next_write_time(&mut self, now: u64) -> u64 {
+        let cutoff = self.cutoffs.unprotected.max(self.cutoffs.expired);
+        self.last_local_write = now.max(cutoff).max(self.last_local_write.saturating_add(1));
+        self.last_local_write
+    }
+
+    /// Returns the cutoffs that evict the least valuable entry, or `None` if the map is empty.
+    fn next_cutoffs(&self, unprotected: &Index, budget: usize, now: u64) -> Option<Cutoffs> {
+        let mut cutoffs = Cutoffs::default();
+        let exceeds_share = self.unprotected_memory > budget / UNPROTECTED_DIVISOR && unprotected.len() > 1;
+        let expires = oldest(&self.by_expiry)?;
+        match oldest(&self.protected).filter(|_| !exceeds_share) {
+            None => cutoffs.unprotected = oldest(unprotected)?.checked_add(1)?,
+            Some(_) if expires < now.saturating_sub(MIN_EXPIRED_RETENTION) => cutoffs.expired = expires + 1,
+            Some(time) => (cutoffs.protected, cutoffs.unprotected) = (time.checked_add(1)?, time + 1),
+        }
+        Some(self.cutoffs.max(cutoffs))
+    }
+}
+
+impl LwwMap {
+    /// Creates an empty [expiring](Self::expiring) map whose entries can be [evicted](Self::evict).
+    pub fn evicting(policy: &'static Policy) -> Self {
+        let eviction = Eviction {
+            policy,
+            protected: Index::new(),
+            by_expiry: Index::new(),
+            protected_memory: 0,
+            unprotected_memory: 0,
+            cutoffs: Cutoffs::default(),
+            last_local_write: 0,
+            evicted: Evicted::default(),
+        };
+        Self { eviction: Some(Box::new(eviction)), ..Self::expiring() }
+    }
+
+    /// Returns the cutoffs, which are all zero unless the map is [evicting](Self::evicting).
+    pub fn cutoffs(&self) -> Cutoffs {
+        self.eviction.as_ref().map_or_else(Cutoffs::default, |eviction| eviction.cutoffs)
+    }
+
+    /// Returns how many items this replica has evicted.
+    pub fn evicted(&self) -> Evicted {
+        self.eviction.as_ref().map_or_else(Evicted::default, |eviction| eviction.evicted)
+    }
+
+    /// Returns the part of the [`memory`](Self::memory) that protected entries use, or `None` unless the map is
+    /// [evicting](Self::evicting).
+    pub fn protected_memory(&self) -> Option<usize> {
+        self.eviction.as_ref().map(|eviction| eviction.protected_memory)
+    }
+
+    /// Drops the entries that expired over an hour ago. Then evicts entries in the following order, until the
+    /// [`memory`](Self::memory) is at most `budget`:
+    ///
+    /// 1. Unprotected entries, while they use more than a sixteenth of the budget.
+    /// 2. Entries that expired over a minute ago.
+    /// 3. Protected entries.
+    ///
+    /// Calls `on_dropped` for each dropped value. Does nothing unless the map is [evicting](Self::evicting).
+    pub fn evict(&mut self, budget: usize, now: u64, mut on_dropped: impl FnMut(Key)) {
+        let Some(eviction) = &mut self.eviction else { return };
+        // The clock was set back, and other replicas can restore what has expired too early.
+        if eviction.cutoffs.expired > now {
+            (eviction.cutoffs, eviction.last_local_write) = (Cutoffs::default(), 0);
+        }
+        let expired = Cutoffs { expired: now.saturating_sub(EXPIRED_RETENTION), ..Cutoffs::default() };
+        let mut next = Some(eviction.cutoffs.max(expired));
+        while let Some(cutoffs) = next {
+            self.raise_cutoffs(cutoffs, now, &mut on_dropped);
+            let eviction = self.eviction.as_ref().filter(|_| self.memory() > budget);
+            next = eviction.and_then(|eviction| eviction.next_cutoffs(&self.by_time, budget, now));
+        }
+    }
+
+    fn raise_cutoffs(&mut self, cutoffs: Cutoffs, now: u64, on_dropped: &mut impl FnMut(Key)) {
+        let keys: Vec<_> = self.before_cutoffs(cutoffs).map(|(key, _)| key.clone()).collect();
+        let Some(eviction) = &mut self.eviction else { return };
+        eviction.cutoffs = cutoffs;
+        let (policy, mut evicted) = (eviction.policy, eviction.evicted);
+        let live_rank = |version: &Version| {
+            Some(policy.rank(version)).filter(|rank| version.value.is_some() && rank.expires() > now)
+        };
+        for key in keys {
+            let Some(version) = self.take(&key).filter(|version| version.value.is_some()) else { continue };
+            let has_twin =
+                || self.entries.get(&(policy.twin)(&key)).and_then(|twin| live_rank(twin.1)).is_some();
+            match live_rank(&version).filter(|_| !has_twin()) {
+                Some(Rank::Unprotected { .. }) => evicted.unprotected += 1,
+                Some(Rank::Protected { .. }) => evicted.protected += 1,
+                None => {}
+            }
+            on_dropped(Key(key));
+        }
+        self.eviction.iter_mut().for_each(|eviction| eviction.evicted = evicted);
+    }
+
+    /// Iterates once over each entry of an evicting map that is before `cutoffs`.
+    pub(super) fn before_cutoffs(&self, cutoffs: Cutoffs) -> impl Iterator<Item = (&EcoBytes, &Version)> {
+        self.eviction.iter().flat_map(move |eviction| {
+            let expired = self.indexed_before(&eviction.by_expiry, cutoffs.expired);
+            expired
+                .filter(move |(_, version)| {
+                    !cutoffs.is_before_class(eviction.policy.rank(version), version.time)
+                })
+                .chain(self.indexed_before(&self.by_time, cutoffs.unprotected))
+                .chain(self.indexed_before(&eviction.protected, cutoffs.protected))
+        })
+    }
+}

@@ -1,0 +1,121 @@
+//! Evicting maps.
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+use crate::sync::lww_map::eviction::{Evicted, Policy, Rank};
+use crate::sync::lww_map::{Applied, LwwMap, Room, Write};
+
+const MINUTE: u64 = 60_000_000;
+const NOW: u64 = 1000 * MINUTE;
+
+/// A value has its class and its expiry in minutes. The lowest bit of a key selects one of two twins.
+static POLICY: Policy = Policy::new(
+    |value| {
+        let expires = u64::from(u16::from_le_bytes([value[1], value[2]])) * MINUTE;
+        if value[0] == 1 { Rank::Protected { expires } } else { Rank::Unprotected { expires } }
+    },
+    |key| vec![key[0], key[1] ^ 1],
+);
+
+fn write(key: u16, is_protected: bool, written: u64, expires: u16) -> Write {
+    let [low, high] = expires.to_le_bytes();
+    Write::new(&key.to_be_bytes(), Some(&[is_protected.into(), low, high]), written * MINUTE)
+}
+
+fn apply(map: &mut LwwMap, write: Write) -> Applied {
+    map.apply(write, Room::Memory(usize::MAX)).unwrap()
+}
+
+fn map_of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
+    let mut map = LwwMap::evicting(&POLICY);
+    writes.into_iter().for_each(|write| _ = apply(&mut map, write));
+    map
+}
+
+/// Evicts as little as possible, and returns the evicted keys.
+fn evict_next(map: &mut LwwMap) -> Vec<u16> {
+    let mut keys = Vec::new();
+    map.evict(map.memory() - 1, NOW, |key| keys.push(u16::from_be_bytes([key[0], key[1]])));
+    keys
+}
+
+#[test]
+fn unprotected_entries_go_first_then_expired_ones_and_then_the_oldest() {
+    let mut map = map_of([
+        write(2, true, 10, 2000),
+        write(4, true, 20, 2000),
+        write(6, true, 30, 990),
+        write(8, false, 40, 2000),
+        write(10, false, 50, 2000),
+        write(12, false, 60, 2000),
+        write(14, true, 70, 900),
+    ]);
+    let order: Vec<_> = (0..7).flat_map(|_| evict_next(&mut map)).collect();
+    // Key 14 expired over an hour ago, and key 12 has the share of the unprotected entries.
+    assert_eq!(order, [14, 8, 10, 6, 2, 4, 12]);
+    assert_eq!((map.evicted(), map.protected_memory()), (Evicted { unprotected: 3, protected: 2 }, Some(0)));
+}
+
+#[test]
+fn item_counts_as_evicted_only_with_its_last_entry() {
+    let mut map = map_of([write(2, true, 10, 2000), write(3, true, 20, 2000)]);
+    assert_eq!((evict_next(&mut map), map.evicted().protected), (vec![2], 0));
+    assert_eq!((evict_next(&mut map), map.evicted().protected), (vec![3], 1));
+}
+
+#[test]
+fn evicted_write_stays_evicted_and_overrides_an_older_one() {
+    let mut map = map_of([write(2, true, 10, 2000), write(4, true, 20, 2000)]);
+    evict_next(&mut map);
+    assert_eq!(apply(&mut map, write(2, true, 10, 2000)), Applied::Outdated);
+    assert_eq!(apply(&mut map, write(4, true, 30, 31)), Applied::Removed);
+    assert!(map.is_empty());
+    assert_eq!(apply(&mut map, write(2, true, 40, 2000)), Applied::Written);
+}
+
+#[test]
+fn writes_in_one_microsecond_are_evicted_one_by_one() {
+    let mut map = map_of([]);
+    for key in [2_u16, 4, 6] {
+        map.set(&key.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
+    }
+    assert_eq!(evict_next(&mut map), [2]);
+}
+
+#[test]
+fn entries_that_a_wrong_clock_has_dropped_can_be_restored() {
+    let mut map = map_of([write(2, true, 10, 2000)]);
+    map.evict(usize::MAX, 3 * NOW, drop);
+    assert_eq!(apply(&mut map, write(2, true, 10, 2000)), Applied::Outdated);
+    map.evict(usize::MAX, NOW, drop);
+    assert_eq!(apply(&mut map, write(2, true, 10, 2000)), Applied::Written);
+}
+
+#[test]
+fn replicas_with_different_budgets_transfer_only_what_both_keep() {
+    for seed in 0..50 {
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+        let budgets = [rng.random_range(2000..40_000), rng.random_range(2000..200_000)];
+        let mut maps = [map_of([]), map_of([])];
+        for time in 1..1000 {
+            let write = write(rng.random_range(0..600), rng.random(), time, rng.random_range(800..1500));
+            for (map, budget) in maps.iter_mut().zip(budgets) {
+                apply(map, write.clone());
+                map.evict(budget, time * MINUTE, drop);
+                assert!(map.memory() <= budget);
+            }
+        }
+        let [one, other] = &mut maps;
+        let (since, cutoffs) = (rng.random_range(0..NOW), one.cutoffs().max(other.cutoffs()));
+        assert_eq!(one.checksum_within(since, cutoffs), other.checksum_within(since, cutoffs));
+
+        let missing = write(1000, true, 1000, 2000);
+        apply(other, missing.clone());
+        let page = other.page_within(since, cutoffs, &one.digest_within(since, cutoffs, 2048), None, 1 << 20);
+        assert!(page.writes.contains(&missing));
+        assert!(
+            page.writes.iter().all(|write| *write == missing || one.get(write.key()).as_ref() == Some(write))
+        );
+    }
+}

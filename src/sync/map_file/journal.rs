@@ -1,0 +1,193 @@
+//! The journal of a large map: the changes since its [`MapFile`], the *base*, was written.
+//!
+//! A journal starts with the 8 bytes `MLSHJNL\n` and its format version as a `u32`, which is 1. Records follow:
+//!
+//! | record | encoding |
+//! |---|---|
+//! | base | the byte 0, the checksum of a base as a `u32`, and the CRC-32 of those five bytes |
+//! | changes | the byte 1, a length as a `u32`, and a map file of that length with only the changed entries |
+//!
+//! Integers are little-endian. A journal applies only to a base that one of its records names. It is therefore
+//! discarded after a release without journals has replaced the base.
+
+use bytes::BufMut;
+
+use super::{MapFile, MapFileError};
+
+const MAGIC: &[u8; 8] = b"MLSHJNL\n";
+const VERSION: u32 = 1;
+const BASE: u8 = 0;
+const CHANGES: u8 = 1;
+
+/// Returns the checksum that identifies an encoded base.
+pub fn checksum_of(base: &[u8]) -> u32 {
+    base.last_chunk().copied().map_or(0, u32::from_le_bytes)
+}
+
+/// Returns the beginning of a journal for the base with this checksum.
+pub fn start(base: u32) -> Vec<u8> {
+    [MAGIC, &VERSION.to_le_bytes()[..], &base_record(base)].concat()
+}
+
+/// Returns a record that makes a journal apply to the base with this checksum too. Append it before that base
+/// replaces the current base.
+pub fn base_record(base: u32) -> Vec<u8> {
+    let mut record = vec![BASE];
+    record.put_u32_le(base);
+    record.put_u32_le(crc32fast::hash(&record));
+    record
+}
+
+/// Returns a record with the writes of `changes`. The other fields of `changes` replace those of the base.
+pub fn changes_record(changes: &MapFile) -> Vec<u8> {
+    let file = changes.to_bytes();
+    [&[CHANGES], &u32::try_from(file.len()).unwrap_or(u32::MAX).to_le_bytes()[..], &file].concat()
+}
+
+/// The outcome of [`replay`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Replay {
+    /// All records were applied.
+    Complete,
+    /// All records were applied except the last, whose write was interrupted.
+    Torn,
+    /// The journal belongs to another base, and was ignored.
+    OtherBase,
+}
+
+/// Appends the writes of `journal` to `base`, whose encoding has the given checksum.
+///
+/// # Errors
+/// Returns a [`MapFileError`] if the bytes are not a journal, have a later format version, or have a damaged
+/// record before an intact one.
+pub fn replay(base: &mut MapFile, checksum: u32, journal: &[u8]) -> Result<Replay, MapFileError> {
+    let header = journal.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk);
+    let (version, mut rest) = header.ok_or(MapFileError::DamagedJournal)?;
+    match u32::from_le_bytes(*version) {
+        VERSION => {}
+        0 => return Err(MapFileError::DamagedJournal),
+        later => return Err(MapFileError::LaterVersion(later)),
+    }
+    let (mut bases, mut all_changes) = (Vec::new(), Vec::new());
+    while let Some((record, after)) = read_record(rest) {
+        match record {
+            Record::Base(checksum) => bases.push(checksum),
+            Record::Changes(changes) => all_changes.push(changes),
+        }
+        rest = after;
+    }
+    // The first record is written atomically, and a power failure can damage only the last record.
+    if bases.is_empty() || has_intact_changes(rest) {
+        return Err(MapFileError::DamagedJournal);
+    }
+    if !bases.contains(&checksum) {
+        return Ok(Replay::OtherBase);
+    }
+    for mut changes in all_changes {
+        base.writes.append(&mut changes.writes);
+        *base = MapFile { writes: std::mem::take(&mut base.writes), ..changes };
+    }
+    Ok(if rest.is_empty() { Replay::Complete } else { Replay::Torn })
+}
+
+enum Record {
+    Base(u32),
+    Changes(MapFile),
+}
+
+fn read_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
+    let (&[kind, number @ ..], rest) = bytes.split_first_chunk::<5>()?;
+    let number = u32::from_le_bytes(number);
+    if kind == CHANGES {
+        let (file, rest) = rest.split_at_checked(usize::try_from(number).ok()?)?;
+        return Some((Record::Changes(MapFile::read(file).ok()?), rest));
+    }
+    Some((Record::Base(number), bytes.strip_prefix(&base_record(number)[..])?))
+}
+
+/// Returns whether one of the next few records after a damaged record is intact. Their positions are unknown,
+/// so this searches for the magic bytes of their map files.
+fn has_intact_changes(bytes: &[u8]) -> bool {
+    const MAX_CANDIDATES: usize = 8;
+    let starts =
+        (0..bytes.len()).filter(|at| bytes.get(at + 5..).is_some_and(|file| file.starts_with(super::MAGIC)));
+    starts.take(MAX_CANDIDATES).any(|at| read_record(&bytes[at..]).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::Xoshiro256PlusPlus;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::sync::lww_map::Write;
+
+    fn file(keys: &[u8], last_sync: u64) -> MapFile {
+        let writes = keys.iter().map(|key| Write::new(&[*key], Some(b"value"), 1)).collect();
+        MapFile { writes, last_sync, ..MapFile::default() }
+    }
+
+    fn journal() -> Vec<u8> {
+        [start(7), changes_record(&file(&[2], 20)), base_record(8), changes_record(&file(&[3], 30))].concat()
+    }
+
+    fn replayed(checksum: u32, journal: &[u8]) -> Result<(MapFile, Replay), MapFileError> {
+        let mut base = file(&[1], 10);
+        replay(&mut base, checksum, journal).map(|outcome| (base, outcome))
+    }
+
+    #[test]
+    fn journal_applies_to_each_base_that_it_names() {
+        for checksum in [7, 8] {
+            assert_eq!(replayed(checksum, &journal()), Ok((file(&[1, 2, 3], 30), Replay::Complete)));
+        }
+        assert_eq!(replayed(9, &journal()), Ok((file(&[1], 10), Replay::OtherBase)));
+    }
+
+    #[test]
+    fn format_is_stable() {
+        assert_eq!(start(0x0403_0201), b"MLSHJNL\n\x01\0\0\0\0\x01\x02\x03\x04\xcc\xd3\x5a\x51");
+        let changes = file(&[1], 1);
+        assert_eq!(changes_record(&changes), [&[1, 105, 0, 0, 0], &changes.to_bytes()[..]].concat());
+    }
+
+    #[test]
+    fn last_record_may_be_truncated_or_end_in_zeros() {
+        let (whole, last) = (journal(), changes_record(&file(&[3], 30)).len());
+        for len in whole.len() - last + 1..whole.len() {
+            let mut torn = whole[..len].to_vec();
+            assert_eq!(replayed(7, &torn), Ok((file(&[1, 2], 20), Replay::Torn)));
+            torn.resize(whole.len(), 0);
+            assert_eq!(replayed(7, &torn), Ok((file(&[1, 2], 20), Replay::Torn)));
+        }
+    }
+
+    #[test]
+    fn damage_before_the_last_record_is_an_error() {
+        for at in 0..journal().len() - changes_record(&file(&[3], 30)).len() {
+            let mut damaged = journal();
+            damaged[at] ^= 0x10;
+            assert!(replayed(7, &damaged).is_err(), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn random_damage_never_invents_a_write() {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+        for _ in 0..5000 {
+            let mut damaged = journal();
+            for _ in 0..rng.random_range(1..4) {
+                let at = rng.random_range(0..damaged.len());
+                match rng.random_range(0..3) {
+                    0 => damaged[at] = rng.random(),
+                    1 => damaged.insert(at, rng.random()),
+                    _ => damaged.truncate(at + 1),
+                }
+            }
+            if let Ok((base, _)) = replayed(7, &damaged) {
+                assert!(file(&[1, 2, 3], 0).writes.starts_with(&base.writes));
+            }
+        }
+    }
+}
