@@ -32,7 +32,7 @@ pub mod prelude;
 mod registry;
 mod scheduler;
 mod services;
-#[cfg(feature = "session")]
+#[cfg(any(feature = "actix-session-0_11", feature = "actix-session-0_12", feature = "tower-sessions-0_15"))]
 pub mod session;
 mod singleton;
 mod topic;

@@ -6,7 +6,14 @@ pub use crate::KubernetesLeaseStore;
 #[cfg(feature = "postgres")]
 #[doc(no_inline)]
 pub use crate::PostgresLeaseStore;
-#[cfg(feature = "session")]
+#[cfg(feature = "actix-session-0_12")]
+#[doc(no_inline)]
+pub use crate::session::ClusterSessionMiddleware;
+#[cfg(any(
+    feature = "actix-session-0_11",
+    feature = "actix-session-0_12",
+    feature = "tower-sessions-0_15"
+))]
 #[doc(no_inline)]
 pub use crate::session::{ClusterSessionStore, SessionOptions};
 #[doc(no_inline)]

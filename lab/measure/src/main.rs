@@ -56,6 +56,12 @@
 //! `keyed` compares requests to keyed actors with and without a backup. `keyed_leave` measures the memory of
 //! idle keys, and the leave of a host that owns `--entries` keys.
 //!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload sessions --entries 200000
+//! ```
+//!
+//! `sessions` measures logins and restarts of one replica with persistent sessions, and requires Linux.
+//!
 //! CPU time and memory are measured for the whole process. If the receiver is a child process, the CPU time
 //! per message includes both processes.
 
@@ -80,6 +86,7 @@ mod large;
 mod messages;
 mod receiver;
 mod registry;
+mod sessions;
 mod shared_map;
 mod versus_redis;
 
@@ -91,7 +98,7 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for each step.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|keyed|keyed_leave (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|keyed|keyed_leave|sessions (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
@@ -190,6 +197,7 @@ fn options() -> Result<Options, lexopt::Error> {
         &registry::WORKLOADS,
         &shared_map::WORKLOADS,
         &kept_states::WORKLOADS,
+        &[sessions::WORKLOAD],
     ]
     .concat();
     #[cfg(target_os = "linux")]
@@ -262,6 +270,9 @@ async fn run(options: &Options) -> Result<bool, Error> {
     }
     if options.workload == shared_map::flush::HOLDER_WORKLOAD {
         return shared_map::flush::hold(options).await.map(|()| true);
+    }
+    if options.workload == sessions::WORKLOAD {
+        return sessions::run(options).await;
     }
     if kept_states::WORKLOADS.contains(&&*options.workload) || options.workload == kept_states::HOST_WORKLOAD
     {

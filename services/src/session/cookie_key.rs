@@ -1,61 +1,101 @@
 //! The cookie key that all replicas agree on.
 
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, Weak};
 
-use actix_memberlist::{Cluster, MapOptions, ShareError, SharedSet, SyncState};
-use actix_web::cookie::Key;
+use actix_memberlist::internal::{LocalCopy, lock};
+use actix_memberlist::{Cluster, MapOptions, ShareError, SharedSet};
 use hkdf::Hkdf;
+use rand::Rng;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
 use sha2::Sha256;
 
 /// The HKDF salt for the cookie key. It keeps the cookie key independent of all other uses of the cluster
 /// key.
 const SALT: &[u8] = b"actix-memberlist session cookie key v1";
 
-type Secret = [u8; 32];
+pub(super) type Secret = [u8; 32];
 
 pub(super) struct CookieKey {
     /// The cookie secrets that replicas have proposed, each with the time of its proposal. A replica proposes
-    /// its own secret if it finds this set empty. All replicas use the oldest secret. A replica that starts
+    /// its own secret if it finds the synced set empty. All replicas use the oldest secret. A replica that starts
     /// in isolation therefore cannot replace the secret of its peers.
-    proposals: SharedSet<(u64, Secret)>,
+    pub(super) proposals: SharedSet<(u64, Secret)>,
+    copy: LocalCopy,
     derived: Secret,
-    /// The cookie secret that was passed to the session middleware. It cannot be changed afterwards.
-    in_use: OnceLock<Secret>,
-    is_conflict_logged: AtomicBool,
+    /// The secrets of the middlewares that cannot change their key.
+    fixed: Mutex<Vec<Weak<Secret>>>,
 }
 
 impl CookieKey {
-    pub(super) async fn open(node: &Cluster, store_name: &str, now: u64) -> Result<Self, ShareError> {
-        let proposals = node.shared_set_with(&format!("{store_name}.cookie-key"), MapOptions::new()).await?;
-        let derived = derive(node, store_name);
-        if proposals.is_empty() {
-            proposals.insert((now, derived))?;
-        }
-        Ok(Self { proposals, derived, in_use: OnceLock::new(), is_conflict_logged: AtomicBool::new(false) })
+    pub(super) async fn open(
+        node: &Cluster,
+        store_name: &str,
+        options: MapOptions,
+    ) -> Result<Self, ShareError> {
+        let proposals = node.shared_set_with(&format!("{store_name}.cookie-key"), options).await?;
+        let copy = LocalCopy::of_set(&proposals);
+        Ok(Self { proposals, copy, derived: derive(node, store_name), fixed: Mutex::default() })
     }
 
-    pub(super) fn get(&self) -> Key {
-        Key::derive_from(self.in_use.get_or_init(|| self.agreed()))
+    /// Returns the secret of the cluster, or `None` while this replica cannot know it.
+    pub(super) fn current(&self) -> Option<Secret> {
+        if !self.proposals.sync_state().is_synced() {
+            return None;
+        }
+        if self.proposals.is_empty() {
+            self.proposals.insert((self.copy.now(), self.derived)).ok()?;
+        }
+        self.oldest().map(|(_, secret)| secret)
     }
 
-    /// Returns whether the replicas agree on the cookie key. The result is `Unsynced` if the local middleware
-    /// may be using a different key than the other replicas.
-    pub(super) fn sync_state(&self) -> SyncState {
-        if self.in_use.get().is_none_or(|secret| *secret == self.agreed()) {
-            return self.proposals.sync_state();
-        }
-        if !self.is_conflict_logged.swap(true, Relaxed) {
-            tracing::error!(
-                "the session cookie key differs from the key of the other replicas; restart this replica"
-            );
-        }
-        SyncState::Unsynced
+    /// Returns the secret that is most likely the secret of the cluster.
+    pub(super) fn likely(&self) -> Secret {
+        self.current().or_else(|| Some(self.oldest()?.1)).unwrap_or(self.derived)
     }
 
-    fn agreed(&self) -> Secret {
-        self.proposals.to_vec().into_iter().min().map_or(self.derived, |(_, secret)| secret)
+    /// Returns a number that changes whenever [`likely`](Self::likely) does.
+    pub(super) fn revision(&self) -> u64 {
+        self.copy.revision()
+    }
+
+    fn oldest(&self) -> Option<(u64, Secret)> {
+        self.proposals.to_vec().into_iter().min()
+    }
+
+    /// Returns the secret for a middleware that cannot change its key. The middleware must keep the result.
+    pub(super) fn fix(&self) -> Arc<Secret> {
+        let secret = Arc::new(self.likely());
+        let mut fixed = lock(&self.fixed);
+        fixed.retain(|secret| secret.strong_count() > 0);
+        fixed.push(Arc::downgrade(&secret));
+        secret
+    }
+
+    fn fixed(&self) -> Vec<Arc<Secret>> {
+        lock(&self.fixed).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(super) fn is_fixed(&self) -> bool {
+        !self.fixed().is_empty()
+    }
+
+    /// Returns whether a middleware on this replica is stuck with another secret than the cluster's.
+    pub(super) fn has_conflict(&self) -> bool {
+        let fixed = self.fixed();
+        !fixed.is_empty()
+            && self.current().is_some_and(|current| fixed.iter().any(|secret| **secret != current))
+    }
+
+    /// Replaces the secret with a random one.
+    pub(super) fn replace(&self) -> Result<(), ShareError> {
+        let (old, mut secret) = (self.proposals.to_vec(), Secret::default());
+        UnwrapErr(SysRng).fill_bytes(&mut secret);
+        // The new secret is dated back, so that it also wins against an outdated copy of the set.
+        let time =
+            old.iter().map(|(time, _)| time.saturating_sub(1)).min().unwrap_or_else(|| self.copy.now());
+        self.proposals.insert((time, secret))?;
+        old.iter().try_for_each(|proposal| self.proposals.remove(proposal))
     }
 }
 

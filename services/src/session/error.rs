@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use actix_memberlist::internal::{LogLimiter, now};
-use actix_memberlist::{MissingReason, NodeId, ShareError};
+use actix_memberlist::{MissingReason, NodeId, SendError, ShareError};
 
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). The methods of `SessionStore` return
-/// it inside an `anyhow::Error`. It never contains a session's key or state.
+/// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). `actix-session` gets it inside an
+/// `anyhow::Error`, and `tower-sessions` gets its message. It never contains a session's key or state.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
@@ -18,7 +18,7 @@ pub enum SessionError {
     /// One of the shared maps or sets that hold the store's data cannot be opened.
     #[error("cannot open the session store: {0}")]
     Open(ShareError),
-    /// The middleware has requested a longer TTL than the store accepts.
+    /// No longer returned. Version 0.1.3 refused a TTL above [`SessionOptions::ttl`](super::SessionOptions::ttl).
     #[error("the session TTL is too long: {ttl:?} (max {max:?}); raise SessionOptions::ttl")]
     TtlTooLong {
         /// The requested TTL.
@@ -36,10 +36,11 @@ pub enum SessionError {
         /// The maximum size of a session's state, in bytes.
         max: usize,
     },
-    /// This replica cannot store the session, for example because the store is full.
+    /// This replica cannot store the session, for example because it needs over a quarter of the budget.
     #[error("cannot store the session: {0}")]
     Write(ShareError),
-    /// This replica cannot record a logout, so a concurrent update may restore the session.
+    /// The session has ended on all reachable replicas, but the revocations of the last hour fill their budget. A
+    /// concurrent request or a partition may therefore restore the session.
     #[error("cannot record the logout (its budget is SessionOptions::max_revocation_bytes): {0}")]
     Revoke(ShareError),
     /// A reachable replica has not confirmed a change. The change continues to replicate.
@@ -56,11 +57,47 @@ pub enum SessionError {
     /// The node is leaving, has left or has stopped.
     #[error("the node of the session store has left or stopped; stop the HTTP server before the node leaves")]
     Stopped,
+    /// The change has reached all reachable replicas, but this replica cannot save it. Contains the reason.
+    #[error("the change of the session store would not survive a restart of this replica: {0}")]
+    Unsaved(String),
+    /// This replica has evicted sessions that a replica with a larger budget still has, and cannot get them from there.
+    /// A search for sessions also fails with this error if it cannot keep up with their changes.
+    #[error(
+        "this replica may have missed sessions; retry, and use the same SessionOptions::max_bytes on all replicas"
+    )]
+    Incomplete,
+    /// A middleware cannot use the cookie key of the cluster, or a new cookie key.
+    #[error(
+        "the session middleware cannot follow a change of the cookie key; retry, or use ClusterSessionMiddleware"
+    )]
+    CookieKey,
+}
+
+impl SessionError {
+    pub(super) fn of_write(error: ShareError) -> Self {
+        match error {
+            ShareError::Send(SendError::Leaving | SendError::Stopped) => Self::Stopped,
+            _ => Self::Write(error),
+        }
+    }
+
+    /// Returns whether another replica could serve the request.
+    pub(super) fn is_local(&self) -> bool {
+        matches!(self, Self::Unsynced | Self::Stopped | Self::Incomplete | Self::CookieKey)
+    }
+
+    /// Returns whether a session has ended on all reachable replicas although ending it has returned this error.
+    pub(super) fn leaves_session_ended(&self) -> bool {
+        matches!(
+            self,
+            Self::Revoke(_) | Self::Unsaved(_) | Self::Unconfirmed { reason: MissingReason::Full, .. }
+        )
+    }
 }
 
 actix_memberlist::debug_as_display!(SessionError);
 
-/// Logs failed calls to the session store, because the middleware reports them only as HTTP status 500.
+/// Logs failed calls to the session store, because the middleware reports them only as an HTTP status.
 pub(super) struct ErrorLog(LogLimiter);
 
 impl Default for ErrorLog {
@@ -70,12 +107,9 @@ impl Default for ErrorLog {
 }
 
 impl ErrorLog {
-    /// Converts an error into the type that `SessionStore` methods return. Also logs the error, subject to a
-    /// rate limit.
-    pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
+    pub(super) fn log(&self, error: &SessionError) {
         if let Some(left_out) = self.0.allow("failure", now()) {
             tracing::warn!(%error, failures = left_out + 1, "a call to the session store has failed");
         }
-        error.into()
     }
 }

@@ -1,4 +1,4 @@
-//! The format of session keys, and the hashes that replicas store instead of the keys.
+//! The format of the session keys for `actix-session`.
 //!
 //! A key has 64 alphanumeric characters in three parts:
 //!
@@ -11,8 +11,11 @@
 
 use std::ops::Range;
 
-use actix_session::storage::{SessionKey, generate_session_key};
-use sha2::{Digest, Sha256};
+use rand::Rng;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
+
+use super::id::{Id, Session, hash};
 
 /// The prefix of every session key that this store issues. Without the prefix, part of a key from another
 /// store could be misread as a creation time.
@@ -26,59 +29,66 @@ const CREATED: Range<usize> = LINEAGE_LEN..LINEAGE_LEN + 14;
 
 const SECRET_LEN: usize = 30;
 
-/// A SHA-256 hash, truncated to 128 bits.
-pub(super) type Hash = [u8; 16];
+const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
 /// The non-secret part of a session key, which identifies the session.
-pub(super) struct SessionId {
+pub(super) struct KeyPrefix {
     lineage: String,
     /// The session's creation time, in microseconds since 1970.
-    pub(super) created: u64,
+    created: u64,
 }
 
-impl SessionId {
+impl KeyPrefix {
     pub(super) fn random(now: u64) -> Self {
         Self { lineage: MARKER.to_owned() + &random_text(LINEAGE_LEN - MARKER.len()), created: now }
     }
 
-    /// Extracts the session ID from a key. Returns `None` if the key does not have this store's format.
-    pub(super) fn of(key: &SessionKey) -> Option<Self> {
-        let created = u64::from_str_radix(key.as_ref().get(CREATED)?, 16).ok()?;
-        let lineage = key.as_ref().get(..LINEAGE_LEN).filter(|lineage| lineage.starts_with(MARKER))?;
+    /// Returns the prefix of a key, or `None` if the key does not have this store's format.
+    pub(super) fn of(key: &str) -> Option<Self> {
+        let created = u64::from_str_radix(key.get(CREATED)?, 16).ok()?;
+        let lineage = key.get(..LINEAGE_LEN).filter(|lineage| lineage.starts_with(MARKER))?;
         Some(Self { lineage: lineage.to_owned(), created })
     }
 
-    /// Returns the ID that the session gets when it is renewed. The new ID always has a later creation time
-    /// than the current ID, even if the local clock is behind.
+    pub(super) fn session_of(key: &str) -> Option<Session> {
+        Some(Self::of(key)?.session(key))
+    }
+
+    /// Returns the prefix that the session gets when it is renewed. It always has a later creation time than the
+    /// current prefix, even if the local clock is behind.
     pub(super) fn renewed(self, now: u64) -> Self {
         Self { created: now.max(self.created + 1), ..self }
     }
 
-    /// Creates a session key from this ID and a new random secret.
-    pub(super) fn issue_key(&self) -> SessionKey {
-        // The conversion fails only for keys of several kilobytes.
-        (self.prefix() + &random_text(SECRET_LEN)).try_into().unwrap_or_else(|_| generate_session_key())
+    /// Creates a session key from this prefix and a new random secret.
+    pub(super) fn issue_key(&self) -> (String, Session) {
+        let key = self.text() + &random_text(SECRET_LEN);
+        let session = self.session(&key);
+        (key, session)
     }
 
-    pub(super) fn hash(&self) -> Hash {
-        hash(self.prefix())
+    /// Returns the hashes of `key`, which has this prefix.
+    pub(super) fn session(&self, key: &str) -> Session {
+        Session { key: hash(key), id: self.id() }
     }
 
-    pub(super) fn lineage_hash(&self) -> Hash {
-        hash(&self.lineage)
+    pub(super) fn id(&self) -> Id {
+        Id { session: hash(self.text()), lineage: hash(&self.lineage), created: self.created }
     }
 
-    fn prefix(&self) -> String {
+    fn text(&self) -> String {
         format!("{}{:0width$x}", self.lineage, self.created, width = CREATED.len())
     }
 }
 
-pub(super) fn hash(text: impl AsRef<str>) -> Hash {
-    let digest = Sha256::digest(text.as_ref());
-    std::array::from_fn(|index| digest[index])
-}
-
-/// Returns up to 64 alphanumeric characters from a cryptographically secure generator.
+/// Returns alphanumeric characters from the operating system's random generator.
 fn random_text(len: usize) -> String {
-    generate_session_key().as_ref().chars().take(len).collect()
+    let (mut text, mut bytes) = (String::with_capacity(len), [0; 48]);
+    while text.len() < len {
+        UnwrapErr(SysRng).fill_bytes(&mut bytes);
+        // Skipping the two values beyond the alphabet keeps all characters equally likely.
+        let characters = bytes.iter().filter_map(|byte| ALPHABET.get(usize::from(byte % 64)));
+        text.extend(characters.take(len - text.len()).map(|character| char::from(*character)));
+    }
+    text
 }

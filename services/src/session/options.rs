@@ -1,10 +1,16 @@
 //! The options of a session store.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use actix_memberlist::MapOptions;
+use actix_memberlist::internal::{confirming_when_saved, evicting, expiring_early};
+#[cfg(feature = "testing")]
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::{MapOptions, ShareError};
 
-use super::SessionError;
+use super::error::SessionError;
+use super::files::{Files, Place};
+use super::record::EVICTION;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -15,6 +21,9 @@ const LONGEST_DURATION: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// The maximum length of a store's name, in bytes. The name plus a suffix such as `.cookie-key` must fit the
 /// 64-byte limit on the names of shared values.
 const MAX_NAME_LEN: usize = 48;
+
+/// The minimum memory budget of the allow lists, in bytes. One list needs about a sixtieth of the sessions' memory.
+const MIN_ALLOW_LIST_BYTES: usize = 1 << 20;
 
 /// Options for [`ClusterSessionStore::open_with`](super::ClusterSessionStore::open_with). Use the same options on all
 /// replicas. A deploy may change all of them except the name.
@@ -33,7 +42,8 @@ pub struct SessionOptions {
     pub(super) max_session_bytes: usize,
     pub(super) timeout: Duration,
     max_bytes: usize,
-    max_revocation_bytes: usize,
+    pub(super) max_revocation_bytes: usize,
+    place: Place,
 }
 
 impl SessionOptions {
@@ -47,31 +57,32 @@ impl SessionOptions {
             timeout: Duration::from_secs(10),
             max_bytes: 80 << 20,
             max_revocation_bytes: 80 << 20,
+            place: Place::Nowhere,
         }
     }
 
     /// Sets the name of the store, which must be 1 to 48 bytes long. Default: `actix-session`. The store
-    /// opens the shared values `NAME`, `NAME.revoked` and `NAME.cookie-key`.
+    /// opens the shared values `NAME`, `NAME.revoked`, `NAME.allowed` and `NAME.cookie-key`.
     pub fn name(self, name: impl Into<String>) -> Self {
         Self { name: name.into(), ..self }
     }
 
-    /// Sets the TTL that [`middleware`](super::ClusterSessionStore::middleware) uses, which is also the longest TTL that
-    /// the store accepts. Default: one day. A session occupies memory for twice this time after its last write.
+    /// Sets the TTL of sessions with `actix-session`, unless the middleware's `session_lifecycle` sets another. Default:
+    /// one day. `tower-sessions` always sets its own expiry.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
     }
 
-    /// Sets the time after which a session key expires even if it is in use. Default: 30 days. It must be at least the
-    /// TTL. [`Session::renew`](actix_session::Session::renew) issues a key with a new lifetime.
+    /// Sets the time after which a session key expires even if it is in use or has a longer TTL. Default: 30 days.
+    /// It must be at least [`ttl`](Self::ttl). `renew` and `cycle_id` issue a key with a new lifetime.
     #[doc(alias = "absolute timeout")]
     pub fn max_lifetime(self, max_lifetime: Duration) -> Self {
         Self { max_lifetime, ..self }
     }
 
-    /// Sets the memory budget for all sessions on each replica, in bytes. The default is 80 MiB, which holds
-    /// about 200,000 sessions that have one short field each. A session uses twice as much memory after its
-    /// TTL is extended without a change to its state.
+    /// Sets the memory budget for all sessions on each replica, in bytes. Default: 80 MiB. That is enough for about
+    /// 70,000 small sessions that are in use. When the budget is full, the sessions of crawlers are evicted first, and
+    /// the sessions that have been unused for longest are evicted last.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
@@ -79,9 +90,8 @@ impl SessionOptions {
     /// Sets the memory budget for revocations (the records of deleted sessions) on each replica, in bytes.
     /// Default: 80 MiB.
     ///
-    /// A logout through the middleware adds two revocations, and a renewal adds one. Each is kept for the
-    /// maximum lifetime plus the TTL plus one hour. A revocation uses about 225 bytes, so the defaults
-    /// sustain about 6,000 logouts a day.
+    /// A logout or a renewal adds a revocation of about 225 bytes. The oldest are evicted before the budget is full, but
+    /// none that is younger than an hour. The default is therefore enough for 270,000 logouts and renewals an hour.
     pub fn max_revocation_bytes(self, max_revocation_bytes: usize) -> Self {
         Self { max_revocation_bytes, ..self }
     }
@@ -103,6 +113,20 @@ impl SessionOptions {
         Self { timeout, ..self }
     }
 
+    /// Saves the sessions and the cookie key in `dir`, so that they survive a stop of all replicas. The directory is
+    /// created if necessary. Each replica needs a directory of its own, which several stores may share.
+    ///
+    /// The files have only hashes of session keys, and only their owner can read them. They are not encrypted.
+    pub fn persist(self, dir: impl Into<PathBuf>) -> Self {
+        Self { place: Place::Directory(dir.into()), ..self }
+    }
+
+    /// Saves the sessions in `store` instead of a directory, for tests in virtual time. Requires the feature `testing`.
+    #[cfg(feature = "testing")]
+    pub fn persist_in_memory(self, store: MemoryStore) -> Self {
+        Self { place: Place::Memory(MapOptions::new().persist_in_memory(store)), ..self }
+    }
+
     pub(super) fn check(&self) -> Result<(), SessionError> {
         let Self { name, ttl, max_lifetime, timeout, .. } = self;
         let problem = if !(1..=MAX_NAME_LEN).contains(&name.len()) {
@@ -115,27 +139,42 @@ impl SessionOptions {
             format!("max_lifetime is {max_lifetime:?} (max 3650 days)")
         } else if timeout.is_zero() || *timeout > HOUR {
             format!("timeout is {timeout:?} (allowed: above zero, up to one hour)")
+        } else if self.place == Place::Directory(PathBuf::new()) {
+            "the path of the directory is empty".to_owned()
         } else {
             return Ok(());
         };
         Err(SessionError::Options(problem))
     }
 
-    /// Returns the options for the shared map of sessions.
-    ///
-    /// Entries are kept for twice the session TTL. A replica that has missed an update of a session may
-    /// extend the session's TTL, and thereby store the old state again. The update must outlive that
-    /// extension, or the old state would reappear.
-    pub(super) fn for_sessions(&self) -> MapOptions {
-        MapOptions::new().ttl(2 * self.ttl).max_bytes(self.max_bytes)
+    pub(super) fn prepare_files(&self) -> Result<Files<'_>, ShareError> {
+        Files::prepare(&self.place, &self.name)
     }
 
-    /// Returns the options for the shared set of revocations. A revocation is kept for the maximum session
-    /// lifetime, plus the session TTL, plus one hour. The TTL margin covers a key that was renewed at the end
-    /// of a long partition, and the hour covers clock skew.
-    pub(super) fn for_revocations(&self) -> MapOptions {
-        MapOptions::new().ttl(self.max_lifetime + self.ttl + HOUR).max_bytes(self.max_revocation_bytes)
+    /// Returns the options for the shared map of sessions. Its entries expire with their sessions, before its TTL.
+    pub(super) fn for_sessions(&self, files: &Files<'_>) -> MapOptions {
+        evicting(files.map("sessions").ttl(self.max_lifetime + self.ttl).max_bytes(self.max_bytes), &EVICTION)
     }
+
+    pub(super) fn for_revocations(&self, files: &Files<'_>) -> MapOptions {
+        let options = files.map("revoked").ttl(self.revocation_retention());
+        confirming_when_saved(expiring_early(options.max_bytes(self.max_revocation_bytes)))
+    }
+
+    pub(super) fn for_allow_lists(&self, files: &Files<'_>) -> MapOptions {
+        let options = files.map("allowed").ttl(self.revocation_retention());
+        options.max_bytes((self.max_bytes / 4).max(MIN_ALLOW_LIST_BYTES))
+    }
+
+    /// Returns how long a revocation is kept unless it is evicted. The TTL covers a key that was renewed at the end of
+    /// a long partition, and the hour covers clock skew.
+    fn revocation_retention(&self) -> Duration {
+        self.max_lifetime + self.ttl + HOUR
+    }
+}
+
+pub(super) fn microseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl Default for SessionOptions {

@@ -1,17 +1,18 @@
 //! The entries of a session in the shared map. All times are microseconds since 1970.
 
+use actix_memberlist::internal::{LocalCopy, Policy, Rank, Write, decode_value};
 use actix_memberlist::{Json, SharedMap};
 use serde::{Deserialize, Serialize};
 
-use super::key::Hash;
+use super::id::{Hash, Id};
 
 pub(super) type State = serde_json::Map<String, serde_json::Value>;
 
 pub(super) type Records = SharedMap<(Hash, Slot), Json<Record>>;
 
-/// Selects one of the two map entries of a session. One entry holds state updates, and the other holds TTL
-/// extensions. A TTL extension must write the session's state again, because map entries expire. If a session
-/// had only one entry, that write could overwrite a concurrent state update.
+/// Selects one of the two map entries of a session. One entry holds state updates. The other holds extensions
+/// of the TTL, and marks that the session is in use. Both have the whole state, because entries are evicted
+/// separately. If a session had only one entry, an extension could overwrite a concurrent update.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Slot {
     Update,
@@ -20,38 +21,126 @@ pub(super) enum Slot {
 
 pub(super) const SLOTS: [Slot; 2] = [Slot::Update, Slot::Extension];
 
+/// Returns the encoded map key of an entry.
+pub(super) fn entry_key(key: Hash, slot: Slot) -> [u8; 17] {
+    std::array::from_fn(|index| key.get(index).copied().unwrap_or(slot as u8))
+}
+
+/// The order of eviction. Replicas compare their copies by these rules, so the rules must not change.
+pub(super) static EVICTION: Policy = Policy::new(rank, other_entry_key);
+
+fn rank(value: &[u8]) -> Rank {
+    match Summary::of(value) {
+        Some(summary) if summary.is_unused => {
+            Rank::Unprotected { expires: summary.expires.max(summary.keep_until) }
+        }
+        Some(summary) => Rank::Protected { expires: summary.expires.max(summary.keep_until) },
+        // A later release may be able to read the entry.
+        None => Rank::Protected { expires: u64::MAX },
+    }
+}
+
+fn other_entry_key(key: &[u8]) -> Vec<u8> {
+    let mut other = key.to_vec();
+    other.last_mut().into_iter().for_each(|slot| *slot ^= 1);
+    other
+}
+
 /// The stored state and expiry of a session. Later releases may add fields, provided that they have a
-/// default.
-#[derive(Serialize, Deserialize)]
+/// default. Version 0.1.3 writes only the first four.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) state: State,
-    /// The time of the `save` or `update` call that set the session's state.
+    /// The time of the call that set the session's state.
     pub(super) changed: u64,
-    /// The time of the store call that last set the session's expiry time.
+    /// The time of the call that last set the session's expiry time.
     pub(super) written: u64,
     pub(super) expires: u64,
+    /// The latest expiry of the records that this record overrides, if that is later than `expires`. They would
+    /// be valid again if this record were dropped before them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) keep_until: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) id: Option<Id>,
+    /// Whether the session's cookie has never come back, as with a crawler.
+    #[serde(default, rename = "unused", skip_serializing_if = "is_default")]
+    pub(super) is_unused: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The parts of a [`Record`] that are needed without its state.
+#[derive(Deserialize)]
+pub(super) struct Summary {
+    expires: u64,
+    #[serde(default)]
+    keep_until: u64,
+    pub(super) id: Option<Id>,
+    #[serde(default, rename = "unused")]
+    is_unused: bool,
+}
+
+impl Summary {
+    pub(super) fn of(value: &[u8]) -> Option<Self> {
+        decode_value(value).ok().map(Json::into_inner)
+    }
+}
+
+/// The merged entries of a session, which may have expired.
+pub(super) struct Stored {
+    pub(super) record: Record,
+    /// The time of the latest write to either entry, which decides when the session is evicted.
+    pub(super) last_write: u64,
+}
+
+impl Stored {
+    /// Merges the entries of a session. The result has the most recently written state and expiry.
+    pub(super) fn merge(copy: &LocalCopy, writes: impl IntoIterator<Item = Write>) -> Option<Self> {
+        let decode = |write: Write| {
+            let Json(record) = copy.decode(write.value()?)?;
+            Some(Self { record, last_write: write.time() })
+        };
+        writes.into_iter().filter_map(decode).reduce(|one, other| Self {
+            record: one.record.merge(other.record),
+            last_write: one.last_write.max(other.last_write),
+        })
+    }
 }
 
 impl Record {
-    /// Reads and merges the entries of a session. Returns the most recently written state and expiry, even if
-    /// the session has expired.
-    pub(super) fn read(records: &Records, session: Hash) -> Option<Self> {
-        SLOTS
-            .into_iter()
-            .filter_map(|slot| records.get(&(session, slot)))
-            .map(Json::into_inner)
-            .reduce(Self::merge)
+    pub(super) fn new(id: Id, state: State, now: u64, expires: u64) -> Self {
+        Self { state, changed: now, written: now, expires, keep_until: 0, id: Some(id), is_unused: false }
     }
 
     fn merge(self, other: Self) -> Self {
         let (written, expires) = (self.written, self.expires).max((other.written, other.expires));
+        let (last_expiry, id) = (self.last_expiry().max(other.last_expiry()), self.id.or(other.id));
+        let is_unused = self.is_unused && other.is_unused;
         let latest = if other.changed > self.changed { other } else { self };
-        Self { written, expires, ..latest }
+        Self {
+            written,
+            expires,
+            keep_until: if last_expiry > expires { last_expiry } else { 0 },
+            id,
+            is_unused,
+            ..latest
+        }
     }
 
-    /// Returns a timestamp for the next write that is later than this record's timestamp, even if the local
-    /// clock is behind.
-    pub(super) fn next_write(&self, now: u64) -> u64 {
-        now.max(self.written.saturating_add(1))
+    fn last_expiry(&self) -> u64 {
+        self.expires.max(self.keep_until)
+    }
+
+    /// Returns the record of a session that is in use.
+    pub(super) fn used(self, id: Id) -> Self {
+        Self { id: Some(id), is_unused: false, ..self }
+    }
+
+    /// Sets the expiry, with a timestamp that is later than this record's even if the local clock is behind.
+    pub(super) fn expiring(self, expires: u64, now: u64) -> Self {
+        let keep_until = if self.last_expiry() > expires { self.last_expiry() } else { 0 };
+        Self { written: now.max(self.written.saturating_add(1)), expires, keep_until, ..self }
     }
 }

@@ -1,17 +1,17 @@
 //! Replicas of different releases share sessions, so these formats must not change.
 
-use actix_session::storage::SessionKey;
+use actix_memberlist::internal::encode_value;
 
-use super::key::{SessionId, hash};
-use super::record::Record;
+use super::id::{Id, hash};
+use super::key::KeyPrefix;
+use super::record::{Record, SLOTS, entry_key};
 
 #[test]
 fn keys_and_their_hashes_have_the_released_format() {
     let (lineage, created) = ("m1ABCDEFGHIJKLMNOPQR", "0665f0c2a1b3c4");
-    let key = SessionKey::try_from(format!("{lineage}{created}{}", "s".repeat(30))).unwrap();
-    let id = SessionId::of(&key).unwrap();
+    let id = KeyPrefix::of(&format!("{lineage}{created}{}", "s".repeat(30))).unwrap().id();
     assert_eq!(id.created, 0x0006_65f0_c2a1_b3c4);
-    assert_eq!((id.lineage_hash(), id.hash()), (hash(lineage), hash(format!("{lineage}{created}"))));
+    assert_eq!((id.lineage, id.session), (hash(lineage), hash(format!("{lineage}{created}"))));
     // The first half of the SHA-256 test vector.
     assert_eq!(u128::from_be_bytes(hash("abc")), 0xba78_16bf_8f01_cfea_4141_40de_5dae_2223);
 }
@@ -22,4 +22,24 @@ fn record_has_the_released_fields() {
     let record: Record = serde_json::from_str(released).unwrap();
     assert_eq!((record.changed, record.written, record.expires), (1, 2, 3));
     assert_eq!(serde_json::to_string(&record).unwrap(), released);
+}
+
+#[test]
+fn record_has_the_added_fields_only_if_they_are_set() {
+    let id = Id { session: [0; 16], lineage: [255; 16], created: 1 };
+    let record = Record { is_unused: true, ..Record::new(id, Default::default(), 2, 9).expiring(3, 0) };
+    let text = serde_json::to_string(&record).unwrap();
+    let added =
+        r#""keep_until":9,"id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true"#;
+    assert_eq!(text, format!(r#"{{"state":{{}},"changed":2,"written":3,"expires":3,{added}}}"#));
+    assert_eq!(serde_json::from_str::<Record>(&text).unwrap().id, Some(id));
+}
+
+#[test]
+fn entry_keys_are_what_the_map_encodes() {
+    for slot in SLOTS {
+        let mut encoded = Vec::new();
+        encode_value(&(hash("key"), slot), &mut |bytes| encoded = bytes.to_vec()).unwrap();
+        assert_eq!(encoded, entry_key(hash("key"), slot));
+    }
 }

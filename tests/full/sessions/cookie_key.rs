@@ -3,10 +3,10 @@
 use actix_memberlist::{Config, Key, SyncState, cluster_test};
 use actix_web::cookie::{Cookie, CookieJar};
 use memberlist_tests::log::Log;
-use memberlist_tests::{World, addr, secs, seed};
+use memberlist_tests::{World, addr, paused, secs, seed};
 use tokio::time::sleep;
 
-use super::browser::{login, spawn_request, user, users};
+use super::browser::{Own, login, spawn_request, user, users, worker};
 use super::*;
 
 fn cluster_key(byte: u8) -> Key {
@@ -24,7 +24,7 @@ async fn cookies_survive_a_rotation_of_the_cluster_key_and_a_deploy(cluster: Tes
     node.keyring().unwrap().rotate_cluster(&node, cluster_key(2), SETTLE).await.unwrap();
     cluster.configure(|builder| builder.key(cluster_key(2)));
     cluster.start(1, app).await;
-    let after = login(&cluster.app(3), "bob").await;
+    let after = login(&cluster.app::<ClusterSessionStore>(3), "bob").await;
     assert_eq!(users(&ready_stores(&cluster), &after).await, "bob bob bob bob");
 
     cluster.rolling_deploy(app).await;
@@ -66,27 +66,85 @@ async fn the_application_can_supply_the_cookie_key(cluster: TestCluster) {
     assert_everywhere(&cluster, &key_from(decrypted.value()), Some("ann"));
 }
 
+/// Logs a user in, rotates the cluster key, and starts a second replica that cannot reach the first.
+async fn start_cut_off_after_a_rotation(world: &World) -> (ClusterSessionStore, Cookie<'static>, Cluster) {
+    let node = world.builder(0).key(cluster_key(1)).start().await.unwrap();
+    let first = app(node.clone()).await;
+    let cookie = login(&first, "ann").await;
+    node.keyring().unwrap().rotate_cluster(&node, cluster_key(2), SETTLE).await.unwrap();
+    sleep(secs(1)).await;
+    world.network.unplug(addr(0));
+    (first, cookie, world.builder(1).key(cluster_key(2)).seeds([seed(0)]).start().await.unwrap())
+}
+
 #[test]
-fn a_replica_that_chose_another_cookie_key_in_isolation_reports_unsynced() {
+fn the_middleware_waits_for_the_cookie_key_instead_of_guessing_it() {
+    paused(async {
+        let world = World::new(1, Config::lan());
+        let (first, cookie, node) = start_cut_off_after_a_rotation(&world).await;
+        let store = app(node.clone()).await;
+        node.add_readiness_check(&store);
+        let late = worker(ClusterSessionMiddleware::new(&store)).await;
+        assert_eq!(late.send("/me", Some(&cookie)).await.status, 503);
+        assert_eq!(late.send("/login?user=bob", None).await.status, 503);
+
+        // This login begins before the replica knows the key, and ends afterwards.
+        let slow_login = late.send("/login?user=bob&delay_ms=120000", None);
+        let (slow_login, ()) = tokio::join!(biased; slow_login, async { world.network.plug_in(addr(0)) });
+        assert_eq!(slow_login.status, 503);
+        assert!(node.readiness().is_ready());
+        assert_eq!(late.send("/me", Some(&cookie)).await.body, "ann");
+        let new = late.send("/login?user=bob", None).await.cookie.unwrap();
+        assert_eq!(users(&[first], &new).await, "bob");
+    });
+}
+
+#[test]
+fn a_plain_middleware_with_the_wrong_key_ends_the_readiness_until_it_is_built_again() {
     Log::of(async |log| {
         let world = World::new(1, Config::lan());
-        let node = world.builder(0).key(cluster_key(1)).start().await.unwrap();
-        let first = app(node.clone()).await;
-        let cookie = login(&first, "ann").await;
-        node.keyring().unwrap().rotate_cluster(&node, cluster_key(2), SETTLE).await.unwrap();
-        sleep(secs(1)).await;
-
-        world.network.unplug(addr(0));
-        let start =
-            async |i| app(world.builder(i).key(cluster_key(2)).seeds([seed(0)]).start().await.unwrap()).await;
-        let (hasty, patient) = (start(1).await, start(2).await);
-        drop(hasty.middleware());
+        let (first, cookie, node) = start_cut_off_after_a_rotation(&world).await;
+        let store = app(node.clone()).await;
+        let hasty = worker(store.middleware()).await;
         world.network.plug_in(addr(0));
         sleep(SETTLE).await;
 
-        assert_eq!([hasty.sync_state(), hasty.sync_state()], [SyncState::Unsynced; 2]);
-        assert!(first.sync_state().is_synced() && patient.sync_state().is_synced());
+        assert!(store.sync_state() == SyncState::Unsynced && !node.readiness().is_ready());
         assert_eq!(log.with("restart this replica").len(), 1);
-        assert_eq!(users(&[first, hasty, patient], &cookie).await, "ann - ann");
+        assert_eq!(hasty.send("/login?user=bob", None).await.status, 500);
+        drop(hasty);
+        assert!(store.sync_state().is_synced() && node.readiness().is_ready());
+        assert_eq!(users(&[first, store], &cookie).await, "ann ann");
     });
+}
+
+#[cluster_test]
+async fn the_cookie_key_is_replaced_in_a_running_cluster_and_an_old_file_does_not_restore_it(
+    cluster: TestCluster,
+) {
+    let [a, b] = start(&cluster).await;
+    let on_disk = SessionOptions::new().persist_in_memory(MemoryStore::new());
+    cluster.start(1, app_with(on_disk.clone())).await;
+    cluster.terminate(2, secs(5)).await;
+    let workers =
+        [worker(ClusterSessionMiddleware::new(&a)).await, worker(ClusterSessionMiddleware::new(&b)).await];
+    let old = workers[1].send("/login?user=ann", None).await.cookie.unwrap();
+
+    let plain = a.middleware();
+    assert_eq!(a.replace_cookie_key().await, Err(SessionError::CookieKey));
+    assert_eq!(workers[0].send("/me", Some(&old)).await.body, "ann");
+    drop(plain);
+    a.replace_cookie_key().await.unwrap();
+    let new = workers[1].send("/login?user=bob", None).await.cookie.unwrap();
+    for worker in &workers {
+        assert_eq!(worker.send("/me", Some(&old)).await.status, 401);
+        assert_eq!(worker.send("/me", Some(&new)).await.body, "bob");
+    }
+
+    advance(&cluster, 4 * DAY).await;
+    let new = login(&Own(b), "bob").await;
+    cluster.start(1, app_with(on_disk)).await;
+    cluster.run_for(SETTLE).await;
+    let stores = Vec::from_iter(ready_stores(&cluster).into_iter().map(Own));
+    assert_eq!(users(&stores, &new).await, "bob bob bob");
 }

@@ -1,7 +1,6 @@
 //! The cost of an operation does not grow with the number of sessions.
 
 use allocation_counter::measure;
-use futures_util::future::join_all;
 
 use super::*;
 

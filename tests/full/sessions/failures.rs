@@ -162,7 +162,7 @@ async fn no_write_fails_while_the_path_between_two_of_three_replicas_is_cut(clus
 }
 
 #[cluster_test]
-async fn a_stop_of_all_replicas_loses_all_sessions(cluster: TestCluster) {
+async fn a_stop_of_all_replicas_loses_all_sessions_without_a_directory(cluster: TestCluster) {
     let [store] = start(&cluster).await;
     let key = login(&store, "ann").await;
     cluster.terminate(0, secs(5)).await;

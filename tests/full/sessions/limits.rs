@@ -1,90 +1,30 @@
-//! Full stores, oversized states and invalid options.
+//! Oversized states and invalid options.
 
-use actix_memberlist::{MissingReason, ShareError, cluster_test};
+use actix_memberlist::{ShareError, cluster_test};
 use memberlist_tests::secs;
 use serde_json::json;
 
 use super::*;
 
-const SMALL_BUDGET: usize = 32 << 10;
+#[cluster_test]
+async fn a_state_that_would_displace_a_quarter_of_the_sessions_is_refused(cluster: TestCluster) {
+    const BUDGET: usize = 32 << 10;
+    let [a, _] = start_with(&cluster, SessionOptions::new().max_bytes(BUDGET)).await;
+    let key = login(&a, "ann").await;
+    let error = cause(a.save(state(&"x".repeat(BUDGET / 4)), &TTL).await);
+    assert!(matches!(error, SessionError::Write(ShareError::Full { max: BUDGET, .. })), "{error}");
+    assert_everywhere(&cluster, &key, Some("ann"));
+}
 
-/// Logs users in until the store refuses. Returns their keys and the error.
-async fn fill(store: &ClusterSessionStore) -> (Vec<SessionKey>, SessionError) {
-    let mut keys = Vec::new();
-    loop {
-        match store.save(state("ann"), &TTL).await {
-            Ok(key) => keys.push(key),
-            refused => return (keys, cause(refused)),
-        }
-        assert!(keys.len() < 1000, "the budget is not enforced");
+#[cluster_test]
+async fn sessions_free_their_memory_an_hour_after_they_have_expired(cluster: TestCluster) {
+    let [a, _] = start(&cluster).await;
+    login(&a, "ann").await;
+    for entries in [1, 0] {
+        advance(&cluster, HOUR).await;
+        cluster.run_for(secs(61)).await;
+        assert_eq!([0, 1].map(|number| metrics(&cluster.node(number), "").entries), [entries; 2]);
     }
-}
-
-#[cluster_test]
-async fn a_full_store_refuses_logins_evicts_nobody_and_still_logs_out(cluster: TestCluster) {
-    let [a, b] = start_with(&cluster, SessionOptions::new().max_bytes(SMALL_BUDGET)).await;
-    let (keys, error) = fill(&a).await;
-    assert!(matches!(error, SessionError::Write(ShareError::Full { max: SMALL_BUDGET, .. })), "{error}");
-    let error = cause(b.update(copy(&keys[0]), state(&"x".repeat(2000)), &TTL).await);
-    assert!(matches!(error, SessionError::Write(ShareError::Full { .. })), "{error}");
-
-    assert!(keys.len() > 20, "{} sessions", keys.len());
-    for key in &keys {
-        assert_everywhere(&cluster, key, Some("ann"));
-        b.delete(key).await.unwrap();
-        assert_everywhere(&cluster, key, None);
-    }
-}
-
-#[cluster_test]
-async fn a_full_store_skips_extensions_instead_of_failing_each_request(cluster: TestCluster) {
-    let [a, b] = start_with(&cluster, SessionOptions::new().max_bytes(SMALL_BUDGET)).await;
-    // The room that remains in a full store is too small for the second entry of this session.
-    let user = "x".repeat(2000);
-    let key = login(&a, &user).await;
-    fill(&a).await;
-    b.update_ttl(&key, &Ttl::DAY).await.unwrap();
-    assert_everywhere(&cluster, &key, Some(&user));
-
-    // A shorter TTL must not be skipped silently.
-    let error = b.update_ttl(&key, &Ttl::ZERO).await.unwrap_err();
-    assert!(matches!(error.downcast_ref(), Some(SessionError::Write(ShareError::Full { .. }))), "{error}");
-}
-
-#[cluster_test]
-async fn expired_sessions_free_their_memory_after_twice_the_ttl(cluster: TestCluster) {
-    let [a, _] = start_with(&cluster, SessionOptions::new().ttl(secs(3600)).max_bytes(SMALL_BUDGET)).await;
-    let (before, _) = fill(&a).await;
-    cluster.advance_clocks(secs(2 * 3600));
-    cluster.run_for(SETTLE).await;
-    assert_eq!(fill(&a).await.0.len(), before.len());
-}
-
-#[cluster_test]
-async fn a_login_fails_if_a_replica_of_an_earlier_release_has_no_room_for_it(cluster: TestCluster) {
-    let [large] = start(&cluster).await;
-    cluster.configure(|builder| builder.max_wire_version(4));
-    cluster.start(1, app_with(SessionOptions::new().max_bytes(SMALL_BUDGET))).await;
-    let (keys, error) = fill(&large).await;
-    assert!(matches!(error, SessionError::Unconfirmed { reason: MissingReason::Full, .. }), "{error}");
-    keys.iter().for_each(|key| assert_everywhere(&cluster, key, Some("ann")));
-}
-
-#[cluster_test]
-async fn a_logout_that_cannot_be_recorded_fails_and_removes_the_session(cluster: TestCluster) {
-    let [a, b] = start_with(&cluster, SessionOptions::new().max_revocation_bytes(SMALL_BUDGET)).await;
-    for _ in 0..1000 {
-        let key = login(&a, "ann").await;
-        if let Err(error) = b.delete(&key).await {
-            assert!(
-                matches!(error.downcast_ref(), Some(SessionError::Revoke(ShareError::Full { .. }))),
-                "{error}"
-            );
-            cluster.run_for(secs(1)).await;
-            return assert_everywhere(&cluster, &key, None);
-        }
-    }
-    panic!("the budget is not enforced");
 }
 
 #[cluster_test]
@@ -134,6 +74,11 @@ async fn invalid_options_are_named_in_the_error(cluster: TestCluster) {
         (options().max_lifetime(Duration::MAX), "max 3650 days"),
         (options().timeout(Duration::ZERO), "timeout is 0ns"),
         (options().timeout(Duration::MAX), "up to one hour"),
+        (options().persist(""), "the directory is empty"),
+        (
+            options().persist(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml/data")),
+            "cannot create the directory",
+        ),
         (options().ttl(secs(60)), "cannot open the session store"),
     ] {
         let error = ClusterSessionStore::open_with(&cluster.node(0), options).await.unwrap_err();

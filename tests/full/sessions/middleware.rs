@@ -1,7 +1,5 @@
 //! The store behind the middleware of `actix-session`.
 
-use std::rc::Rc;
-
 use actix_memberlist::cluster_test;
 use actix_session::config::{BrowserSession, TtlExtensionPolicy};
 use memberlist_tests::campaign::spawn;
@@ -77,9 +75,9 @@ async fn a_logout_with_a_key_that_was_already_replaced_has_no_effect(cluster: Te
 async fn a_login_directly_after_a_logout_in_one_task_works(cluster: TestCluster) {
     let stores: [_; 2] = start(&cluster).await;
     let call = worker(stores[0].middleware()).await;
-    let ann = call("/login?user=ann", None).await.cookie.unwrap();
-    call("/logout", Some(&ann)).await;
-    let bob = call("/login?user=bob", None).await.cookie.unwrap();
+    let ann = call.send("/login?user=ann", None).await.cookie.unwrap();
+    call.send("/logout", Some(&ann)).await;
+    let bob = call.send("/login?user=bob", None).await.cookie.unwrap();
     cluster.run_for(secs(1)).await;
     assert_eq!(users(&stores, &ann).await, "- -");
     assert_eq!(users(&stores, &bob).await, "bob bob");
@@ -88,17 +86,17 @@ async fn a_login_directly_after_a_logout_in_one_task_works(cluster: TestCluster)
 #[cluster_test]
 async fn a_login_beside_the_logout_of_another_user_on_one_worker_is_not_a_renewal(cluster: TestCluster) {
     let stores: [_; 1] = start(&cluster).await;
-    let call = Rc::new(worker(stores[0].middleware()).await);
+    let call = worker(stores[0].middleware()).await;
     let ann = login(&stores[0], "ann").await;
     let renewal = spawn_request(stores[0].middleware(), "/renew?delay_ms=50", Some(&ann));
     let logout = spawn({
         let call = call.clone();
-        async move { call("/logout", Some(&ann)).await }
+        async move { call.send("/logout", Some(&ann)).await }
     });
     // This task runs directly after the logout, before the store has revoked the renewals.
     let bob = spawn(async move {
         logout.await.unwrap();
-        call("/login?user=bob", None).await
+        call.send("/login?user=bob", None).await
     });
     assert_eq!(users(&stores, &renewal.await.unwrap().cookie.unwrap()).await, "-");
     assert_eq!(users(&stores, &bob.await.unwrap().cookie.unwrap()).await, "bob");

@@ -1,27 +1,40 @@
-//! The store for `actix-session`, across replicas in virtual time.
+//! The session store, across replicas in virtual time.
 
 use std::fmt::Debug;
 use std::time::Duration;
 
 use actix_memberlist::Cluster;
+use actix_memberlist::metrics::MapMetrics;
 use actix_memberlist::network::memory::Tap;
+use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
-use actix_memberlist_services::session::{ClusterSessionStore, SessionError, SessionOptions};
+use actix_memberlist_services::session::{
+    ClusterSessionMiddleware, ClusterSessionStore, SessionError, SessionOptions,
+};
 use actix_session::storage::{SessionKey, SessionStore};
 use actix_web::cookie::time::Duration as Ttl;
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use serde_json::{Map, Value};
 
 mod bad_replicas;
 mod browser;
 mod cookie_key;
 mod cost;
+mod ending;
+mod eviction;
 mod failures;
+mod half_year;
+mod identity;
 mod limits;
 mod logout;
 mod middleware;
 mod operations;
+mod own_middleware;
+mod persistence;
+mod revocations;
 mod secrets;
+mod tower;
 
 type State = Map<String, Value>;
 
@@ -30,6 +43,9 @@ const TTL: Ttl = Ttl::HOUR;
 
 /// Enough time for all nodes to notice a partition, or to merge their copies after it has healed.
 const SETTLE: Duration = Duration::from_secs(120);
+
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(24 * 3600);
 
 async fn app(node: Cluster) -> ClusterSessionStore {
     ClusterSessionStore::open(&node).await.expect("the store opens")
@@ -58,6 +74,30 @@ fn ready_stores(cluster: &TestCluster) -> Vec<ClusterSessionStore> {
         .map(|replica| replica.app::<ClusterSessionStore>())
         .filter(|store| store.sync_state().is_synced())
         .collect()
+}
+
+/// Moves all clocks forward, and lets the replicas react.
+async fn advance(cluster: &TestCluster, time: Duration) {
+    cluster.advance_clocks(time);
+    cluster.run_for(Duration::from_millis(1100)).await;
+}
+
+/// Returns the metrics of the shared value whose name is that of the store plus `suffix`.
+fn metrics(node: &Cluster, suffix: &str) -> MapMetrics {
+    node.metrics().maps[format!("actix-session{suffix}").as_str()].clone()
+}
+
+/// Creates sessions with a CSRF token, whose cookies never come back.
+async fn crawl(stores: &[ClusterSessionStore], count: usize) -> Vec<SessionKey> {
+    let mut keys = Vec::new();
+    while keys.len() < count {
+        let visit = async |store: &ClusterSessionStore| {
+            store.save(State::from_iter([("csrf".to_owned(), "x".repeat(64).into())]), &Ttl::DAY).await
+        };
+        let visits = join_all(stores.iter().cycle().take(20.min(count - keys.len())).map(visit)).await;
+        keys.extend(visits.into_iter().map(|key| key.expect("the session is saved")));
+    }
+    keys
 }
 
 fn state(user: &str) -> State {

@@ -149,16 +149,26 @@ async fn a_ttl_of_zero_or_less_expires_the_session_even_where_the_clock_is_behin
 }
 
 #[cluster_test]
-async fn a_ttl_above_the_limit_is_an_error_and_changes_nothing(cluster: TestCluster) {
-    let [a, b] = start_with(&cluster, SessionOptions::new().ttl(secs(3600))).await;
-    let key = login(&a, "ann").await;
-    for ttl in [TTL + Ttl::NANOSECOND, Ttl::MAX] {
-        let expected = SessionError::TtlTooLong { ttl: ttl.unsigned_abs(), max: secs(3600) };
-        assert_eq!(cause(b.save(state("bob"), &ttl).await), expected);
-        assert_eq!(cause(b.update(copy(&key), state("bob"), &ttl).await), expected);
-        assert_eq!(b.update_ttl(&key, &ttl).await.unwrap_err().downcast_ref(), Some(&expected));
+async fn a_ttl_above_that_of_the_store_works_up_to_the_maximum_lifetime(cluster: TestCluster) {
+    let [a, b] = start_with(&cluster, SessionOptions::new().ttl(8 * HOUR)).await;
+    let (day, endless) = (a.save(state("ann"), &Ttl::DAY).await.unwrap(), login(&a, "bob").await);
+    b.update_ttl(&endless, &Ttl::MAX).await.unwrap();
+    for (hours, users) in
+        [(23, [Some("ann"), Some("bob")]), (29 * 24, [None, Some("bob")]), (2, [None, None])]
+    {
+        advance(&cluster, hours * HOUR).await;
+        assert_everywhere(&cluster, &day, users[0]);
+        assert_everywhere(&cluster, &endless, users[1]);
     }
-    assert_everywhere(&cluster, &key, Some("ann"));
+}
+
+#[cluster_test]
+async fn a_shortened_session_stays_expired_when_its_entries_are_dropped(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    let key = a.save(state("ann"), &Ttl::WEEK).await.unwrap();
+    b.update_ttl(&key, &Ttl::MINUTE).await.unwrap();
+    advance(&cluster, DAY).await;
+    assert_everywhere(&cluster, &key, None);
 }
 
 #[cluster_test]

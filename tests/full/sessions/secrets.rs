@@ -7,7 +7,7 @@ use super::*;
 
 const SECRET: &str = "hunter2-hunter2";
 
-fn contains_part_of(key: &SessionKey, bytes: &[u8]) -> bool {
+pub fn contains_part_of(key: &SessionKey, bytes: &[u8]) -> bool {
     key.as_ref().as_bytes().chunks(16).any(|part| bytes.windows(part.len()).any(|window| window == part))
 }
 
@@ -15,26 +15,21 @@ fn contains_part_of(key: &SessionKey, bytes: &[u8]) -> bool {
 fn debug_errors_and_logs_contain_no_key_and_no_state() {
     Log::during(|log| {
         TestCluster::run(1, async |cluster| {
-            let options = SessionOptions::new().max_session_bytes(100).max_bytes(16 << 10).timeout(secs(3));
+            let options =
+                SessionOptions::new().max_session_bytes(10_000).max_bytes(16 << 10).timeout(secs(3));
             let [a, b] = start_with(&cluster, options).await;
             let (key, ended) = (login(&a, SECRET).await, login(&a, SECRET).await);
             b.delete(&ended).await.unwrap();
             update(&a, &ended, SECRET).await;
 
-            let oversized = a.update(copy(&key), state(&SECRET.repeat(10)), &TTL).await.unwrap_err();
-            let too_long = a.update_ttl(&key, &Ttl::MAX).await.unwrap_err();
-            let full = loop {
-                if let Err(error) = a.save(state(SECRET), &TTL).await {
-                    break error;
-                }
-            };
+            let oversized = a.update(copy(&key), state(&SECRET.repeat(1000)), &TTL).await.unwrap_err();
+            let full = a.save(state(&SECRET.repeat(500)), &TTL).await.unwrap_err();
             cluster.node(0).faults().to(&cluster.node(1)).unwrap().stall();
             let unconfirmed = a.delete(&key).await.unwrap_err();
             cluster.run_for(SETTLE).await;
 
             assert!(!log.with("discarding a write").is_empty(), "the log is not captured");
-            let text =
-                format!("{a:#?} {oversized:?} {too_long:?} {full:?} {unconfirmed:?} {:?}", log.lines());
+            let text = format!("{a:#?} {oversized:?} {full:?} {unconfirmed:?} {:?}", log.lines());
             assert!(!text.contains(SECRET), "{text}");
             assert!([key, ended].iter().all(|key| !contains_part_of(key, text.as_bytes())), "{text}");
         });

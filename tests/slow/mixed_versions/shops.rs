@@ -223,7 +223,33 @@ fn map_files_job_records_and_peers_files_of_the_release_are_read(release: &'stat
     }
 }
 
+fn sessions_of_the_release_can_be_ended_by_user_on_all_versions(release: &'static str) {
+    let mut shops = Shops::new(release, false);
+    shops.write();
+    shops.leave(0);
+    shops.start(&[0], Version::Current);
+    let user = shops.sessions.last_mut().unwrap().1.take().unwrap();
+    assert_eq!(shops.change(0, "POST", "/store/end", "", &user).body, "1");
+    shops.check_sessions();
+}
+
+fn the_release_finds_all_entries_of_a_map_that_had_a_journal(release: &'static str) {
+    let mut shops = Shops { release, ..Shops::default() };
+    shops.start(&[0], Version::Current);
+    for number in 0..8 {
+        let (flag, value) = (format!("flag-{number}"), "x".repeat(200_000));
+        shops.change(0, "PUT", &format!("/flags/{flag}"), "", &value);
+        shops.flags.insert(flag, value);
+    }
+    assert!(file(&shops.dir, 0, "data").join("flags.journal").exists());
+    shops.leave(0);
+    shops.start(&[0], Version::Released);
+    shops.check_flags();
+}
+
 since_0_1_3!(
+    sessions_of_the_release_can_be_ended_by_user_on_all_versions,
+    the_release_finds_all_entries_of_a_map_that_had_a_journal,
     sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback,
     sessions_flags_and_a_job_survive_a_rolling_upgrade_and_a_rollback_without_udp,
     map_files_job_records_and_peers_files_of_the_release_are_read,

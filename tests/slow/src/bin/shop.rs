@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use actix_memberlist::{Cluster, Config, Key, MapOptions, SharedMap};
-use actix_memberlist_services::session::ClusterSessionStore;
+use actix_memberlist_services::session::{ClusterSessionStore, SessionOptions};
 use actix_memberlist_services::{Run, Schedule, Services};
 use actix_session::Session;
 use actix_session::storage::{SessionKey, SessionStore};
@@ -66,6 +66,8 @@ async fn call_store(
         "load" => return Ok(json!(store.load(&parsed).await?).to_string()),
         "update" => drop(store.update(parsed, state("updated"), &Ttl::HOUR).await?),
         "shorten" => store.update_ttl(&parsed, &Ttl::MINUTE).await?,
+        #[cfg(not(feature = "before_0_1_4"))]
+        "end" => return Ok(store.end_where("user", &key).await?.to_string()),
         "delete" => store.delete(&parsed).await?,
         other => return Err(format!("the store has no method {other}").into()),
     }
@@ -119,7 +121,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // A restarted replica may wait for a peer below, and the test needs this address to start that peer.
     println!("{}", json!({ "event": "started", "addr": node.view().local().addr }));
 
-    let sessions = ClusterSessionStore::open(&node).await?;
+    let options = SessionOptions::new();
+    #[cfg(not(feature = "before_0_1_4"))]
+    let options = options.persist(&dir);
+    let sessions = ClusterSessionStore::open_with(&node, options).await?;
     let options = MapOptions::new().ttl(Duration::from_secs(24 * 3600)).persist(dir.join("flags"));
     let flags: Flags = node.shared_map_with("flags", options).await?;
     node.add_readiness_check(&sessions);
@@ -130,8 +135,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let (cluster, flags) = (Data::new(node.clone()), Data::new(flags));
     let server = HttpServer::new(move || {
+        #[cfg(feature = "before_0_1_4")]
+        let middleware = sessions.middleware().cookie_secure(false).build();
+        #[cfg(not(feature = "before_0_1_4"))]
+        let middleware = actix_memberlist_services::session::ClusterSessionMiddleware::new(&sessions)
+            .configure(|builder| builder.cookie_secure(false));
         App::new()
-            .wrap(sessions.middleware().cookie_secure(false).build())
+            .wrap(middleware)
             .app_data(cluster.clone())
             .app_data(flags.clone())
             .app_data(Data::new(sessions.clone()))

@@ -1,0 +1,71 @@
+//! Sessions for `actix-session` 0.12. Requires the feature `actix-session-0_12`, which `session` enables.
+//!
+//! ```no_run
+//! use actix_memberlist::Cluster;
+//! use actix_memberlist_services::session::{ClusterSessionMiddleware, ClusterSessionStore};
+//! use actix_web::{App, HttpServer};
+//!
+//! async fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
+//!     let store = ClusterSessionStore::open(node).await?;
+//!     node.add_readiness_check(&store);
+//!     let server = HttpServer::new(move || App::new().wrap(ClusterSessionMiddleware::new(&store)));
+//!     server.bind(("127.0.0.1", 8080))?.run().await?;
+//!     Ok(())
+//! }
+//! ```
+
+use std::sync::Arc;
+
+use actix_session as upstream;
+use actix_session::config::SessionMiddlewareBuilder;
+use actix_web::cookie::Key;
+
+pub use self::adapter::ClusterSessionMiddleware;
+use super::cookie_key::Secret;
+use super::deletion::PendingDeletion;
+use super::record::State;
+use super::store::{Caller, ClusterSessionStore};
+
+#[path = "actix/adapter.rs"]
+mod adapter;
+
+/// Version 0.12 has the same type of state as the store.
+type SessionState = State;
+
+fn into_state(state: SessionState) -> State {
+    state
+}
+
+fn from_state(state: State) -> SessionState {
+    state
+}
+
+impl ClusterSessionStore {
+    /// Returns a builder for the middleware of `actix-session` 0.12, with the store's TTL and the cluster's cookie key.
+    ///
+    /// Prefer [`ClusterSessionMiddleware`], because the plain middleware has these limits:
+    ///
+    /// - It cannot change its cookie key. If it was built before the replica learned the key, and the cluster key has
+    ///   changed since the first replica started, then its key is wrong. The replica then logs an error, refuses
+    ///   logins, and is unready until all middlewares have been built again, as in a restart.
+    /// - On an unsynced replica, a request waits for [`SessionOptions::timeout`](super::SessionOptions::timeout), and
+    ///   fails with status 500.
+    /// - A request that changes a session during its renewal sets the old cookie again, which logs the user out.
+    /// - The store treats a `save` as a renewal if it directly follows a `delete` in the same task. A logout therefore
+    ///   revokes the keys of concurrent renewals only just after it has returned.
+    pub fn middleware(&self) -> SessionMiddlewareBuilder<Self> {
+        let secret = self.sessions.cookie_key.fix();
+        self.builder(Key::derive_from(&*secret), Some(secret))
+    }
+
+    /// Returns a builder like [`middleware`](Self::middleware), with your own cookie key. Pass the same key on every
+    /// replica.
+    pub fn middleware_with_key(&self, key: Key) -> SessionMiddlewareBuilder<Self> {
+        self.builder(key, None)
+    }
+
+    fn builder(&self, key: Key, secret: Option<Arc<Secret>>) -> SessionMiddlewareBuilder<Self> {
+        let deletion = PendingDeletion::new(self.sessions.clone());
+        adapter::builder(self.with_caller(Caller::Builder(deletion, secret)), key)
+    }
+}

@@ -1,0 +1,57 @@
+//! The hashes by which replicas refer to a session. None of them grants access to the session.
+
+use data_encoding::BASE64_NOPAD;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+/// A SHA-256 hash, truncated to 128 bits.
+pub(super) type Hash = [u8; 16];
+
+pub(super) fn hash(bytes: impl AsRef<[u8]>) -> Hash {
+    let digest = Sha256::digest(bytes);
+    std::array::from_fn(|index| digest[index])
+}
+
+/// Identifies a session in revocations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(super) struct Id {
+    /// Changes when the session is renewed.
+    pub(super) session: Hash,
+    /// Stays the same when the session is renewed.
+    pub(super) lineage: Hash,
+    /// The time of the login or of the renewal, in microseconds since 1970.
+    pub(super) created: u64,
+}
+
+impl From<Id> for String {
+    fn from(id: Id) -> Self {
+        BASE64_NOPAD.encode(&[&id.session, &id.lineage, &id.created.to_le_bytes()[..]].concat())
+    }
+}
+
+impl TryFrom<String> for Id {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let parse = || {
+            let bytes = BASE64_NOPAD.decode(text.as_bytes()).ok()?;
+            let (session, rest) = bytes.split_first_chunk()?;
+            let (lineage, created) = rest.split_first_chunk()?;
+            Some(Self {
+                session: *session,
+                lineage: *lineage,
+                created: u64::from_le_bytes(created.try_into().ok()?),
+            })
+        };
+        parse().ok_or("malformed session ID")
+    }
+}
+
+/// One key of a session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Session {
+    /// The hash of the secret that the client holds.
+    pub(super) key: Hash,
+    pub(super) id: Id,
+}

@@ -1,0 +1,54 @@
+//! `actix-identity` on `actix-session` 0.11.
+
+use actix_identity::{Identity, IdentityMiddleware};
+use actix_memberlist::cluster_test;
+use actix_memberlist_services::session::actix_session_0_11::ClusterSessionMiddleware;
+use actix_web::cookie::Cookie;
+use actix_web::test::{TestRequest, call_service, init_service, read_body};
+use actix_web::{App, HttpMessage, HttpRequest, web};
+
+use super::*;
+
+async fn log_in(request: HttpRequest, user: web::Path<String>) -> actix_web::Result<String> {
+    Ok(Identity::login(&request.extensions(), user.into_inner())?.id()?)
+}
+
+/// Returns the status, the body and the cookie of the response.
+async fn send(
+    store: &ClusterSessionStore,
+    uri: &str,
+    cookie: Option<&Cookie<'static>>,
+) -> (u16, String, Option<Cookie<'static>>) {
+    let app = App::new()
+        .wrap(IdentityMiddleware::builder().visit_deadline(Some(HOUR)).build())
+        .wrap(ClusterSessionMiddleware::new(store))
+        .route("/login/{user}", web::to(log_in))
+        .route("/me", web::to(async |identity: Identity| identity.id().unwrap()))
+        .route("/logout", web::to(async |identity: Identity| (identity.logout(), "").1));
+    let request =
+        cookie.into_iter().fold(TestRequest::with_uri(uri), |request, cookie| request.cookie(cookie.clone()));
+    let response = call_service(&init_service(app).await, request.to_request()).await;
+    let (status, cookie) =
+        (response.status().as_u16(), response.response().cookies().next().map(Cookie::into_owned));
+    (status, String::from_utf8(read_body(response).await.to_vec()).unwrap(), cookie)
+}
+
+#[cluster_test]
+async fn a_user_logs_in_is_recognized_and_logs_out_across_three_replicas(cluster: TestCluster) {
+    let stores: [_; 3] = start(&cluster).await;
+    let (ann, bob) =
+        (send(&stores[0], "/login/ann", None).await.2, send(&stores[0], "/login/bob", None).await.2);
+    for store in &stores {
+        let (status, user, _) = send(store, "/me", ann.as_ref()).await;
+        assert_eq!((status, &*user), (200, "ann"));
+    }
+    assert_eq!(send(&stores[1], "/logout", ann.as_ref()).await.0, 200);
+    assert_eq!(send(&stores[2], "/me", bob.as_ref()).await.1, "bob");
+    assert_eq!(stores[2].end_where("actix_identity.user_id", "bob").await, Ok(1));
+    for store in &stores {
+        assert_eq!(
+            [send(store, "/me", ann.as_ref()).await.0, send(store, "/me", bob.as_ref()).await.0],
+            [401; 2]
+        );
+    }
+}
