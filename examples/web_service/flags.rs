@@ -8,7 +8,6 @@ use actix_web::error::{ErrorInternalServerError, ErrorServiceUnavailable};
 use actix_web::web::{Data, Path};
 use actix_web::{HttpResponse, Result, get, put};
 
-/// Every change rewrites the file, so the map must stay small.
 const MAX_BYTES: usize = 4 << 20;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +21,6 @@ impl Flags {
     ) -> Result<Self, Box<dyn Error>> {
         let mut options = MapOptions::new().max_bytes(MAX_BYTES);
         if let Some(dir) = data_dir {
-            std::fs::create_dir_all(dir).map_err(|error| format!("DATA_DIR: {}: {error}", dir.display()))?;
             options = options.persist(dir.join("flags"));
         }
         let flags = node.shared_map_with("flags", options).await?;

@@ -78,8 +78,8 @@ spec:
             # The admin server's socket, for `kubectl exec POD -- memberlist status`.
             - { name: tmp, mountPath: /tmp }
       volumes:
-        # This volume outlasts restarts of the containers, but not the pod. For flags that must survive the deletion of
-        # all pods, use a StatefulSet with a volume claim for each pod.
+        # This volume outlasts restarts of the containers, but not the pod. For sessions and flags that must survive the
+        # deletion of all pods, use a StatefulSet with a volume claim for each pod.
         - { name: data, emptyDir: {} }
         - { name: tmp, emptyDir: {} }
 ---

@@ -9,7 +9,7 @@ pub(crate) const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(15);
 
 pub(crate) struct Settings {
     pub(crate) http_addr: String,
-    /// Without a directory, the flags do not survive a stop of all replicas.
+    /// Without a directory, the sessions and the flags do not survive a stop of all replicas.
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) job_period: Duration,
     pub(crate) job_work: Duration,
@@ -21,9 +21,13 @@ impl Settings {
         if job_period.is_zero() {
             return Err("JOB_PERIOD_SECS must be more than 0".into());
         }
+        let data_dir = variable("DATA_DIR")?.map(PathBuf::from);
+        if let Some(dir) = &data_dir {
+            std::fs::create_dir_all(dir).map_err(|error| format!("DATA_DIR: {}: {error}", dir.display()))?;
+        }
         Ok(Self {
             http_addr: variable("HTTP_ADDR")?.unwrap_or_else(|| "127.0.0.1:8080".into()),
-            data_dir: variable("DATA_DIR")?.map(PathBuf::from),
+            data_dir,
             job_period,
             job_work: seconds("JOB_WORK_SECS")?.unwrap_or(Duration::from_secs(1)),
         })

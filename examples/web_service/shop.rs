@@ -21,7 +21,7 @@ pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone)]
 pub(crate) struct Shop {
-    sessions: ClusterSessionStore,
+    sessions: Data<ClusterSessionStore>,
     flags: Data<Flags>,
     rate_limit: Data<RateLimit>,
     carts: Data<Carts>,
@@ -30,12 +30,13 @@ pub(crate) struct Shop {
 impl Shop {
     /// Starts every feature. Each of them adds its own readiness check to the node.
     pub(crate) async fn start(node: &Cluster, settings: &Settings) -> Result<Self, Box<dyn Error>> {
+        let data_dir = settings.data_dir.as_deref();
         let (sessions, flags) =
-            tokio::try_join!(sessions::open(node), Flags::open(node, settings.data_dir.as_deref()))?;
+            tokio::try_join!(sessions::open(node, data_dir), Flags::open(node, data_dir))?;
         let services = Services::start(node).await?;
         job::schedule(&services, settings.job_period, settings.job_work).await?;
         Ok(Self {
-            sessions,
+            sessions: Data::new(sessions),
             flags: Data::new(flags),
             rate_limit: Data::new(RateLimit::start(node, &services)?),
             carts: Data::new(Carts::start(node, &services)?),
@@ -44,10 +45,16 @@ impl Shop {
 
     pub(crate) fn routes(&self) -> impl HttpServiceFactory + use<> {
         web::scope("")
+            .app_data(self.sessions.clone())
             .app_data(self.flags.clone())
             .app_data(self.rate_limit.clone())
             .app_data(self.carts.clone())
-            .service((sessions::log_in, sessions::current_user, sessions::log_out))
+            .service((
+                sessions::log_in,
+                sessions::current_user,
+                sessions::log_out,
+                sessions::log_out_everywhere,
+            ))
             .service((flags::set, flags::get))
             .service(rate_limit::limited)
             .service((carts::add, carts::list))

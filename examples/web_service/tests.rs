@@ -86,6 +86,21 @@ async fn login_and_logout_are_visible_on_every_replica(cluster: TestCluster) {
 }
 
 #[cluster_test]
+async fn logout_everywhere_ends_the_sessions_of_one_user(cluster: TestCluster) {
+    cluster.start(3, app).await;
+    let [laptop, phone, other] = [(); 3].map(|()| Client::new(&cluster));
+    assert_eq!(laptop.send(Method::POST, "/logout-everywhere", "").await.0, StatusCode::UNAUTHORIZED);
+    for (client, path) in [(&laptop, "/login/ann"), (&phone, "/login/ann"), (&other, "/login/bob")] {
+        client.ok(Method::POST, path, "").await;
+    }
+    assert_eq!(laptop.ok(Method::POST, "/logout-everywhere", "").await, "2");
+    for _ in 0..3 {
+        assert_eq!([laptop.status("/me").await, phone.status("/me").await], [StatusCode::UNAUTHORIZED; 2]);
+        assert_eq!(other.ok(Method::GET, "/me", "").await, "bob");
+    }
+}
+
+#[cluster_test]
 async fn rate_limit_counts_a_minute_from_the_first_request_across_a_deploy(cluster: TestCluster) {
     cluster.start(3, app).await;
     let client = Client::new(&cluster);

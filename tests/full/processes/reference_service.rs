@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use memberlist_full_tests::programs;
-use memberlist_tests::http::http;
+use memberlist_tests::http::{http, try_http};
 
 use self::replicas::{Deployment, KEY, Replica, wait_until};
 use self::traffic::Client;
@@ -136,17 +136,33 @@ fn ten_kills_in_turn_under_traffic_lose_no_acknowledged_cart_item() {
 }
 
 #[test]
-fn flags_survive_a_stop_and_then_a_crash_of_all_replicas() {
+fn sessions_and_flags_survive_a_stop_and_then_a_crash_of_all_replicas() {
     let deployment = Deployment::new(2);
     let mut replicas = deployment.start(&[0, 1, 2]);
     for (value, stop_all) in [("dark", terminate_all as fn(_)), ("light", drop)] {
         let (head, _) = http(&replicas[0].http_addr, "PUT", "/flags/theme", value);
         assert!(head.starts_with("http/1.1 200"), "{head}");
+        let post = |number: usize, path: &str, cookie: &str| {
+            try_http(&replicas[number].http_addr, "POST", path, cookie, "").unwrap()
+        };
+        let [kept, ended, phone, laptop] = ["ann", "bob", "eve", "eve"].map(|user| {
+            let response = post(0, &format!("/login/{user}"), "");
+            format!("cookie: {}\r\n", response.header("set-cookie").unwrap().split(';').next().unwrap())
+        });
+        assert_eq!(
+            (post(1, "/logout", &ended).status, &*post(2, "/logout-everywhere", &laptop).body),
+            (200, "2")
+        );
         stop_all(replicas);
 
         replicas = deployment.start(&[0, 1, 2]);
         for replica in &replicas {
             assert_eq!(http(&replica.http_addr, "GET", "/flags/theme", "").1, value);
+            let status =
+                |cookie: &String| try_http(&replica.http_addr, "GET", "/me", cookie, "").unwrap().status;
+            // The replica that has saved the login may be the last to start.
+            wait_until("the login", || status(&kept) == 200);
+            assert_eq!([&ended, &phone, &laptop].map(status), [401; 3]);
         }
     }
 }
