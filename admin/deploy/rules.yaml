@@ -252,6 +252,14 @@ groups:
         annotations:
           summary: "{{ $value }} states of the keyed actors {{ $labels.name }} of {{ $labels.job }} have no backup"
           runbook: "memberlist doctor, then start or reconnect a second replica that hosts these actors"
+      - alert: MemberlistSessionsEvicted
+        # Every replica evicts the same sessions. The label `name` is the session store.
+        expr: |
+          max by (job, name) (increase({__name__=~"memberlist_map_evictions_in_use(_total)?"}[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The session store {{ $labels.name }} of {{ $labels.job }} is full, and logs out the users who were idle longest"
+          runbook: "memberlist doctor, then raise SessionOptions::max_bytes, or store less in each session"
       - alert: MemberlistJobOverdue
         # Every replica exports this gauge from the shared record. The label `name` is the scheduled job.
         expr: max by (job, name) (memberlist_schedule_overdue_seconds) > 0

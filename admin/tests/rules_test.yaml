@@ -443,3 +443,20 @@ tests:
               summary: 70 states of the keyed actors cart of m have no backup
               runbook: memberlist doctor, then start or reconnect a second replica that hosts these actors
       - { eval_time: 20m, alertname: MemberlistUnprotectedStates, exp_alerts: [] }
+
+  - name: evicted sessions are reported once for all replicas, unless they were never used
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_map_evictions_in_use_total{job="m", instance="h1", name="web"}', values: "0x4 5+5x4 25x30" }
+      - { series: 'memberlist_map_evictions_in_use_total{job="m", instance="h2", name="web"}', values: "0x4 5+5x4 0x30" }
+      - { series: 'memberlist_map_evictions_total{job="m", instance="h1", name="web"}', values: "0+300x40" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: MemberlistSessionsEvicted, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: MemberlistSessionsEvicted
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: web }
+            exp_annotations:
+              summary: The session store web of m is full, and logs out the users who were idle longest
+              runbook: memberlist doctor, then raise SessionOptions::max_bytes, or store less in each session
+      - { eval_time: 25m, alertname: MemberlistSessionsEvicted, exp_alerts: [] }

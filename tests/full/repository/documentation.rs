@@ -13,7 +13,7 @@ const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 43] = [
+const DOCUMENTS: [&str; 44] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -42,6 +42,7 @@ const DOCUMENTS: [&str; 43] = [
     "docs/replacing-redis.md",
     "docs/scheduled-jobs.md",
     "docs/security.md",
+    "docs/sessions.md",
     "docs/shared-values.md",
     "docs/stability.md",
     "docs/supervision.md",
