@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 pub use self::comparison::{Digest, Page};
-use self::eviction::Eviction;
-use self::memory::{INDEX_ENTRY, Usage};
+use self::eviction::{Cutoffs, EXTRA_MEMORY, Eviction};
+use self::memory::Usage;
 use self::table::{Slot, Table};
 
 mod comparison;
@@ -263,8 +263,8 @@ impl LwwMap {
     ///
     /// This method runs in constant time. Removing a key never increases the result.
     pub fn memory(&self) -> usize {
-        let expiry_index = if self.eviction.is_some() { self.entries.len() * INDEX_ENTRY } else { 0 };
-        self.totals.usage.memory(self.indexes_values) + expiry_index
+        let extra = if self.eviction.is_some() { self.entries.len() * EXTRA_MEMORY } else { 0 };
+        self.totals.usage.memory(self.indexes_values) + extra
     }
 
     /// Returns the expiry cutoff, in microseconds since the Unix epoch. This replica has dropped all writes
@@ -276,17 +276,13 @@ impl LwwMap {
     /// Returns the time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
     /// in any other map.
     pub fn oldest_indexed(&self) -> Option<u64> {
-        self.time_indexes().filter_map(|index| Some(index.first()?.0)).min()
+        self.by_time.first().map(|(time, _)| *time).or_else(|| self.eviction.as_ref()?.oldest())
     }
 
     /// Returns the time of the write that has `count` older writes. The map must be
     /// [expiring](Self::expiring), and must not be [evicting](Self::evicting).
     pub fn nth_oldest(&self, count: usize) -> Option<u64> {
         self.by_time.iter().nth(count).map(|(time, _)| *time)
-    }
-
-    fn time_indexes(&self) -> impl Iterator<Item = &BTreeSet<(u64, EcoBytes)>> {
-        [&self.by_time].into_iter().chain(self.eviction.as_ref().map(|eviction| &eviction.protected))
     }
 
     fn indexed_before<'a>(
@@ -397,14 +393,14 @@ impl LwwMap {
         if let Some(known) = known {
             self.totals.subtract(&key, known);
             if let Some(eviction) = &mut self.eviction {
-                eviction.remove(&mut self.by_time, &key, known);
+                eviction.remove(&key, known);
             } else if self.indexes_values || known.value.is_none() {
                 self.by_time.remove(&(known.time, key.clone()));
             }
         }
         self.totals.add(&key, &version);
         if let Some((eviction, rank)) = self.eviction.as_mut().zip(rank) {
-            eviction.add(&mut self.by_time, &key, &version, rank);
+            eviction.add(&key, &version, rank);
         } else if self.indexes_values || version.value.is_none() {
             self.by_time.insert((version.time, key.clone()));
         }
@@ -422,7 +418,7 @@ impl LwwMap {
         let (key, version) = self.entries.remove(key)?;
         self.totals.subtract(&key, &version);
         if let Some(eviction) = &mut self.eviction {
-            eviction.remove(&mut self.by_time, &key, &version);
+            eviction.remove(&key, &version);
         } else if self.indexes_values || version.value.is_none() {
             self.by_time.remove(&(version.time, key));
         }
@@ -477,8 +473,13 @@ impl LwwMap {
     fn older_than(&self, time: u64) -> Box<dyn Iterator<Item = (&EcoBytes, &Version)> + '_> {
         if time <= self.expired_before {
             Box::new(std::iter::empty())
+        } else if self.eviction.is_some() {
+            Box::new(
+                self.before_cutoffs(Cutoffs::written_before(time))
+                    .filter_map(|(key, _)| self.entries.get(key)),
+            )
         } else if self.indexes_values {
-            Box::new(self.time_indexes().flat_map(move |index| self.indexed_before(index, time)))
+            Box::new(self.indexed_before(&self.by_time, time))
         } else {
             Box::new(self.entries.unordered().filter(move |(_, version)| version.time < time))
         }

@@ -59,13 +59,17 @@ impl Replication {
 
     /// Fails if this copy is not synced yet, and is too small for the protected entries of a synced peer. A
     /// rollout with such a budget then stops, instead of losing the entries when the last old replica leaves.
-    pub(super) fn check_capacity(&self, peer: Capacity) -> Result<(), PullError> {
-        let (own, evicted) = (self.capacity(), self.replica.contents().map.evicted());
-        let has_less = own.budget < peer.budget && own.cutoffs.protected > peer.cutoffs.protected;
-        if !self.is_filled() && has_less && evicted.protected > 0 {
-            return Err(PullError::Refused(MissingReason::Full));
-        }
-        Ok(())
+    pub(super) fn check_capacity(&self, peer: Option<Capacity>) -> Result<(), PullError> {
+        let (own, (lost, kept)) =
+            (self.capacity(), self.replica.read(|map| (map.evicted().protected, map.len() as u64)));
+        let is_too_small = match peer {
+            Some(peer) => {
+                own.budget < peer.budget && own.cutoffs.protected > peer.cutoffs.protected && lost > 0
+            }
+            // Version 0.1.3 does not report its budget, and its entries need a little less memory.
+            None => lost > kept / 2,
+        };
+        if is_too_small && !self.is_filled() { Err(PullError::Refused(MissingReason::Full)) } else { Ok(()) }
     }
 
     fn is_larger(&self, holder: &Holder) -> bool {

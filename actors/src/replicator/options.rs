@@ -22,7 +22,7 @@ const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
 /// The size from which a persistent map has a journal, in bytes. After a crash, version 0.1.3 would miss the
 /// journal's changes, so the maps that it could rewrite quickly stay below this size.
-const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
+pub(super) const DEFAULT_JOURNAL_FROM: usize = 1 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and
 /// counters. The options apply only to this node's copy, so they can be changed in a rolling deploy.

@@ -201,9 +201,9 @@ impl Replication {
                 .await?;
             provisional_before.inspect(|before| self.drop_provisional(from, *before, &keys));
         }
-        if let Some(compared) = compared.filter(|_| peer.is_synced) {
-            self.record_source(from, compared.capacity.cutoffs);
-            self.check_capacity(compared.capacity)?;
+        if peer.is_synced && self.replica.options.eviction.is_some() {
+            compared.inspect(|compared| self.record_source(from, compared.capacity.cutoffs));
+            self.check_capacity(compared.map(|compared| compared.capacity))?;
         }
         self.merge_history(peer.history, provisional_before.is_some());
         if is_filling && peer.is_synced {

@@ -196,8 +196,8 @@ impl Replica {
         self.contents().history.origin
     }
 
-    pub(crate) fn has_other_holders(&self) -> bool {
-        lock(&self.health).holders > 0
+    pub(crate) fn holders(&self) -> u64 {
+        lock(&self.health).holders
     }
 
     pub(crate) fn watch(&self) -> Follower<()> {

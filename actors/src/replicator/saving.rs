@@ -15,7 +15,8 @@ use tokio::time::timeout_at;
 
 use super::file_state::{FileState, Files, SavedState};
 use super::job::Turn;
-use super::replication::{MAX_PAGE_BYTES, Replication};
+use super::options::DEFAULT_JOURNAL_FROM;
+use super::replication::Replication;
 use crate::runtime::store::FileChange;
 use crate::runtime::{LogLine, ThreadError, log, now};
 
@@ -201,12 +202,12 @@ impl Replication {
     }
 
     /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the
-    /// changes in the meantime.
+    /// changes in the meantime. A map without a journal fits into one page.
     async fn all_writes(&self) -> Vec<Write> {
         let (mut writes, mut after) = (Vec::new(), None);
         loop {
             let mut page =
-                self.replica.read(|map| map.page(&Digest::default(), after.as_deref(), MAX_PAGE_BYTES));
+                self.replica.read(|map| map.page(&Digest::default(), after.as_deref(), DEFAULT_JOURNAL_FROM));
             writes.append(&mut page.writes);
             after = page.next;
             if after.is_none() {

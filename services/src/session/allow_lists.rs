@@ -17,6 +17,9 @@ use super::id::Hash;
 /// Maximum number of sessions in one part of a list, so that a part fits into a map entry.
 const MAX_PART_LEN: usize = 1 << 16;
 
+/// The maximum difference between the clocks of two replicas, in microseconds.
+const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
+
 /// The first bytes of the hash of a session key.
 pub(super) type Token = u64;
 
@@ -60,6 +63,18 @@ impl AllowLists {
     }
 
     pub(super) fn excludes(&self, key: Hash, created: u64) -> bool {
+        self.with_parts(|parts| parts.iter().any(|part| part.excludes(token(key), created)))
+    }
+
+    /// Returns the time until which the existing lists cover the sessions that were created since `start`.
+    pub(super) fn covered_until(&self, start: u64) -> u64 {
+        let begins_early = |part: &&Part| part.created.start <= start.saturating_add(MAX_CLOCK_SKEW);
+        self.with_parts(|parts| {
+            parts.iter().filter(begins_early).map(|part| part.created.end).max().unwrap_or(0)
+        })
+    }
+
+    fn with_parts<R>(&self, look: impl FnOnce(&[Part]) -> R) -> R {
         let revision = self.copy.revision();
         if ignore_poison(self.decoded.read()).0 < revision {
             let mut decoded = ignore_poison(self.decoded.write());
@@ -67,7 +82,7 @@ impl AllowLists {
                 *decoded = (revision, self.map.to_vec().into_iter().map(|(_, part)| part).collect());
             }
         }
-        ignore_poison(self.decoded.read()).1.iter().any(|part| part.excludes(token(key), created))
+        look(&ignore_poison(self.decoded.read()).1)
     }
 
     /// Returns the parts that a new list for the creation times `created` makes unnecessary. Call this before
@@ -75,7 +90,11 @@ impl AllowLists {
     pub(super) fn covered_by(&self, created: &Range<u64>) -> Vec<Write> {
         let is_covered = |write: &Write| {
             let part = write.value().and_then(|value| self.copy.decode::<Part>(value));
-            part.is_some_and(|part| created.start <= part.created.start && part.created.end <= created.end)
+            // The oldest sessions of a list reach their maximum lifetime while the list ages.
+            let age = self.copy.now().saturating_sub(write.time()).saturating_add(MAX_CLOCK_SKEW);
+            part.is_some_and(|part| {
+                created.start <= part.created.start.saturating_add(age) && part.created.end <= created.end
+            })
         };
         let (mut covered, mut after) = (Vec::new(), None);
         loop {

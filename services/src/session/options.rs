@@ -26,7 +26,8 @@ const MAX_NAME_LEN: usize = 48;
 const MIN_ALLOW_LIST_BYTES: usize = 1 << 20;
 
 /// Options for [`ClusterSessionStore::open_with`](super::ClusterSessionStore::open_with). Use the same options on all
-/// replicas. A deploy may change all of them except the name.
+/// replicas. A deploy may change all of them except the name. A replica whose budgets are too small for the existing
+/// sessions or revocations stays unsynced.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -153,7 +154,7 @@ impl SessionOptions {
 
     /// Returns the options for the shared map of sessions. Its entries expire with their sessions, before its TTL.
     pub(super) fn for_sessions(&self, files: &Files<'_>) -> MapOptions {
-        evicting(files.map("sessions").ttl(self.max_lifetime + self.ttl).max_bytes(self.max_bytes), &EVICTION)
+        evicting(files.map("sessions").ttl(self.entry_retention()).max_bytes(self.max_bytes), &EVICTION)
     }
 
     pub(super) fn for_revocations(&self, files: &Files<'_>) -> MapOptions {
@@ -166,10 +167,15 @@ impl SessionOptions {
         options.max_bytes((self.max_bytes / 4).max(MIN_ALLOW_LIST_BYTES))
     }
 
+    /// Returns the TTL of the shared map of sessions.
+    pub(super) fn entry_retention(&self) -> Duration {
+        self.max_lifetime + self.ttl
+    }
+
     /// Returns how long a revocation is kept unless it is evicted. The TTL covers a key that was renewed at the end of
     /// a long partition, and the hour covers clock skew.
     fn revocation_retention(&self) -> Duration {
-        self.max_lifetime + self.ttl + HOUR
+        self.entry_retention() + HOUR
     }
 }
 

@@ -12,7 +12,7 @@ use super::cookie_key::CookieKey;
 use super::error::{ErrorLog, SessionError};
 use super::id::{Hash, Id, Session};
 use super::options::{SessionOptions, microseconds};
-use super::record::{Record, Records, SLOTS, Slot, State, Stored, entry_key};
+use super::record::{Record, Records, SLOTS, Slot, State, Stored, Summary, entry_key};
 use super::revocations::{Revocation, Revocations};
 
 /// The minimum time between two marks that a session is in use. The eviction order is exact to this time.
@@ -159,9 +159,15 @@ impl Sessions {
         self.records.insert((key, slot), Json(record)).map_err(SessionError::of_write)
     }
 
-    /// Waits until the replicas have this replica's writes to sessions. A disk that fails locks nobody out.
+    /// Waits until the replicas have this replica's writes to sessions. A disk that fails locks nobody out, and neither
+    /// does a full replica of version 0.1.3. The map logs and counts both.
     pub(super) async fn confirm_records(&self) -> Result<(), SessionError> {
-        confirm(self.options.timeout, self.records.flush(self.options.timeout)).await.map(drop)
+        let flush = async {
+            let mut report = self.records.flush(self.options.timeout).await;
+            report.missing.retain(|(_, reason)| *reason != MissingReason::Full);
+            report
+        };
+        confirm(self.options.timeout, flush).await.map(drop)
     }
 
     /// Stores a session under a new key.
@@ -212,10 +218,16 @@ impl Sessions {
     /// After [`SessionError::Revoke`] and [`SessionError::Unsaved`], the session has ended too, but not for certain
     /// for good. Pass the result to [`tolerate`](Self::tolerate) unless the request is known to be a logout.
     pub(super) async fn end(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
-        let revoked = self.revoke(match ending {
+        let mut revoked = self.revoke(match ending {
             Ending::Renewal => Revocation::Session(session.id.session),
             Ending::Logout => Revocation::Lineage(session.id.lineage),
         });
+        // An entry of version 0.1.3 has no ID, so only this revocation identifies it if it comes back.
+        let lacks_id =
+            |write: Write| write.value().and_then(Summary::of).is_some_and(|summary| summary.id.is_none());
+        if self.entries(session.key).any(lacks_id) {
+            revoked = revoked.and(self.revoke(Revocation::Session(session.key)));
+        }
         // A renewal keeps the old entries until the new entry exists, so that a search always finds the session.
         if ending == Ending::Logout {
             self.remove(session.key, false);

@@ -5,13 +5,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::spawn_supervised;
+use actix_memberlist::internal::{Write, spawn_supervised};
 use actix_memberlist::{Cluster, MemberState, ReadinessCheck, Stopped, WeakCluster};
 use tokio::task::yield_now;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::allow_lists::{Token, token};
 use super::error::SessionError;
+use super::options::microseconds;
 use super::record::Summary;
 use super::revocations::Revocation;
 use super::sessions::Sessions;
@@ -20,6 +21,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delay before the next attempt, if the revocations need too much memory and none could be evicted.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How long the task waits for all peers to respond. Afterwards, one peer is enough.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
 const HOUR: u64 = 3600 * 1_000_000;
 
@@ -48,6 +52,7 @@ pub(super) fn start(node: &Cluster, sessions: &Arc<Sessions>) -> Result<(), Stop
             last_contact: sessions.now(),
             incomplete_until: 0,
             swept_for: 0,
+            behind_since: None,
             has_key_conflict: false,
         };
         Box::pin(upkeep.run())
@@ -63,6 +68,8 @@ struct Upkeep {
     incomplete_until: u64,
     /// The peers' cutoff for revocations at the time of the last sweep.
     swept_for: u64,
+    /// Since when the attempts to fetch the sessions of all peers have failed.
+    behind_since: Option<Instant>,
     has_key_conflict: bool,
 }
 
@@ -117,7 +124,7 @@ impl Upkeep {
 
     fn follow_peers(&mut self) {
         let (copy, now) = (&self.sessions.copy, self.sessions.now());
-        if copy.has_other_holders() {
+        if copy.holders() > 0 {
             self.last_contact = now;
         }
         if copy.has_evicted_for_smaller_budget() {
@@ -131,10 +138,16 @@ impl Upkeep {
         self.sessions.sync_state().is_synced() && self.incomplete_until < self.sessions.now()
     }
 
-    /// Fetches the sessions that this replica has missed. Returns false if it has peers and none of them responds.
-    async fn catch_up(&self) -> bool {
+    /// Fetches the sessions that this replica has missed. Returns false if a peer may have further sessions.
+    async fn catch_up(&mut self) -> bool {
         let report = self.sessions.copy.refresh(self.sessions.options.timeout).await;
-        !report.confirmed.is_empty() || report.missing.is_empty() && report.unreachable.is_empty()
+        // A peer that is starting may have loaded its revocations, but not yet its sessions.
+        let has_all = report.missing.is_empty()
+            && report.unreachable.is_empty()
+            && report.confirmed.len() as u64 >= self.sessions.revocations.copy.holders();
+        self.behind_since = (!has_all).then(|| self.behind_since.unwrap_or_else(Instant::now));
+        self.behind_since
+            .is_none_or(|since| since.elapsed() > CATCH_UP_TIMEOUT && !report.confirmed.is_empty())
     }
 
     /// Peers ignore revocations before their own cutoff. After a long partition, they may never have had some of those.
@@ -157,15 +170,16 @@ impl Upkeep {
     /// may have been created within `created`.
     async fn sweep(&self, created: &Range<u64>) -> Vec<Token> {
         let (sessions, mut valid) = (&*self.sessions, Vec::new());
-        let cutoff = sessions.revocations.copy.highest_cutoff();
+        let lists = &sessions.revocations.allow_lists;
+        let cutoff = sessions.revocations.copy.highest_cutoff().max(lists.covered_until(u64::MAX));
         sessions
             .scan(|key, write| {
-                let id = write.value().and_then(Summary::of).and_then(|summary| summary.id);
+                let id_of = |write: &Write| Summary::of(write.value()?)?.id;
+                let id = id_of(write).or_else(|| sessions.entries(key).find_map(|write| id_of(&write)));
                 if sessions.revocations.has_ended(key, id.as_ref()) {
-                    if id.is_some_and(|id| {
-                        id.created < cutoff && !sessions.revocations.allow_lists.excludes(key, id.created)
-                    }) {
-                        // If this fails, the removal still ends the session on the replicas that are in contact.
+                    if id.is_some_and(|id| id.created < cutoff && !lists.excludes(key, id.created)) {
+                        // The session's revocation may be too old for the peers. If the new one has no room, the removal
+                        // still ends the session on the replicas that are in contact.
                         let _ = sessions.revoke(Revocation::Session(key));
                     }
                     sessions.remove(key, false);
@@ -177,35 +191,57 @@ impl Upkeep {
         valid
     }
 
-    /// Returns how many revocations should be evicted, if any. Eviction begins between 11/16 and 12/16 of the budget,
-    /// and ends at 10/16. Each replica has its own threshold, so that one allow list replaces the other.
+    /// Returns how many revocations should be evicted to get down to 10/16 of their budget, if any.
     fn surplus(&self) -> Option<usize> {
-        let revocations = &self.sessions.revocations;
-        let (memory, sixteenth) =
-            (revocations.copy.memory(), self.sessions.options.max_revocation_bytes / 16);
-        let threshold = 11 * sixteenth + sixteenth / 64 * (revocations.copy.id() % 64) as usize;
-        // The list of a replica that is cut off lacks the sessions that only its peers have kept alive.
-        let is_due = memory > threshold && (memory > 15 * sixteenth || !self.may_be_cut_off());
-        is_due.then(|| (memory - 10 * sixteenth).div_ceil(memory / revocations.set.len().max(1)))
+        let (revocations, budget) = (&self.sessions.revocations, self.sessions.options.max_revocation_bytes);
+        let memory = revocations.copy.memory();
+        (memory > budget / 256 * self.threshold())
+            .then(|| memory.saturating_sub(budget / 16 * 10).div_ceil(memory / revocations.set.len().max(1)))
     }
 
-    fn may_be_cut_off(&self) -> bool {
-        !self.sessions.copy.has_other_holders()
-            && self.node.upgrade().is_some_and(|node| node.view().count(MemberState::Dead) > 0)
+    /// Returns the share of the budget at which the eviction begins, in 256ths.
+    fn threshold(&self) -> usize {
+        let has_dead_peers =
+            || self.node.upgrade().is_some_and(|node| node.view().count(MemberState::Dead) > 0);
+        if self.sessions.copy.holders() > 0 {
+            // Up to three quarters. Each replica has its own threshold, so that usually only one publishes a list.
+            176 + (self.sessions.copy.id() % 16) as usize
+        } else if has_dead_peers() {
+            // The list of a replica that is cut off lacks the sessions that only its peers have kept alive.
+            240
+        } else {
+            // A replica that has restarted alone may have an old file. This stays below the warning at 80 %.
+            200
+        }
+    }
+
+    /// Returns the creation time from which this replica has every session that is valid.
+    fn complete_since(&self) -> u64 {
+        let retention = microseconds(self.sessions.options.entry_retention());
+        self.sessions.copy.origin().max(self.sessions.now().saturating_sub(retention))
     }
 
     /// Evicts up to `count` of the oldest revocations. Returns false if that is not possible now.
     async fn evict(&mut self, count: usize) -> Result<bool, SessionError> {
-        let (revocations, is_complete) = (self.sessions.revocations.copy.clone(), self.is_complete());
-        let old_enough = self.sessions.now().saturating_sub(MIN_REVOCATION_AGE);
-        // A replica that cannot publish an allow list relies on the list of a peer that has evicted.
-        let limit = if is_complete { old_enough } else { old_enough.min(revocations.highest_cutoff()) };
-        let enough = revocations.nth_oldest(self.sessions.revocations.set.len() / MIN_EVICTED_DIVISOR);
-        if enough.is_none_or(|time| time >= limit) {
+        let (sessions, old_enough) =
+            (self.sessions.clone(), self.sessions.now().saturating_sub(MIN_REVOCATION_AGE));
+        let revocations = &sessions.revocations.copy;
+        let enough =
+            revocations.nth_oldest(sessions.revocations.set.len() / MIN_EVICTED_DIVISOR).unwrap_or(u64::MAX);
+        if enough >= old_enough {
             return Ok(false);
         }
-        let before = revocations.nth_oldest(count).map_or(limit, |time| limit.min(time + 1));
-        if is_complete && !self.publish_allow_list(before).await? {
+        let mut before =
+            revocations.nth_oldest(count).map_or(old_enough, |time| old_enough.min(time + 1)).max(enough + 1);
+        // The list of a peer is as good as a new one, and that peer may know more sessions.
+        let covered_until = sessions.revocations.allow_lists.covered_until(self.complete_since());
+        if enough < covered_until {
+            before = before.min(covered_until);
+            if !self.catch_up().await {
+                return Ok(false);
+            }
+            self.sweep(&(0..0)).await;
+        } else if !self.publish_allow_list(before).await? {
             return Ok(false);
         }
         loop {
@@ -220,12 +256,12 @@ impl Upkeep {
 
     /// Lists the valid sessions that were created before `before`. Returns false if that is not possible now.
     async fn publish_allow_list(&mut self, before: u64) -> Result<bool, SessionError> {
-        if !self.catch_up().await || !self.is_complete() {
+        if !self.is_complete() || !self.catch_up().await {
             return Ok(false);
         }
         let sessions = self.sessions.clone();
-        // This replica knows no earlier sessions, and no other replica can have its later ones.
-        let created = sessions.copy.origin()..before.min(self.last_contact.saturating_add(CONTACT_MARGIN));
+        // No other replica can have the sessions that this replica has created alone.
+        let created = self.complete_since()..before.min(self.last_contact.saturating_add(CONTACT_MARGIN));
         let lists = &sessions.revocations.allow_lists;
         let covered = lists.covered_by(&created);
         let valid = self.sweep(&created).await;

@@ -4,7 +4,7 @@ use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
 
 use super::eviction::Cutoffs;
-use super::{BUCKETS, LwwMap, Version, Write, add, bucket, subtract};
+use super::{BUCKETS, LwwMap, Write, add, bucket, subtract};
 
 /// Limits the time spent collecting one page of writes for another replica. The scan visits at most this many
 /// times the page size in bytes. It then stops, even if the page is not full.
@@ -37,13 +37,16 @@ impl LwwMap {
 
     /// Like [`checksum_since`](Self::checksum_since), but also leaves out the writes before `cutoffs`.
     pub fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
-        self.left_out(since, cutoffs)
-            .fold(self.checksum(), |sum, (key, version)| sum.wrapping_sub(version.hash(key)))
+        self.left_out(since, cutoffs).fold(self.checksum(), u64::wrapping_sub)
     }
 
-    fn left_out(&self, since: u64, cutoffs: Cutoffs) -> impl Iterator<Item = (&EcoBytes, &Version)> {
-        let evicted = self.before_cutoffs(cutoffs).filter(move |(_, version)| version.time >= since);
-        self.older_than(since).chain(evicted)
+    /// Returns the hashes of the writes that a comparison leaves out.
+    fn left_out(&self, since: u64, cutoffs: Cutoffs) -> Box<dyn Iterator<Item = u64> + '_> {
+        if self.eviction.is_some() {
+            Box::new(self.before_cutoffs(cutoffs.max(Cutoffs::written_before(since))).map(|(_, hash)| hash))
+        } else {
+            Box::new(self.older_than(since).map(|(key, version)| version.hash(key)))
+        }
     }
 
     /// Returns a digest of the map with at most `max` buckets. A small map uses fewer buckets, because a
@@ -79,7 +82,7 @@ impl LwwMap {
 
     fn sums_within(&self, since: u64, cutoffs: Cutoffs, count: usize) -> Vec<u64> {
         let mut sums = self.sums(count);
-        self.left_out(since, cutoffs).for_each(|(key, version)| subtract(&mut sums, version.hash(key)));
+        self.left_out(since, cutoffs).for_each(|hash| subtract(&mut sums, hash));
         sums
     }
 

@@ -4,7 +4,7 @@
 //! and ignores them from then on. Each replica has its own [`Cutoffs`], so two replicas compare only the writes
 //! that both of them keep. All times are in microseconds since the Unix epoch.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
@@ -104,6 +104,11 @@ impl Cutoffs {
         }
     }
 
+    /// Returns the cutoffs that exclude all writes before `time`.
+    pub(super) fn written_before(time: u64) -> Self {
+        Self { expired: 0, unprotected: time, protected: time }
+    }
+
     fn is_before_class(&self, rank: Rank, time: u64) -> bool {
         time < if rank.is_protected() { self.protected } else { self.unprotected }
     }
@@ -123,20 +128,37 @@ pub struct Evicted {
     pub protected: u64,
 }
 
-type Index = BTreeSet<(u64, EcoBytes)>;
+/// The memory that an entry needs in addition to that of an expiring map, in bytes. It covers the index by expiry,
+/// and the hash in the index of the entry's class.
+pub(super) const EXTRA_MEMORY: usize = INDEX_ENTRY + 20;
 
-fn oldest(index: &Index) -> Option<u64> {
-    index.first().map(|(time, _)| *time)
+/// The entries of one class.
+#[derive(Clone, Debug, Default)]
+struct Class {
+    /// The hash of each write, by its time and key. A comparison with a much smaller replica leaves out most
+    /// entries, and would stall its thread if it had to look them up.
+    by_time: BTreeMap<(u64, EcoBytes), u64>,
+    memory: usize,
 }
 
-/// The additional state of an evicting map. `LwwMap::by_time` has only the unprotected entries of such a map.
+impl Class {
+    fn oldest(&self) -> Option<u64> {
+        self.by_time.first_key_value().map(|((time, _), _)| *time)
+    }
+
+    fn before(&self, time: u64) -> impl Iterator<Item = (&EcoBytes, u64)> {
+        let old = self.by_time.iter().take_while(move |((written, _), _)| *written < time);
+        old.map(|((_, key), hash)| (key, *hash))
+    }
+}
+
+/// The indexes and cutoffs of an evicting map, which does not use `LwwMap::by_time`.
 #[derive(Clone, Debug)]
 pub(super) struct Eviction {
     policy: &'static Policy,
-    pub(super) protected: Index,
-    by_expiry: Index,
-    protected_memory: usize,
-    unprotected_memory: usize,
+    unprotected: Class,
+    protected: Class,
+    by_expiry: BTreeSet<(u64, EcoBytes)>,
     cutoffs: Cutoffs,
     last_local_write: u64,
     evicted: Evicted,
@@ -152,27 +174,27 @@ impl Eviction {
         *cutoffs != Cutoffs::default() && cutoffs.excludes(self.policy.rank(version), version.time)
     }
 
-    pub(super) fn add(&mut self, unprotected: &mut Index, key: &EcoBytes, version: &Version, rank: Rank) {
+    pub(super) fn add(&mut self, key: &EcoBytes, version: &Version, rank: Rank) {
         self.by_expiry.insert((rank.expires(), key.clone()));
-        let (index, memory) = self.class(unprotected, rank);
-        index.insert((version.time, key.clone()));
-        *memory += Usage::of(key, version).indexed + INDEX_ENTRY;
+        let class = self.class(rank);
+        class.by_time.insert((version.time, key.clone()), version.hash(key));
+        class.memory += Usage::of(key, version).indexed + EXTRA_MEMORY;
     }
 
-    pub(super) fn remove(&mut self, unprotected: &mut Index, key: &EcoBytes, version: &Version) {
+    pub(super) fn remove(&mut self, key: &EcoBytes, version: &Version) {
         let rank = self.policy.rank(version);
         self.by_expiry.remove(&(rank.expires(), key.clone()));
-        let (index, memory) = self.class(unprotected, rank);
-        index.remove(&(version.time, key.clone()));
-        *memory -= Usage::of(key, version).indexed + INDEX_ENTRY;
+        let class = self.class(rank);
+        class.by_time.remove(&(version.time, key.clone()));
+        class.memory -= Usage::of(key, version).indexed + EXTRA_MEMORY;
     }
 
-    fn class<'a>(&'a mut self, unprotected: &'a mut Index, rank: Rank) -> (&'a mut Index, &'a mut usize) {
-        if rank.is_protected() {
-            (&mut self.protected, &mut self.protected_memory)
-        } else {
-            (unprotected, &mut self.unprotected_memory)
-        }
+    fn class(&mut self, rank: Rank) -> &mut Class {
+        if rank.is_protected() { &mut self.protected } else { &mut self.unprotected }
+    }
+
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.unprotected.oldest().into_iter().chain(self.protected.oldest()).min()
     }
 
     /// Returns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
@@ -183,13 +205,14 @@ impl Eviction {
     }
 
     /// Returns the cutoffs that evict the least valuable entry, or `None` if the map is empty.
-    fn next_cutoffs(&self, unprotected: &Index, budget: usize, now: u64) -> Option<Cutoffs> {
-        let mut cutoffs = Cutoffs::default();
-        let exceeds_share = self.unprotected_memory > budget / UNPROTECTED_DIVISOR && unprotected.len() > 1;
-        let expires = oldest(&self.by_expiry)?;
-        match oldest(&self.protected).filter(|_| !exceeds_share) {
-            None => cutoffs.unprotected = oldest(unprotected)?.checked_add(1)?,
-            Some(_) if expires < now.saturating_sub(MIN_EXPIRED_RETENTION) => cutoffs.expired = expires + 1,
+    fn next_cutoffs(&self, budget: usize, now: u64) -> Option<Cutoffs> {
+        let (mut cutoffs, unprotected) = (Cutoffs::default(), &self.unprotected);
+        let exceeds_share =
+            unprotected.memory > budget / UNPROTECTED_DIVISOR && unprotected.by_time.len() > 1;
+        let (expires, _) = self.by_expiry.first()?;
+        match self.protected.oldest().filter(|_| !exceeds_share) {
+            None => cutoffs.unprotected = unprotected.oldest()?.checked_add(1)?,
+            Some(_) if *expires < now.saturating_sub(MIN_EXPIRED_RETENTION) => cutoffs.expired = expires + 1,
             Some(time) => (cutoffs.protected, cutoffs.unprotected) = (time.checked_add(1)?, time + 1),
         }
         Some(self.cutoffs.max(cutoffs))
@@ -201,10 +224,9 @@ impl LwwMap {
     pub fn evicting(policy: &'static Policy) -> Self {
         let eviction = Eviction {
             policy,
-            protected: Index::new(),
-            by_expiry: Index::new(),
-            protected_memory: 0,
-            unprotected_memory: 0,
+            unprotected: Class::default(),
+            protected: Class::default(),
+            by_expiry: BTreeSet::new(),
             cutoffs: Cutoffs::default(),
             last_local_write: 0,
             evicted: Evicted::default(),
@@ -225,7 +247,7 @@ impl LwwMap {
     /// Returns the part of the [`memory`](Self::memory) that protected entries use, or `None` unless the map is
     /// [evicting](Self::evicting).
     pub fn protected_memory(&self) -> Option<usize> {
-        self.eviction.as_ref().map(|eviction| eviction.protected_memory)
+        self.eviction.as_ref().map(|eviction| eviction.protected.memory)
     }
 
     /// Drops the entries that expired over an hour ago. Then evicts entries in the following order, until the
@@ -247,7 +269,7 @@ impl LwwMap {
         while let Some(cutoffs) = next {
             self.raise_cutoffs(cutoffs, now, &mut on_dropped);
             let eviction = self.eviction.as_ref().filter(|_| self.memory() > budget);
-            next = eviction.and_then(|eviction| eviction.next_cutoffs(&self.by_time, budget, now));
+            next = eviction.and_then(|eviction| eviction.next_cutoffs(budget, now));
         }
     }
 
@@ -273,16 +295,17 @@ impl LwwMap {
         self.eviction.iter_mut().for_each(|eviction| eviction.evicted = evicted);
     }
 
-    /// Iterates once over each entry of an evicting map that is before `cutoffs`.
-    pub(super) fn before_cutoffs(&self, cutoffs: Cutoffs) -> impl Iterator<Item = (&EcoBytes, &Version)> {
+    /// Iterates once over each entry of an evicting map that is before `cutoffs`, with its key and its hash.
+    pub(super) fn before_cutoffs(&self, cutoffs: Cutoffs) -> impl Iterator<Item = (&EcoBytes, u64)> {
         self.eviction.iter().flat_map(move |eviction| {
             let expired = self.indexed_before(&eviction.by_expiry, cutoffs.expired);
             expired
                 .filter(move |(_, version)| {
                     !cutoffs.is_before_class(eviction.policy.rank(version), version.time)
                 })
-                .chain(self.indexed_before(&self.by_time, cutoffs.unprotected))
-                .chain(self.indexed_before(&eviction.protected, cutoffs.protected))
+                .map(|(key, version)| (key, version.hash(key)))
+                .chain(eviction.unprotected.before(cutoffs.unprotected))
+                .chain(eviction.protected.before(cutoffs.protected))
         })
     }
 }

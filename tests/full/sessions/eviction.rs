@@ -147,8 +147,11 @@ async fn a_replica_with_a_small_budget_asks_its_peers_and_evicts_nothing_for_the
     assert_within_budget(&cluster);
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 2)]
 async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluster: TestCluster) {
+    // With wire version 4, the replicas do not know each other's budgets.
+    let wire_version = 4 + (cluster.seed() % 2) as u8;
+    cluster.configure(move |builder| builder.max_wire_version(wire_version));
     let [a, _] = start(&cluster).await;
     crawl(std::slice::from_ref(&a), 500).await;
     cluster.start(1, app_with(options())).await;

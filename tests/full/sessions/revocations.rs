@@ -164,6 +164,43 @@ async fn a_replica_that_has_evicted_sessions_for_its_small_budget_ends_none_of_t
     }
 }
 
+#[cluster_test(seeds = 2)]
+async fn an_old_file_that_starts_first_ends_no_session_that_was_extended_since(cluster: TestCluster) {
+    let disks = [MemoryStore::new(), MemoryStore::new()];
+    let start_on = async |disk: usize| {
+        cluster.start(1, app_with(options().persist_in_memory(disks[disk].clone()))).await
+    };
+    start_on(0).await;
+    start_on(1).await;
+    let store: ClusterSessionStore = cluster.app(0);
+    let sliding = store.save(state("ann"), &Ttl::hours(12)).await.unwrap();
+    log_out_many(&cluster, 0).await;
+    cluster.terminate(1, secs(5)).await;
+    store.update_ttl(&sliding, &Ttl::WEEK).await.unwrap();
+    let later = long_login(&store, "joe").await;
+    log_out_many(&cluster, 0).await;
+    cluster.terminate(0, secs(5)).await;
+
+    start_on(1).await;
+    cluster.run_for(SETTLE).await;
+    start_on(0).await;
+    cluster.run_for(SETTLE).await;
+    assert_eq!(ready_stores(&cluster).len(), 2);
+    assert_everywhere(&cluster, &sliding, Some("ann"));
+    assert_everywhere(&cluster, &later, Some("joe"));
+}
+
+#[cluster_test]
+async fn a_canary_with_a_short_lifetime_ends_no_older_session(cluster: TestCluster) {
+    let [store] = start_with(&cluster, options().max_revocation_bytes(4 * BUDGET)).await;
+    let idle = long_login(&store, "ann").await;
+    advance(&cluster, 3 * DAY).await;
+    cluster.start(1, app_with(options().ttl(HOUR).max_lifetime(DAY))).await;
+    log_out_many(&cluster, 1).await;
+    assert!(metrics(&cluster.node(0), ".allowed").entries > 0);
+    assert_eq!(load(&store, &idle).await, Some(state("ann")));
+}
+
 #[cluster_test]
 async fn writes_that_raced_with_a_logout_stay_without_effect_after_the_eviction(cluster: TestCluster) {
     let stores: [_; 2] = start_with(&cluster, options()).await;

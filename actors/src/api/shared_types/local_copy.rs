@@ -71,9 +71,9 @@ impl LocalCopy {
         self.0.origin()
     }
 
-    /// Returns whether another member has the map open.
-    pub fn has_other_holders(&self) -> bool {
-        self.0.has_other_holders()
+    /// Returns the number of other members that have the map open.
+    pub fn holders(&self) -> u64 {
+        self.0.holders()
     }
 
     /// Returns the time before which all writes have expired.
