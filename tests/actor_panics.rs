@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message as ActixMessage, MessageResult};
+use actix_memberlist::internal::LocalCopy;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::network::{Endpoint, Network};
 use actix_memberlist::testing::{Pair, Strikes};
@@ -447,8 +448,8 @@ impl Fixture {
         self.verdict()
     }
 
-    /// Opens, flushes, refreshes and closes a map with a TTL on the target node. Each step must survive a
-    /// panic.
+    /// Opens, flushes, refreshes, searches and closes a map with a TTL on the target node. Each step must
+    /// survive a panic.
     async fn use_map(&self, key: u64) -> Result<(), String> {
         let options = MapOptions::new().ttl(ms(300));
         let open = async |node: &Cluster| node.shared_map_with::<u64, ()>("map", options.clone()).await;
@@ -460,6 +461,8 @@ impl Fixture {
         sleep(ms(500)).await;
         let report = answered("refresh", own.refresh(secs(5))).await?;
         assert!(report.is_complete() && report.confirmed.len() == 1, "{report:?}");
+        let found = answered("look_up", LocalCopy::of_map(&own).look_up(Vec::new())).await?;
+        assert_eq!(found, Some(Vec::new()));
         answered("close", own.close(secs(5))).await?;
         assert!(self.target().metrics().maps.is_empty());
         Ok(())
