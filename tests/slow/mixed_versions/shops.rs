@@ -244,7 +244,7 @@ fn the_release_finds_all_entries_of_a_map_that_had_a_journal(release: &'static s
     assert!(file(&shops.dir, 0, "data").join("flags.journal").exists());
     shops.leave(0);
     shops.start(&[0], Version::Released);
-    shops.check_flags();
+    assert!(shops.statuses()[0]["flags"] == json!(shops.flags));
 }
 
 since_0_1_3!(
