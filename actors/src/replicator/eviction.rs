@@ -1,6 +1,6 @@
-//! What the holders of an evicting map exchange in addition. Each holder evicts according to its own budget, so
-//! a holder with a small budget takes nothing away from the other holders. It asks them for the entries that
-//! it may have evicted.
+//! The additional requests between the holders of an evicting map. Each holder evicts according to its own budget,
+//! so a small budget does not affect the other holders. A holder with a small budget asks its peers for the entries
+//! that it may have evicted.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl Replication {
     }
 
     /// Asks the holder with the largest budget for the latest writes to `keys`. Returns `None` if holders may have
-    /// those writes, but none of them responds.
+    /// the writes, but no such holder responds.
     pub(super) async fn look_up(&self, keys: Vec<Vec<u8>>) -> Option<Vec<Write>> {
         let mut candidates: Vec<_> = {
             let holders = self.holders.borrow();

@@ -32,7 +32,7 @@ pub(super) struct FileState {
     pub(super) last_error: RefCell<Option<String>>,
 }
 
-/// What is on the disk.
+/// The state of a map's base and journal on the disk.
 #[derive(Default)]
 pub(super) struct Files {
     pub(super) base: Base,

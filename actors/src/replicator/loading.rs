@@ -26,7 +26,7 @@ const RESTORED_PER_TURN: usize = 1024;
 struct Loaded {
     /// The base, with the changes from the journal.
     file: Option<MapFile>,
-    /// What became of the journal, if there is one.
+    /// The result of replaying the journal, if there is a journal.
     journal: Option<Replay>,
 }
 

@@ -26,10 +26,10 @@ pub(super) enum Ending {
     Logout,
 }
 
-/// What came before a new key.
+/// The reason for a new key, which decides the eviction order of its session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// Nothing, so the session is evicted first until its cookie comes back.
+    /// The client had no session. The new session is evicted first until its cookie comes back.
     FirstVisit,
     /// A login, or an earlier request of the same client.
     KnownClient,
@@ -159,8 +159,8 @@ impl Sessions {
         self.records.insert((key, slot), Json(record)).map_err(SessionError::of_write)
     }
 
-    /// Waits until the replicas have this replica's writes to sessions. A disk that fails locks nobody out, and neither
-    /// does a full replica of version 0.1.3. The map logs and counts both.
+    /// Waits until the replicas have this replica's writes to sessions. Neither a failing disk nor a full replica of
+    /// version 0.1.3 fails a login. The map logs and counts both faults.
     pub(super) async fn confirm_records(&self) -> Result<(), SessionError> {
         let flush = async {
             let mut report = self.records.flush(self.options.timeout).await;

@@ -27,8 +27,8 @@ pub struct ClusterSessionStore {
     pub(super) caller: Caller,
 }
 
-/// Who uses a clone of the store. The store of `actix-session` cannot see its request, so this decides how it
-/// recognizes a renewal.
+/// The middleware that uses a clone of the store. `actix-session` passes no request to its store, so each middleware
+/// needs its own way to recognize a renewal.
 #[derive(Clone)]
 pub(super) enum Caller {
     /// A `save` after a `delete` is an unrelated login.

@@ -1,4 +1,4 @@
-//! What `ClusterSessionMiddleware` adds to the middleware of `actix-session`.
+//! The behaviour that `ClusterSessionMiddleware` adds to the middleware of `actix-session`.
 
 use actix_memberlist::{Config, cluster_test};
 use actix_session::config::{PersistentSession, TtlExtensionPolicy};

@@ -1,5 +1,5 @@
-//! What our middleware and the store know about the current request. The middleware of `actix-session` runs
-//! between the two, and passes nothing on.
+//! The state of the current request, which `ClusterSessionMiddleware` shares with the store. The state is task-local,
+//! because the middleware of `actix-session` runs between the two and passes no request to the store.
 
 use std::cell::RefCell;
 
@@ -17,7 +17,7 @@ tokio::task_local! {
     static CURRENT: RefCell<Request>;
 }
 
-/// What the application has done with the session's key.
+/// The application's action on the session's key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::session) enum Intent {
     #[default]

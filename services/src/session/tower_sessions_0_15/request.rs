@@ -1,5 +1,5 @@
-//! What our layer and the store know about the current request. The layer of `tower-sessions` runs between the
-//! two, and passes nothing on.
+//! The state of the current request, which `ClusterSessionLayer` shares with the store. The state is task-local,
+//! because the layer of `tower-sessions` runs between the two and passes no request to the store.
 
 use std::cell::RefCell;
 use std::sync::Arc;
