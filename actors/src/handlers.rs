@@ -38,6 +38,7 @@ use crate::send_queues::link::ReceivedTypes;
 mod blocked;
 mod deadline;
 mod flow_control;
+mod gate;
 mod pump;
 mod queue;
 mod registration;
@@ -49,6 +50,7 @@ mod window;
 
 pub(crate) use self::deadline::Deadline;
 pub(crate) use self::flow_control::PausedKinds;
+pub use self::gate::Gate;
 pub(crate) use self::queue::Handled;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;

@@ -3,6 +3,8 @@
 //!
 //! Write a new hook as a function in this module, not as a hidden method of a public type.
 
+use std::sync::Arc;
+
 pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
 };
@@ -11,12 +13,22 @@ pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
 use crate::actor_messages::ToDelegates;
 pub use crate::api::readiness::{eligibility, readiness};
+use crate::api::registration::Registration;
 pub use crate::api::shared_types::LocalCopy;
+pub use crate::handlers::Gate;
+use crate::metrics::RegistryMetrics;
+pub use crate::metrics::topics::TopicCounters;
+pub use crate::public_types::handler_span::SavedSpan;
+pub use crate::public_types::link_observer::LinkObserver;
 pub use crate::public_types::peer_message::{decode_value, encode_value};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
+use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
 pub use crate::runtime::clock::{is_paused, now};
-use crate::{Cluster, MapOptions, Stopped};
+pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
+use crate::runtime::trace_hook::SpanLabel;
+use crate::supervisor::{Event, RestartPolicy, Supervisor};
+use crate::{Cluster, FromPeer, MapOptions, PeerMessage, Stopped, Subscription};
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
 pub fn max_message_size(node: &Cluster) -> usize {
@@ -34,6 +46,46 @@ pub fn spawn_supervised(
 ) -> Result<(), Stopped> {
     let task = Restarts::new(&node.node().core, name).run_send_task(start);
     node.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
+}
+
+/// Starts a supervisor on the node's thread. The node measures the stalls of its actors.
+pub fn start_supervisor(
+    node: &Cluster,
+    policy: RestartPolicy,
+    observer: impl FnMut(Event) + 'static,
+) -> Supervisor {
+    Supervisor::with_pulse(policy, observer, node.node().heartbeat.get().cloned())
+}
+
+/// Registers a function like [`Cluster::serve_topic_in_place`], with flow control. `call` also gets the size of the
+/// encoded message.
+///
+/// # Errors
+/// Returns [`Stopped`] if the node has stopped.
+pub fn serve_topic<M: PeerMessage<Result = ()>>(
+    node: &Cluster,
+    number: u64,
+    (topic, kind): (Arc<str>, &'static str),
+    gate: Arc<Gate>,
+    call: impl FnMut(FromPeer<M>, usize) -> bool + Send + 'static,
+) -> Result<Subscription, Stopped> {
+    let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
+    node.node().register(Registration::in_place(number, label, Some(gate), Box::new(call)))
+}
+
+/// Sets the observer of the node's links, unless the node already has one.
+pub fn observe_links(node: &Cluster, observer: Box<dyn LinkObserver>) {
+    let _ = node.node().link_observer.set(observer);
+}
+
+/// Returns the counters of the topics whose messages have this `kind`.
+pub fn topic_counters(node: &Cluster, kind: &'static str) -> Arc<TopicCounters> {
+    node.node().counters.topics.entry(kind)
+}
+
+/// Changes the metrics of the registry.
+pub fn update_registry_metrics(node: &Cluster, change: impl FnOnce(&mut RegistryMetrics)) {
+    change(lock(&node.node().counters.registry).get_or_insert_default());
 }
 
 /// Makes a map evict entries instead of refusing writes. The map must have a TTL.

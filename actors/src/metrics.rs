@@ -4,8 +4,9 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
-use memberlist_protocol::internal::btree_map;
+use memberlist_protocol::internal::{btree_map, lock};
 use memberlist_protocol::wire::message::Message;
 
 use crate::metrics::actor_names::{
@@ -24,7 +25,9 @@ mod reasons;
 mod reporter;
 mod samples;
 mod services;
+mod stalls;
 mod table;
+pub(crate) mod topics;
 
 pub use histogram::Histogram;
 pub use lanes::LaneMetrics;
@@ -37,6 +40,7 @@ pub use samples::{Described, Kind, Sample, Value, histograms};
 pub use services::{JobMetrics, KeyedMetrics, ScheduleMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
+pub use topics::{RegistryMetrics, TopicMetrics};
 
 /// The actors whose restarts are counted.
 const ACTORS: [&str; 9] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, LINK, NODE, BACKGROUND];
@@ -119,6 +123,9 @@ impl Counters {
             keyed: self.keyed.read(),
             jobs: self.jobs.read(),
             schedules: self.schedules.read(),
+            topics: self.topics.read(),
+            registry: *lock(&self.registry),
+            longest_stall: self.recent_stalls.longest(Instant::now()),
             other_accusers: self.accusers.others(),
             suspicion_time: btree_map([
                 ("refuted", self.suspicion_refuted.read()),

@@ -187,8 +187,9 @@ impl Replicator {
     fn close(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
         let Some(map) = self.get(number).filter(|map| !map.replica.status.borrow().is_closed) else { return };
         map.replica.update(|contents, _| contents.phase = Phase::Closing);
-        self.send_last_broadcasts(std::slice::from_ref(&map));
+        let state = self.state.clone();
         self.node.spawn("close", async move {
+            send_last_broadcasts(&state, std::slice::from_ref(&map)).await;
             if let Some((report, _)) = map.unless_closed(map.hand_over(within, Ending::Close)).await {
                 map.node.replicas.remove(&map.replica);
                 let _ = reply.send(report);
@@ -199,21 +200,15 @@ impl Replicator {
     fn hand_over(&self, within: Duration, reply: Reply<Vec<String>>) {
         let mut maps = self.maps();
         maps.retain(|map| map.is_loaded());
-        self.send_last_broadcasts(&maps);
+        let state = self.state.clone();
         self.node.spawn("hand-over", async move {
+            send_last_broadcasts(&state, &maps).await;
             let lost = join_all(maps.iter().map(async |map| {
                 let (_, is_lost) = map.unless_closed(map.hand_over(within, Ending::Leave)).await?;
                 is_lost.then(|| map.name())
             }));
             let _ = reply.send(lost.await.into_iter().flatten().collect());
         });
-    }
-
-    /// Immediately broadcasts the unsent writes of `maps`, without waiting for the next broadcast round.
-    fn send_last_broadcasts(&self, maps: &[Rc<Replication>]) {
-        let broadcasts = &mut self.state.borrow_mut().broadcasts;
-        maps.iter().for_each(|map| broadcasts.consider(map));
-        while broadcasts.send_round(&self.node.shared) > 0 {}
     }
 
     /// Processes each map whose timer has expired, and then sets the actor's timer to the earliest remaining
@@ -230,6 +225,19 @@ impl Replicator {
         let state = &mut *self.state.borrow_mut();
         state.broadcasts.advance(&self.node.shared, &mut turn);
         self.timer.set(state.maps.values().filter_map(|(_, next)| *next).chain(turn.next).min());
+    }
+}
+
+/// Immediately broadcasts the unsent writes of `maps`, without waiting for the next broadcast round.
+async fn send_last_broadcasts(state: &RefCell<ReplicatorState>, maps: &[Rc<Replication>]) {
+    maps.iter().for_each(|map| state.borrow_mut().broadcasts.consider(map));
+    for map in maps {
+        while state.borrow().broadcasts.is_due(map) {
+            state.borrow_mut().broadcasts.send_round(&map.node.shared);
+            if state.borrow().broadcasts.is_due(map) {
+                tokio::task::yield_now().await;
+            }
+        }
     }
 }
 

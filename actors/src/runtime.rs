@@ -13,6 +13,7 @@ pub(crate) mod main_user;
 pub(crate) mod refused_peers;
 pub(crate) mod restarts;
 pub(crate) mod rewritten_sources;
+pub(crate) mod slices;
 #[doc(alias = "snapshot")]
 pub mod store;
 pub(crate) mod subscribers;
@@ -34,13 +35,14 @@ pub(crate) use self::user_thread::ThreadError;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::membership::{Member, NodeId, View};
 use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::metrics::{Counters, DropReason};
+use crate::public_types::link_observer::LinkObserver;
 use crate::public_types::trace_hook::TraceHook;
 use crate::public_types::{LinkEvent, NodeEvent, Pinged};
 use crate::runtime::clock::NodeClock;
@@ -67,6 +69,7 @@ pub(crate) struct Core {
     /// Test hooks.
     pub(crate) hooks: Hooks,
     pub(crate) trace_hook: Option<AssertUnwindSafe<Box<dyn TraceHook>>>,
+    pub(crate) link_observer: AssertUnwindSafe<OnceLock<Box<dyn LinkObserver>>>,
     pub(crate) clock: NodeClock,
     /// The timers that enforce the timeouts of API calls.
     pub(crate) timers: Timers,
@@ -104,6 +107,7 @@ impl Core {
             shared_rng: Mutex::new(shared_rng),
             hooks,
             trace_hook: None,
+            link_observer: AssertUnwindSafe::default(),
             clock: NodeClock::start(),
             timers,
             contact: ContactClock::new(time_of_day),

@@ -16,15 +16,12 @@ use actix_memberlist::internal::{self, Eligibility, LogLimiter, lock, now};
 use actix_memberlist::{Cluster, NodeId};
 use tokio::sync::watch;
 
-use crate::registry::entry::{Ended, Record, Role};
+use crate::registry::entry::{Ended, INELIGIBLE, Record, Role};
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::state::State;
-
-/// The name and the KIND of a mark. Its label is the reason.
-const MARK: &str = "services.ineligible/1";
 
 const LABELS: [(Eligibility, &str); 4] = [
     (Eligibility::Drained, "drained"),
@@ -83,7 +80,8 @@ pub(crate) fn changes(inner: &Inner) -> watch::Receiver<()> {
 
 /// Returns the eligibility that a node has published.
 pub(crate) fn of(state: &State, node: &NodeId) -> Eligibility {
-    let marks = state.registry.of_name(MARK).iter().filter(|mark| mark.node == *node && mark.kind() == MARK);
+    let marks =
+        state.registry.of_name(INELIGIBLE).filter(|mark| mark.node == *node && mark.kind() == INELIGIBLE);
     let read = |label: &str| {
         LABELS.iter().find(|known| known.1 == label).map_or(Eligibility::Starting, |known| known.0)
     };
@@ -150,7 +148,12 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
 }
 
 fn publish(inner: &Arc<Inner>, reason: &str) -> Result<u64, ServicesError> {
-    let record = Record { name: MARK.into(), kind: MARK.into(), label: Some(reason.into()), role: Role::Hub };
+    let record = Record {
+        name: INELIGIBLE.into(),
+        kind: INELIGIBLE.into(),
+        label: Some(reason.into()),
+        role: Role::Hub,
+    };
     let registration = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None))?;
     let number = registration.number();
     // The registry must not own a registration, which would keep the registry alive.

@@ -12,6 +12,7 @@ use crate::registry::error::{NotFound, ServicesError};
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::relay;
+use crate::registry::replica::SLICE;
 use crate::registry::service::{Choice, Service};
 use crate::registry::state::{IsConnected, ServeClaim};
 use crate::registry::watch::{Next, ServiceEvent, Watch, WatchQueue};
@@ -170,19 +171,40 @@ async fn pump(inner: Weak<Inner>, pattern: Pattern, queue: Arc<WatchQueue>, to: 
     loop {
         let event = match queue.next().await {
             Next::Event(event) => event,
-            Next::End => return,
-            Next::Snapshot => {
-                let Some(inner) = inner.upgrade() else { return };
-                // No event is added while this lock is held.
-                let state = inner.read();
-                let all = state.matching(&pattern);
-                queue.resume();
-                ServiceEvent::Snapshot(all)
-            }
+            Next::End => break,
+            Next::Snapshot => match inner.upgrade() {
+                Some(inner) => ServiceEvent::Snapshot(snapshot(&inner, &pattern, &queue).await),
+                None => return,
+            },
         };
         if to.send(event).await.is_err() && !to.connected() {
-            return queue.close();
+            break;
         }
+    }
+    if let Some(inner) = inner.upgrade() {
+        inner.write().watchers.remove(&pattern, &queue);
+    }
+}
+
+/// Collects the matching actors in slices. The queue gets the changes to the actors that were already collected.
+async fn snapshot(inner: &Inner, pattern: &Pattern, queue: &WatchQueue) -> Vec<Arc<Entry>> {
+    let mut all = Vec::new();
+    loop {
+        {
+            // No event is added while this lock is held.
+            let state = inner.read();
+            let after = queue.covered();
+            if after.is_none() {
+                all.clear();
+            }
+            let slice: Vec<_> = state.registry.matching(pattern, after.as_ref()).take(SLICE).collect();
+            all.extend(slice.iter().copied().filter(|entry| entry.record.role != Role::Hub).cloned());
+            queue.cover(slice.get(SLICE - 1).copied().cloned(), all.len());
+            if slice.len() < SLICE {
+                return all;
+            }
+        }
+        tokio::task::yield_now().await;
     }
 }
 

@@ -12,7 +12,7 @@ use crate::registry::extension::Extensions;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 use crate::singleton::node_jobs::NodeJobs;
-use crate::topic::NodeTopics;
+use crate::topic::{self, NodeTopics};
 
 /// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
 pub const MAX_BYTES: usize = 64 << 20;
@@ -66,6 +66,7 @@ impl Services {
         ]));
         let inner = Arc::new(Inner::new(node, max_bytes, extensions));
         exchange::start(&inner)?;
+        topic::start(&inner, node)?;
         running.push((weak, Arc::downgrade(&inner)));
         Ok(inner)
     }

@@ -285,6 +285,15 @@ impl LwwMap {
         self.by_time.iter().nth(count).map(|(time, _)| *time)
     }
 
+    /// Returns a time up to `before` to which the map can expire while it drops little more than `max` writes.
+    pub fn limit_expiry(&self, before: u64, max: usize) -> u64 {
+        let limit = |time: u64| before.min(time.saturating_add(1));
+        match &self.eviction {
+            Some(eviction) => eviction.nth_before(before, max).map_or(before, limit),
+            None => nth_before(self.by_time.iter().map(|(time, _)| *time), before, max).map_or(before, limit),
+        }
+    }
+
     fn indexed_before<'a>(
         &'a self,
         index: &'a BTreeSet<(u64, EcoBytes)>,
@@ -484,6 +493,11 @@ impl LwwMap {
             Box::new(self.entries.unordered().filter(move |(_, version)| version.time < time))
         }
     }
+}
+
+/// Returns the one of the ascending `times` that has `count` earlier ones, if it is below `before`.
+fn nth_before(times: impl Iterator<Item = u64>, before: u64, count: usize) -> Option<u64> {
+    times.take_while(|time| *time < before).nth(count)
 }
 
 /// Returns the bucket for `hash`. `count` must be a power of two, or zero if there are no buckets.

@@ -4,6 +4,7 @@ mod backpressure;
 #[cfg(feature = "full")]
 mod blocked_udp_and_mtu;
 mod broadcasts;
+mod bulk_transfers;
 mod changed_types;
 mod datagrams;
 mod deadlines;

@@ -1,10 +1,14 @@
 //! The service registry, on whole clusters in virtual time.
 
 mod actors;
+mod bursts;
 mod claims;
+mod departures;
 mod faults;
 mod known;
 mod ledger;
 mod names;
+#[cfg(feature = "full")]
+mod recipes;
 mod subscriptions;
 mod topics;

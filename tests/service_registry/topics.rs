@@ -146,15 +146,17 @@ fn slow_subscriber_is_notified_of_losses_and_delays_no_other_subscriber() {
         ];
         sleep(PROPAGATION_DELAY).await;
         slow.do_send(Sleep);
-        for n in 0..6000 {
+        for n in 0..10_000 {
             let reach = topic.publish(&Price(n)).unwrap().await;
             assert_eq!(reach.reached.len(), 1);
         }
-        assert_eq!(received.borrow().len(), 6000);
+        assert_eq!(received.borrow().len(), 10_000);
         sleep(secs(1000)).await;
         let late = late.take();
-        assert_eq!(late.last(), Some(&Received::Missed(6000 - 4096)));
-        assert_eq!(late.len(), 4097);
+        // The mailbox holds the first messages, and the topic's backlog the last.
+        let prices = |numbers: std::ops::Range<u32>| numbers.map(|n| price(0, n));
+        let missed = Received::Missed(10_000 - 2 * 4096);
+        assert!(late.into_iter().eq(prices(0..4096).chain([missed]).chain(prices(10_000 - 4096..10_000))));
     });
 }
 
@@ -225,7 +227,8 @@ fn subscriber_that_leaves_and_returns_gets_later_messages() {
         sleep(secs(5)).await;
         assert_eq!(publish(100).await.reached.len(), 1);
         sleep(PROPAGATION_DELAY).await;
-        assert_eq!(received.take(), [price(0, 100)]);
+        // Any number of messages may have been published while the node was not a member.
+        assert_eq!(received.take(), [Received::Missed(0), price(0, 100)]);
     });
 }
 

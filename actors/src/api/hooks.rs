@@ -164,11 +164,16 @@ impl Cluster {
         mut call: impl FnMut(FromPeer<M>) + Send + 'static,
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
-        let call = move |message| {
+        let call = move |message, _| {
             call(message);
             true
         };
-        self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
+        self.node().register(Registration::in_place(
+            number,
+            SpanLabel::child(M::KIND, None),
+            None,
+            Box::new(call),
+        ))
     }
 
     /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. An
@@ -182,11 +187,16 @@ impl Cluster {
         &self,
         number: u64,
         (topic, kind): (Arc<str>, &'static str),
-        call: impl FnMut(FromPeer<M>) -> bool + Send + 'static,
+        mut call: impl FnMut(FromPeer<M>) -> bool + Send + 'static,
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
         let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
-        self.node().register(Registration::in_place(number, label, Box::new(call)))
+        self.node().register(Registration::in_place(
+            number,
+            label,
+            None,
+            Box::new(move |message, _| call(message)),
+        ))
     }
 
     /// Registers an upload handler under the numeric ID `number`. The handler receives the uploads sent by

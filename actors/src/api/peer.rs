@@ -25,7 +25,7 @@ use crate::public_types::{AskError, NotSent, SendError, peer_message, readable};
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
-use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage};
+use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage, WhenFull};
 use crate::user_messages::requests::{Outcome, Response, lost};
 
 /// A handle for sending messages to one member. Get it from [`Cluster::peer`](crate::Cluster::peer) or
@@ -197,11 +197,13 @@ impl Peer {
 
     /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
     ///
+    /// A sender that waits fills only half of the queue, so a bulk transfer leaves capacity for other messages.
+    ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
     pub async fn send_wait<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
         let bytes = peer_message::encode(msg)?;
-        self.retry_when_full(|| self.queue::<M>(bytes.clone())).await
+        self.retry_when_full(|| self.queue_typed::<M>(bytes.clone(), WhenFull::Wait)).await
     }
 
     /// Calls `queue`, and retries for as long as it returns `SendError::Full`. Waits for free capacity before
@@ -267,7 +269,8 @@ impl Peer {
         within: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
         let (bytes, until) = (peer_message::encode(msg)?, Instant::from_std(after(within)));
-        let answer = self.retry_when_full(|| self.queue_request::<M>(bytes.clone(), until)).await?;
+        let answer =
+            self.retry_when_full(|| self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)).await?;
         let node = self.node.clone();
         Ok(async move { node.response::<M>(answer, until).await })
     }
@@ -279,13 +282,24 @@ impl Peer {
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let until = Instant::from_std(after(within));
-        let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes, until));
+        let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes, until, WhenFull::Fail));
         let node = self.node.clone();
         async move { node.response::<M>(asked.map_err(AskError::Send)?, until).await }
     }
 
-    fn queue_request<M: PeerMessage>(&self, bytes: Bytes, until: Instant) -> Result<Response, SendError> {
-        self.node.queue_request::<M>(&self.id, self.handler(M::KIND), bytes, until, self.trace_context())
+    fn queue_request<M: PeerMessage>(
+        &self,
+        bytes: Bytes,
+        until: Instant,
+        when_full: WhenFull,
+    ) -> Result<Response, SendError> {
+        self.node.queue_request::<M>(
+            &self.id,
+            self.handler(M::KIND),
+            bytes,
+            (until, when_full),
+            self.trace_context(),
+        )
     }
 
     /// Streams a body of any length to the peer's [upload handler](crate::Cluster::serve_upload), and waits
@@ -372,7 +386,7 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(hidden)]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_reported("", Lane::Ordered, None, bytes)
+        self.queue_reported("", Lane::Ordered, None, bytes, WhenFull::Fail)
     }
 
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
@@ -388,7 +402,11 @@ impl Peer {
 
     /// Queues an encoded message of type `M`.
     pub(super) fn queue<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_reported(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes)
+        self.queue_typed::<M>(bytes, WhenFull::Fail)
+    }
+
+    fn queue_typed<M: PeerMessage>(&self, bytes: Bytes, when_full: WhenFull) -> Result<Sent, SendError> {
+        self.queue_reported(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, when_full)
     }
 
     fn queue_reported(
@@ -397,13 +415,14 @@ impl Peer {
         lane: Lane,
         of: Option<FindType>,
         bytes: Bytes,
+        when_full: WhenFull,
     ) -> Result<Sent, SendError> {
         let (reply, report) = oneshot::channel();
         let what = MessageKind::Tell(self.handler(kind));
         // Handlers of untyped bytes get no span.
         let trace = of.and_then(|_| self.trace_context());
         let outbound = OutboundMessage::new(what, bytes, DeliveryReport::One(reply)).of(of).traced(trace);
-        self.node.queue_outbound(&self.id, lane, outbound)?;
+        self.node.queue_outbound(&self.id, lane, outbound.when_full(when_full))?;
         Ok(Sent(Outcome::new(report, &self.node)))
     }
 

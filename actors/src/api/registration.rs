@@ -11,7 +11,7 @@ use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
 use crate::handlers::Handled;
-use crate::handlers::{Forward, HandlerRegistration};
+use crate::handlers::{Forward, Gate, HandlerRegistration};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -153,10 +153,15 @@ impl Registration {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::requests(number, at, to))
     }
 
-    pub(crate) fn in_place<M: PeerMessage<Result = ()>>(at: u64, label: SpanLabel, call: Forward<M>) -> Self {
+    pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
+        at: u64,
+        label: SpanLabel,
+        gate: Option<Arc<Gate>>,
+        call: Forward<M>,
+    ) -> Self {
         peer_message::check::<M>();
         let message = move |_: &Arc<NodeShared>, number| {
-            ToDelegates::Serve(HandlerRegistration::in_place(number, at, label, call))
+            ToDelegates::Serve(HandlerRegistration::in_place(number, at, label, gate, call))
         };
         let serves = Some((MessageType::of::<M>(), false));
         Self { purpose: M::KIND.to_owned(), serves, connected: Box::new(|| true), message: Box::new(message) }

@@ -214,7 +214,7 @@ impl HandleNode {
                 tokio::join!(flushed, exchanged)
             };
             let ((drained, discarded), _) = tokio::join!(
-                node.links.drain(deadline),
+                node.links.drain(&node, deadline),
                 tokio::time::timeout_at(deadline.into(), handed_over)
             );
             let sent = async {

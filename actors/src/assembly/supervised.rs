@@ -146,7 +146,24 @@ fn supervise(node: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>, watchdo
                 core.node_events.publish(&NodeEvent::Stalled { actor, since });
             }
         };
-        Heartbeat::watched(node.config.stall_after, Box::new(report))
+        let core = Arc::downgrade(&node.core);
+        let on_slow_step = move |task, duration| {
+            let Some(core) = core.upgrade() else { return };
+            core.counters.recent_stalls.record(duration, Instant::now());
+            if duration >= core.config.stall_after / 2 {
+                log!(
+                    core,
+                    LogLine::ThreadStalled,
+                    warn,
+                    task,
+                    ?duration,
+                    "the node's thread has stalled; pings and messages were delayed"
+                );
+            }
+        };
+        let watched =
+            || Heartbeat::watched(node.config.stall_after, Box::new(report), Box::new(on_slow_step));
+        node.heartbeat.get_or_init(watched).clone()
     });
     let (weak, state) = (Rc::downgrade(node), Rc::downgrade(state));
     let observer = move |event| {

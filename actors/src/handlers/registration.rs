@@ -12,7 +12,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use super::pump::{self, HandlerLabel};
 use super::queue::{Handled, HandlerQueue};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue};
-use super::{Handlers, UploadRoute};
+use super::{Gate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -23,7 +23,11 @@ use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, thread};
 
 /// A handler that is waiting to be registered.
-pub(crate) struct HandlerRegistration(Box<Register>);
+pub(crate) struct HandlerRegistration {
+    /// The handler's number, which is 0 for the default handler of a KIND.
+    pub(crate) at: u64,
+    register: Box<Register>,
+}
 
 /// A closure that adds a handler to the handler table. It returns the task that feeds messages to the
 /// handler, if one is needed.
@@ -37,14 +41,21 @@ pub(super) trait Wrap<W>: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Syn
 impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> Wrap<W> for F {}
 
 impl HandlerRegistration {
+    fn new(at: u64, register: Box<Register>) -> Self {
+        Self { at, register }
+    }
+
     /// Creates a registration for a handler of all untyped messages.
     pub(crate) fn bytes(number: u64, to: Recipient<UserBytes>) -> Self {
-        Self(Box::new(move |handlers, core| {
-            let queue = HandlerQueue::new(to, handlers.table.excess(core));
-            handlers.table.add_bytes(number, queue.clone());
-            let label = HandlerLabel { kind: "untyped bytes", name: None };
-            Some(Box::pin(pump::run(label, queue, core.clone())))
-        }))
+        Self::new(
+            0,
+            Box::new(move |handlers, core| {
+                let queue = HandlerQueue::new(to, handlers.table.excess(core));
+                handlers.table.add_bytes(number, queue.clone());
+                let label = HandlerLabel { kind: "untyped bytes", name: None };
+                Some(Box::pin(pump::run(label, queue, core.clone())))
+            }),
+        )
     }
 
     /// Creates a registration for a handler of messages of type `M`. `at` distinguishes several handlers of
@@ -101,17 +112,21 @@ impl HandlerRegistration {
         W: FnOnce(M, &HandlerSpan) -> T + 'static,
     {
         let of = MessageType::of::<M>();
-        Self(Box::new(move |handlers, core| {
-            let queue = HandlerQueue::new(to, handlers.table.excess(core));
-            let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
-            let at = HandlerName { kind: M::KIND, number: at };
-            let route = Route { number, name: at, of, queue: Some(queue.clone()), recipients: None, deliver };
-            if !handlers.table.add(core, route) {
-                return None;
-            }
-            let label = HandlerLabel { kind: M::KIND, name };
-            Some(Box::pin(pump::run(label, queue, core.clone())))
-        }))
+        Self::new(
+            at,
+            Box::new(move |handlers, core| {
+                let queue = HandlerQueue::new(to, handlers.table.excess(core));
+                let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
+                let at = HandlerName { kind: M::KIND, number: at };
+                let route =
+                    Route { number, name: at, of, queue: Some(queue.clone()), recipients: None, deliver };
+                if !handlers.table.add(core, route) {
+                    return None;
+                }
+                let label = HandlerLabel { kind: M::KIND, name };
+                Some(Box::pin(pump::run(label, queue, core.clone())))
+            }),
+        )
     }
 
     /// Creates a registration that passes messages of type `M` directly to the function `call`, without a
@@ -120,38 +135,46 @@ impl HandlerRegistration {
         number: u64,
         at: u64,
         label: SpanLabel,
+        gate: Option<Arc<Gate>>,
         call: Forward<M>,
     ) -> Self {
         let of = MessageType::of::<M>();
         let thread = Arbiter::try_current().map(|arbiter| (thread::id(), arbiter));
-        let recipients = Arc::new(Recipients { thread, are_behind: false.into() });
-        Self(Box::new(move |handlers, core| {
-            let name = HandlerName { kind: M::KIND, number: at };
-            let deliver = to_function(Mutex::new(call), recipients.clone(), label);
-            handlers
-                .table
-                .add(core, Route { number, name, of, queue: None, recipients: Some(recipients), deliver });
-            None
-        }))
+        let recipients = Arc::new(Recipients { thread, are_behind: false.into(), gate });
+        Self::new(
+            at,
+            Box::new(move |handlers, core| {
+                let name = HandlerName { kind: M::KIND, number: at };
+                let deliver = to_function(Mutex::new(call), recipients.clone(), label);
+                handlers.table.add(
+                    core,
+                    Route { number, name, of, queue: None, recipients: Some(recipients), deliver },
+                );
+                None
+            }),
+        )
     }
 
     /// Creates a registration for a handler of uploads. `M` is the type of the head, the message that
     /// precedes an upload's body.
     pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
         let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
-        Self(Box::new(move |handlers, core| {
-            let uploads = &mut handlers.uploads.borrow_mut();
-            let first = uploads.get(&name).filter(|first| (first.is_open)());
-            if check_same_type(core, first.map(|first| &first.of), &of) {
-                uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
-            }
-            None
-        }))
+        Self::new(
+            at,
+            Box::new(move |handlers, core| {
+                let uploads = &mut handlers.uploads.borrow_mut();
+                let first = uploads.get(&name).filter(|first| (first.is_open)());
+                if check_same_type(core, first.map(|first| &first.of), &of) {
+                    uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
+                }
+                None
+            }),
+        )
     }
 
     /// Adds the handler to the handler table. Returns the task that feeds messages to the handler, if one is
     /// needed. The caller must spawn that task.
     pub(crate) fn add_to(self, handlers: &Handlers, core: &Arc<Core>) -> Option<LocalTask> {
-        (self.0)(handlers, core)
+        (self.register)(handlers, core)
     }
 }

@@ -14,6 +14,7 @@ use memberlist_protocol::wire::native as codec;
 
 use super::IncomingMessage;
 use super::PausedKinds;
+use super::gate::Gate;
 use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue};
 use super::registration::Wrap;
 use super::window::is_late;
@@ -42,14 +43,16 @@ pub(crate) struct Route {
     pub(crate) deliver: Box<Deliver>,
 }
 
-/// A library function that forwards a message to actors. It returns whether those actors keep up.
-pub(crate) type Forward<M> = Box<dyn FnMut(FromPeer<M>) -> bool + Send>;
+/// A library function that forwards a message to actors. It also gets the size of the encoded message, and returns
+/// whether those actors keep up.
+pub(crate) type Forward<M> = Box<dyn FnMut(FromPeer<M>, usize) -> bool + Send>;
 
 /// The thread and state of the actors to which a function forwards its messages.
 pub(super) struct Recipients {
     /// The arbiter that registered the function, on which the actors usually run.
     pub(super) thread: Option<(ThreadId, ArbiterHandle)>,
     pub(super) are_behind: AtomicBool,
+    pub(super) gate: Option<Arc<Gate>>,
 }
 
 /// Decodes a message and passes it to the handler.
@@ -69,7 +72,11 @@ impl Route {
         }
     }
 
-    /// Returns whether the handler has a backlog, and cannot ask its senders to pause.
+    pub(super) fn gate(&self) -> Option<&Gate> {
+        self.recipients.as_ref()?.gate.as_deref()
+    }
+
+    /// Returns whether the actors behind a function have a backlog.
     pub(super) fn is_behind(&self) -> bool {
         self.recipients.as_ref().is_some_and(|recipients| recipients.are_behind.load(Relaxed))
     }
@@ -132,12 +139,13 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
         let call = |msg| {
             let span = arrived.span(core, &label);
             let _guards = (span.get().map(tracing::Span::enter), span.offer());
-            let keep_up = lock(&call)(FromPeer { from, msg });
+            let keep_up = lock(&call)(FromPeer { from, msg }, arrived.bytes.len());
             recipients.are_behind.store(!keep_up, Relaxed);
         };
         if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
             return refused(arrived.answer, Receipt::Undecodable);
         }
+        pause_if(route.gate().is_some_and(Gate::is_closed), arrived.paused, route.name);
         if let Some(answer) = arrived.answer {
             answer.send(HandlerResult::encode((), core.config.max_message_size));
         }

@@ -193,7 +193,10 @@ impl HandlerTable {
     /// Returns whether every handler registered under `name` has a queue that is at most half full. If this
     /// returns false, `waker` is woken when a queue may have drained to half its capacity.
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
-        self.read().queues(name).all(|queue| queue.is_half_free(waker))
+        let routes = self.read();
+        let gate = routes.find(name).and_then(|route| route.gate());
+        gate.is_none_or(|gate| gate.poll_open(waker))
+            && routes.queues(name).all(|queue| queue.is_half_free(waker))
     }
 
     /// Returns whether `more` additional messages of this `kind` can be delivered without waiting. Every

@@ -11,7 +11,7 @@ use super::accusers::OTHER;
 
 /// Maximum number of job or keyed-actor names that get their own metrics. The metrics of any further names
 /// are combined under the name `other`.
-const MAX_NAMES: usize = 256;
+pub(super) const MAX_NAMES: usize = 256;
 
 /// The metrics of one named group of keyed actors on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,9 +4,10 @@
 //! To add a metric, add a row here and in `docs/metrics.md`, and update the counter through `core.counters`.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::message::Message;
@@ -17,6 +18,8 @@ use super::lanes::LaneCounters;
 use super::reasons::REASONS;
 use super::samples::{Described, Kind, Sample, ToSamples};
 use super::services::{ByName, JobMetrics, KeyedMetrics, ScheduleMetrics, part};
+use super::stalls::RecentStalls;
+use super::topics::{RegistryMetrics, TopicMetrics, TopicsByKind};
 use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, MapMetrics, Reason};
 
 /// Expands to the storage type of a counter: `AtomicU64`, unless the row specifies a type.
@@ -93,6 +96,10 @@ macro_rules! metrics_table {
             pub schedules: BTreeMap<Name, ScheduleMetrics>,
             /// The shared maps, sets, cells and counters that are open on this node, by name.
             pub maps: BTreeMap<Name, MapMetrics>,
+            /// The topics that this node has used, by the `KIND` of their messages.
+            pub topics: BTreeMap<Name, TopicMetrics>,
+            /// The size of the registry, or `None` if this node does not run `Services`.
+            pub registry: Option<RegistryMetrics>,
         }
 
         /// The descriptors of all metrics. Metrics that also exist in HashiCorp's memberlist come first.
@@ -123,6 +130,9 @@ metrics_table! {
         pub(crate) keyed: ByName<KeyedMetrics>,
         pub(crate) jobs: ByName<JobMetrics>,
         pub(crate) schedules: ByName<ScheduleMetrics>,
+        pub(crate) topics: TopicsByKind,
+        pub(crate) registry: Mutex<Option<RegistryMetrics>>,
+        pub(crate) recent_stalls: RecentStalls,
         pub(crate) suspicion_refuted: Buckets<LongTimes>,
         pub(crate) suspicion_dead: Buckets<LongTimes>,
         pub(crate) suspicion_left: Buckets<LongTimes>,
@@ -401,6 +411,11 @@ metrics_table! {
     }
     /// Times that one of the node's internal handlers stalled.
     stalls: u64 = stalls { Counter "memberlist_stalls" "" [] "stalls of the node's internal handlers" }
+    /// The longest time in the last minute for which one actor or task of the node kept the node's thread. Zero if
+    /// none kept it for a millisecond.
+    longest_stall: Duration {
+        Gauge "memberlist_longest_stall_seconds" "seconds" [] "longest stall of the node's thread in the last minute"
+    }
     /// The time at which this node's TLS certificate expires. `None` if TLS is not used, or if it was
     /// configured with [`Tls::with_configs`](crate::Tls::with_configs).
     certificate_expiry: Option<SystemTime> {
@@ -461,4 +476,19 @@ metrics_table! {
         Counter "memberlist_map_evictions" "" ["name"] "entries that a session store has evicted without logging a user out"
         Counter "memberlist_map_evictions_in_use" "" ["name"] "sessions that were evicted although they had been used"
     } = part(&metrics.maps, MapMetrics::values);
+    {
+        Gauge "memberlist_topic_open" "" ["kind"] "topics that have subscribers on this node"
+        Gauge "memberlist_topic_subscribers" "" ["kind"] "subscribers on this node"
+        Gauge "memberlist_topic_backlog" "" ["kind"] "received messages that some subscriber has not got yet"
+        Counter "memberlist_topic_published" "" ["kind"] "messages that this node has published"
+        Counter "memberlist_topic_received" "" ["kind"] "messages that this node has received for its subscribers"
+        Counter "memberlist_topic_lost" "" ["kind"] "published messages that did not reach this node"
+        Counter "memberlist_topic_skipped" "" ["kind"] "messages that were skipped for a slow subscriber"
+    } = part(&metrics.topics, TopicMetrics::values);
+    {
+        Gauge "memberlist_registry_entries" "" [] "entries in the registry"
+        Gauge "memberlist_registry_bytes" "bytes" [] "size of the registry"
+        Gauge "memberlist_registry_budget_bytes" "bytes" [] "size limit of the registry"
+        Counter "memberlist_registry_refused" "" [] "registrations that were refused because the registry was full"
+    } = metrics.registry.map(|registry| [registry.entries, registry.bytes, registry.budget, registry.refused]);
 }

@@ -1,9 +1,10 @@
 //! The node state that the actors share with the cluster handle and with application threads.
 
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use crate::runtime::{Core, InboxRefusal, LogLine, log};
 use crate::security::Credentials;
 use crate::send_queues::datagrams::{Target, UserDatagrams};
 use crate::send_queues::link::{Link, Links};
+use crate::supervisor::Heartbeat;
 
 /// The state of one node that any thread may use.
 pub(crate) struct NodeShared {
@@ -49,6 +51,8 @@ pub(crate) struct NodeShared {
     /// The cached result of [`all_have_version_4`](Self::all_have_version_4), with the revision of the
     /// membership view for which it was computed.
     all_have_version_4: Mutex<Option<(u64, bool)>>,
+    /// Measures the stalls of the node's thread. It is not set in virtual time.
+    pub(crate) heartbeat: AssertUnwindSafe<OnceLock<Arc<Heartbeat>>>,
     /// Whether the application controls the admission of joining nodes.
     pub(crate) gated: bool,
     /// Whether the application has declared that the network has no UDP.
@@ -75,6 +79,7 @@ impl NodeShared {
             ping_payload: Mutex::default(),
             max_broadcast: 0.into(),
             all_have_version_4: Mutex::default(),
+            heartbeat: AssertUnwindSafe::default(),
             gated,
             is_tcp_only,
             #[cfg(feature = "testing")]

@@ -105,7 +105,9 @@ pub(crate) async fn serve(
             Carrier::Main => {
                 let max = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + MAX_AROUND;
                 let register_pending = |end: &mut ReceivingEnd| {
-                    node.handlers.register_pending(node);
+                    if let MissingHandler::Unchecked(at) = end.missing_handler {
+                        node.handlers.register_pending(node, at);
+                    }
                     end.missing_handler = MissingHandler::Checked;
                 };
                 let end = ReceivingEnd::new(node, inbound.clone(), place);
@@ -199,8 +201,8 @@ async fn admit(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MissingHandler {
     None,
-    /// The pending registrations must be applied before the message is handled again.
-    Unchecked,
+    /// The pending registrations must be applied before the message is handled again. Holds the handler's number.
+    Unchecked(u64),
     /// The pending registrations have been applied, so the message is rejected if it still has no handler.
     Checked,
 }
@@ -306,7 +308,7 @@ impl LinkEnd for ReceivingEnd {
     }
 
     fn needs_node(&self) -> bool {
-        self.missing_handler == MissingHandler::Unchecked
+        matches!(self.missing_handler, MissingHandler::Unchecked(_))
     }
 
     fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
@@ -366,7 +368,7 @@ impl ReceivingEnd {
                 }
                 Some(Err(arrived)) => {
                     arrived.answer.into_iter().for_each(Answer::discard);
-                    self.missing_handler = MissingHandler::Unchecked;
+                    self.missing_handler = MissingHandler::Unchecked(arrived.name.number);
                     return Ok(());
                 }
                 None => {

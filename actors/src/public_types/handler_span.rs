@@ -48,6 +48,24 @@ impl HandlerSpan {
     }
 }
 
+/// The span of a message that is passed to its recipients later, or on another thread.
+#[derive(Clone, Debug)]
+pub struct SavedSpan(HandlerSpan);
+
+impl SavedSpan {
+    /// Returns the span of the message that this thread is handling in place.
+    pub fn current() -> Self {
+        Self(HandlerSpan::offered())
+    }
+
+    /// Calls `send`, whose messages then carry this span.
+    #[inline]
+    pub fn in_scope(&self, send: impl FnOnce()) {
+        let _offer = self.0.offer();
+        send();
+    }
+}
+
 /// A guard that restores the previous value of the thread-local span when it is dropped.
 pub(crate) struct Offer(HandlerSpan);
 

@@ -20,6 +20,9 @@ use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
 /// Maximum number of broadcasts that are sent together in one batch (a round) of map writes.
 const MAX_ROUND: usize = 16;
 
+/// The number of writes after which a round ends early, because the node's thread looks up each of them.
+const MAX_ROUND_WRITES: usize = 16_384;
+
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of a [`MapChanges`] excluding its name and writes, in bytes.
@@ -63,7 +66,7 @@ impl Broadcasts {
             }
         }
         let interval = match self.send_round(node) {
-            0 => return,
+            0 if self.due.is_empty() => return,
             // Large broadcasts travel over links, whose queues are limited.
             bytes if bytes > node.config.gossiped_broadcast_size => node.config.gossip_interval,
             // Wait one millisecond per member. This limits the cluster to about 1,000 broadcasts per second,
@@ -75,14 +78,22 @@ impl Broadcasts {
         self.next_round = Some(next_round);
     }
 
+    pub(super) fn is_due(&self, map: &Replication) -> bool {
+        self.due.contains_key(&map.replica.number)
+    }
+
     /// Sends one round of broadcasts, and returns the number of bytes sent.
     pub(super) fn send_round(&mut self, node: &NodeShared) -> usize {
-        let mut total = 0;
+        let (mut total, mut writes) = (0, 0);
         for _ in 0..MAX_ROUND {
-            let (changes, maps) = self.take_changes();
-            if changes.0.is_empty() {
+            if self.due.is_empty() || writes >= MAX_ROUND_WRITES {
                 break;
             }
+            let (changes, maps) = self.take_changes();
+            if changes.0.is_empty() {
+                continue;
+            }
+            writes += changes.0.iter().map(|changes| changes.writes.len()).sum::<usize>();
             let spread = peer_message::encode(&changes).and_then(|bytes| {
                 total += bytes.len();
                 node.broadcast(Changes::KIND, Broadcast::new(bytes))
@@ -113,7 +124,7 @@ impl Broadcasts {
                 map.send_directly_before.set(contents.log.start());
             }
             let (writes, end) = contents.batch(map.broadcast.get(), room);
-            let is_done = end >= contents.log.end() || writes.is_empty();
+            let is_done = end >= contents.log.end() || end == map.broadcast.get();
             map.broadcast.set(if is_done { contents.log.end() } else { end });
             map.replica.schedule();
             if !writes.is_empty() {

@@ -1,11 +1,15 @@
 //! The mutable state of one copy of a map. Times are microseconds since 1970.
 
-use memberlist_protocol::sync::lww_map::{Applied, Key, LwwMap, NoRoom, Room, Write};
+use std::mem::take;
+
+use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
+use memberlist_protocol::sync::lww_map::{Applied, Digest, Key, LwwMap, NoRoom, OVERHEAD, Page, Room, Write};
 use tokio::sync::broadcast;
 
 use super::history::History;
 use super::write_log::WriteLog;
 use crate::public_types::MapEvent;
+use crate::runtime::slices::drop_in_background;
 
 /// Maximum number of queued events per receiver.
 const MAX_EVENTS: usize = 1024;
@@ -22,6 +26,8 @@ pub(super) struct Contents {
     /// A counter that is incremented by every change that is visible to readers.
     pub(super) visible_changes: u64,
     pub(super) phase: Phase,
+    /// Whether the last update has left expired entries or tombstones for later.
+    pub(super) has_expiry_backlog: bool,
     /// The keys that have changed since the last save, or `None` if the next save must write all entries.
     unsaved: Option<Vec<Key>>,
     /// The channel for change events. It is created when the application first subscribes.
@@ -46,6 +52,7 @@ impl Contents {
             revision: 0,
             visible_changes: 0,
             phase: Phase::Running,
+            has_expiry_backlog: false,
             unsaved: None,
             events: None,
         }
@@ -53,8 +60,9 @@ impl Contents {
 
     /// Frees all memory, and closes the event channel.
     pub(super) fn close(&mut self) {
-        (self.map, self.log) = (LwwMap::default(), WriteLog::default());
-        (self.phase, self.unsaved, self.events) = (Phase::Closed, None, None);
+        let len = self.map.len() + self.map.tombstones();
+        drop_in_background((take(&mut self.map), take(&mut self.log), self.unsaved.take()), len);
+        (self.phase, self.events) = (Phase::Closed, None);
     }
 
     pub(super) fn subscribe(&mut self) -> broadcast::Receiver<MapEvent<Key>> {
@@ -102,17 +110,16 @@ impl Contents {
         self.revision += 1;
         self.unsaved.iter_mut().zip(key).for_each(|(unsaved, key)| unsaved.push(key));
         // The list must not grow without limit while the disk hangs.
-        self.unsaved.take_if(|keys| keys.len() > MIN_UNSAVED + self.map.len() + self.map.tombstones());
+        let max = MIN_UNSAVED + self.map.len() + self.map.tombstones();
+        if let Some(keys) = self.unsaved.take_if(|keys| keys.len() > max) {
+            drop_in_background(keys, max);
+        }
     }
 
-    /// Returns the writes since the last call, or `None` if all entries must be saved. Changes are tracked only
-    /// while the map has at least the size `journal_from`.
-    pub(super) fn take_unsaved(&mut self, journal_from: usize) -> Option<Vec<Write>> {
-        let next = (self.map.size() >= journal_from).then(Vec::new);
-        let mut keys = std::mem::replace(&mut self.unsaved, next)?;
-        keys.sort_unstable();
-        keys.dedup();
-        Some(keys.iter().filter_map(|key| self.map.get(key)).collect())
+    /// Returns the keys that have changed since the last call, or `None` if all entries must be saved. Changes are
+    /// tracked only while the map has at least the size `journal_from`.
+    pub(super) fn take_unsaved(&mut self, journal_from: usize) -> Option<Vec<Key>> {
+        std::mem::replace(&mut self.unsaved, (self.map.size() >= journal_from).then(Vec::new))
     }
 
     /// Evicts entries until the map fits into `budget`.
@@ -148,6 +155,34 @@ impl Contents {
         self.history = history;
     }
 
+    /// Returns the checksum of the writes from `since` and `cutoffs` onwards.
+    ///
+    /// If too many writes are older, for example because a peer has a much shorter TTL, this method and the next two
+    /// do not leave them out. The copies then appear to differ, and a repair transfers all newer writes.
+    pub(super) fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
+        self.map.checksum_within(if self.map.is_quick_to_compare(since) { since } else { 0 }, cutoffs)
+    }
+
+    pub(super) fn digest_within(&self, since: u64, cutoffs: Cutoffs, max: usize) -> Digest {
+        if self.map.is_quick_to_compare(since) {
+            self.map.digest_within(since, cutoffs, max)
+        } else {
+            Digest::default()
+        }
+    }
+
+    pub(super) fn page_within(
+        &self,
+        since: u64,
+        cutoffs: Cutoffs,
+        other: &Digest,
+        after: Option<&[u8]>,
+        max: usize,
+    ) -> Page {
+        let other = if self.map.is_quick_to_compare(since) { other } else { &Digest::default() };
+        self.map.page_within(since, cutoffs, other, after, max)
+    }
+
     /// Reads a batch of writes from the write log, starting at position `from`. Returns the batch and the
     /// start position of the next batch.
     ///
@@ -156,14 +191,13 @@ impl Contents {
     pub(super) fn batch(&self, from: u64, max_bytes: usize) -> (Vec<Write>, u64) {
         let (mut writes, mut bytes, mut end) = (Vec::new(), 0, from);
         for (after, key) in self.log.since(from) {
-            // The write may have expired.
-            if let Some(write) = self.map.get(key) {
-                bytes += write.size();
-                if bytes > max_bytes && !writes.is_empty() {
-                    break;
-                }
-                writes.push(write);
+            // An expired write counts too, so that the number of lookups is limited.
+            let write = self.map.get(key);
+            bytes += write.as_ref().map_or(OVERHEAD + key.len(), Write::size);
+            if bytes > max_bytes && end > from {
+                break;
             }
+            writes.extend(write);
             end = *after;
         }
         writes.sort_unstable_by(|one, other| one.key().cmp(other.key()));

@@ -61,7 +61,7 @@ impl Replication {
     /// rollout with such a budget then stops, instead of losing the entries when the last old replica leaves.
     pub(super) fn check_capacity(&self, peer: Option<Capacity>) -> Result<(), PullError> {
         let (own, (lost, kept)) =
-            (self.capacity(), self.replica.read(|map| (map.evicted().protected, map.len() as u64)));
+            (self.capacity(), self.replica.peek(|map| (map.evicted().protected, map.len() as u64)));
         let is_too_small = match peer {
             Some(peer) => {
                 own.budget < peer.budget && own.cutoffs.protected > peer.cutoffs.protected && lost > 0

@@ -108,7 +108,7 @@ impl Replication {
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
         let (deadline, flushing) = (after(within), self.flushes.clone());
         self.retry_now();
-        let has_writes = self.replica.read(|map| map.size() > 0);
+        let has_writes = self.replica.peek(|map| map.size() > 0);
         let is_taken =
             has_writes && timeout_at(deadline.into(), self.find_successor(ending)).await == Ok(true);
         let mut report =
@@ -118,7 +118,7 @@ impl Replication {
         self.wait_until_compacted(deadline).await;
         drop(flushing);
         let is_saved = self.file.get().is_some() && report.save_error.is_none();
-        let entries = self.replica.read(|map| map.len());
+        let entries = self.replica.peek(|map| map.len());
         let is_lost = entries > 0 && !is_taken && !is_saved;
         if is_lost && ending == Ending::Leave {
             self.node.counters.drop(DropReason::LostMap);
@@ -179,7 +179,7 @@ impl Replication {
                     next_search = (!self.node.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
                 }
                 // If the map contains only tombstones, do not wait for another member to open it.
-                if !self.has_unasked_members() && self.replica.read(|map| map.is_empty()) {
+                if !self.has_unasked_members() && self.replica.peek(|map| map.is_empty()) {
                     return false;
                 }
             }

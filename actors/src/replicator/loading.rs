@@ -13,6 +13,7 @@ use super::file_state::FileState;
 use super::history::{Gap, History};
 use super::replication::Replication;
 use crate::public_types::ShareError;
+use crate::runtime::slices::drop_in_background;
 use crate::runtime::{LogLine, ThreadError, log};
 
 /// The timeout for the disk operations that run when a map is opened. It applies separately to reading the
@@ -131,6 +132,8 @@ impl Replication {
                 }
             });
         }
+        let len = file.writes.len();
+        drop_in_background(file.writes, len);
         // The files of a full evicting map also have some entries that were evicted before.
         let is_too_large = replica.update(|contents, _| {
             replica.budget_used(contents) > replica.limit(Writer::Peer)

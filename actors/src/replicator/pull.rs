@@ -171,7 +171,7 @@ impl Replication {
             if provisional_before.is_none() && peer_provisional_before.is_none() {
                 contents.set_history(History { gap: own.gap.max(peer.history.gap), ..own });
             }
-            contents.map.checksum_within(compared_since, cutoffs) == checksum
+            contents.checksum_within(compared_since, cutoffs) == checksum
         });
         if !is_equal || provisional_before.is_some() {
             let transfer = Transfer {
@@ -199,7 +199,7 @@ impl Replication {
                     fetched.ok_or(PullError::Interrupted)
                 })
                 .await?;
-            provisional_before.inspect(|before| self.drop_provisional(from, *before, &keys));
+            self.drop_provisional(from, provisional_before, keys).await;
         }
         if peer.is_synced && self.replica.options.eviction.is_some() {
             compared.inspect(|compared| self.record_source(from, compared.capacity.cutoffs));
@@ -232,7 +232,7 @@ impl Replication {
         // the member is a holder.
         let is_known = self.holder(from).is_some();
         if !is_known {
-            fetch(self.replica.read(|map| map.digest(1)), Some(vec![u8::MAX; 16])).await?;
+            fetch(self.replica.peek(|map| map.digest(1)), Some(vec![u8::MAX; 16])).await?;
         }
         let _permits = self.acquire_permits().await;
         let (own, since) =
@@ -249,7 +249,7 @@ impl Replication {
         let keys = self.transfer(from, &transfer, fetch).await?;
         // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
         let gap = own.gap.filter(|gap| keys.values().any(|time| *time < gap.provisional_before));
-        gap.inspect(|gap| self.drop_provisional(from, gap.replicated_before(), &keys));
+        self.drop_provisional(from, gap.map(|gap| gap.replicated_before()), keys).await;
         self.merge_history(History { gap: None, ..own }, gap.is_some());
         if is_filling {
             self.record_fill(since);

@@ -254,7 +254,7 @@ impl Replication {
             return Receipt::NotOpen;
         };
         let receipt = if is_legacy {
-            let request = HandOver(vec![(self.name(), self.replica.read(|map| map.checksum()))]);
+            let request = HandOver(vec![(self.name(), self.replica.peek(|map| map.checksum()))]);
             let taken = self.node.ask(id, &request, CONFIRM_TIMEOUT).await;
             taken.ok().filter(|taken| !taken.is_empty()).map(|_| Receipt::Merged)
         } else {

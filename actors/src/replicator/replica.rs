@@ -22,6 +22,7 @@ use crate::metrics::MapMetrics;
 use crate::network::Network;
 use crate::node_context::NodeShared;
 use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
+use crate::runtime::slices::let_waiters_lock;
 use crate::runtime::{Follower, Latest, LogLine, log};
 
 /// Maximum tolerated difference between two nodes' clocks, in microseconds. A timestamp further in the future
@@ -31,6 +32,9 @@ pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 /// The minimum tolerance for the difference between two nodes' clocks, in microseconds. It applies even if
 /// the map's TTL is shorter.
 pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
+
+/// The number of entries that are expired or removed before the lock is released. This takes about a millisecond.
+pub(super) const MAX_CHANGED_PER_LOCK: usize = 1024;
 
 /// Controls how many inserted keys are checked for a stable encoding. The first `KEY_SAMPLE` keys are all
 /// checked. After that, one in every `KEY_SAMPLE` keys is checked.
@@ -177,15 +181,28 @@ impl Replica {
         self.common.is_leaving() || self.contents().phase != Phase::Running
     }
 
-    /// Calls `look` with the map, after removing any expired entries.
+    /// Calls `look` with the map, after removing all expired entries.
     pub(crate) fn read<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
         let before = self.ttl().map(|ttl| self.now().saturating_sub(ttl));
-        let contents = self.contents();
-        if before.is_some_and(|before| contents.map.oldest_indexed().is_some_and(|oldest| oldest < before)) {
+        let has_expired = |map: &LwwMap| {
+            before.is_some_and(|before| map.oldest_indexed().is_some_and(|oldest| oldest < before))
+        };
+        loop {
+            let contents = self.contents();
+            if !has_expired(&contents.map) {
+                return look(&contents.map);
+            }
             drop(contents);
-            return self.update(|contents, _| look(&contents.map));
+            if !self.update(|contents, _| contents.has_expiry_backlog) {
+                return look(&self.contents().map);
+            }
+            let_waiters_lock();
         }
-        look(&contents.map)
+    }
+
+    /// Calls `look` with the map, which may still have expired entries if thousands have expired together.
+    pub(super) fn peek<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
+        self.update(|contents, _| look(&contents.map))
     }
 
     pub(crate) fn visible_changes(&self) -> u64 {
@@ -213,7 +230,7 @@ impl Replica {
         ignore_poison(self.contents.read())
     }
 
-    /// Removes expired writes and then calls `change` with the contents and the current time. If anything
+    /// Removes a limited number of expired writes and then calls `change` with the contents and the current time. If anything
     /// changed, notifies watchers and Replicator.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut Contents, u64) -> R) -> R {
         let now = self.now();
@@ -253,7 +270,9 @@ impl Replica {
         }
         contents.history.end_gap(now, self.retention());
         if self.options.ttl.is_some() {
-            contents.expire(expired_before);
+            let reached = contents.map.limit_expiry(expired_before, MAX_CHANGED_PER_LOCK);
+            contents.has_expiry_backlog = reached < expired_before;
+            contents.expire(reached);
             if self.options.eviction.is_some() {
                 contents.evict(self.budget(), now);
             }
@@ -261,7 +280,10 @@ impl Replica {
             // Keep a restored copy's tombstones, because other old files may still contain the removed
             // entries.
             let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
-            contents.map.expire(last_sync.saturating_sub(self.retention()));
+            let before = last_sync.saturating_sub(self.retention());
+            let reached = contents.map.limit_expiry(before, MAX_CHANGED_PER_LOCK);
+            contents.has_expiry_backlog = reached < before;
+            contents.map.expire(reached);
         }
     }
 

@@ -33,6 +33,9 @@ pub(super) const MAX_PAGE_BYTES: usize = 256 << 10;
 /// regardless of this interval.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Replaces `EXPIRY_INTERVAL` while more entries have expired than one sweep removes.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(1);
+
 /// The maximum time between checks for expired entries. The limit ensures that a jump of the system clock is
 /// noticed.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
@@ -306,15 +309,17 @@ impl Replication {
     fn expire(&self, turn: &mut Turn) {
         let lifetime = self.replica.ttl().unwrap_or_else(|| self.replica.retention());
         let remaining = self.replica.update(|contents, now| {
+            if contents.has_expiry_backlog {
+                return Some(BACKLOG_INTERVAL);
+            }
             let remaining = contents.map.oldest_indexed()?.saturating_add(lifetime).checked_sub(now);
             // Tombstones outlive their retention while a restored copy is provisional.
-            Some(
-                remaining
-                    .map_or(MAX_EXPIRY_WAIT, |remaining| Duration::from_micros(remaining.saturating_add(1))),
-            )
+            let remaining = remaining
+                .map_or(MAX_EXPIRY_WAIT, |remaining| Duration::from_micros(remaining.saturating_add(1)));
+            Some(remaining.clamp(EXPIRY_INTERVAL, MAX_EXPIRY_WAIT))
         });
         if let Some(remaining) = remaining {
-            turn.has_reached(now() + remaining.clamp(EXPIRY_INTERVAL, MAX_EXPIRY_WAIT));
+            turn.has_reached(now() + remaining);
         }
     }
 }

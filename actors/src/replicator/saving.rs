@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Digest, Write};
+use memberlist_protocol::sync::lww_map::{Digest, Key, Write};
 use memberlist_protocol::sync::map_file::{MapFile, journal};
 use tokio::task::yield_now;
 use tokio::time::timeout_at;
@@ -17,6 +17,7 @@ use super::file_state::{FileState, Files, SavedState};
 use super::job::Turn;
 use super::options::DEFAULT_JOURNAL_FROM;
 use super::replication::Replication;
+use crate::runtime::slices::drop_in_background;
 use crate::runtime::store::FileChange;
 use crate::runtime::{LogLine, ThreadError, log, now};
 
@@ -32,6 +33,9 @@ const MAX_COMPACTION_BACKOFF: Duration = Duration::from_secs(60);
 /// clamped between this value and `MAX_REFRESH_INTERVAL`.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The maximum number of changes in one record of the journal. The node's thread encodes them in a few milliseconds.
+const MAX_KEYS_PER_RECORD: usize = 8192;
 
 impl Replication {
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
@@ -123,13 +127,30 @@ impl Replication {
         // The flag stays off if this save fails or panics, so that nothing is appended to a torn record.
         let may_append = std::mem::take(&mut files.is_intact) && !files.is_journal_overlong();
         let (state, mut contents) = self.describe(file);
-        file.last_sync.set(contents.last_sync);
+        let last_sync = file.last_sync.replace(contents.last_sync);
         let journal_from = self.replica.options.journal_from;
-        let changes = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
-        if let Some(writes) = changes.filter(|_| may_append) {
-            append(file, files, journal::changes_record(&MapFile { writes, ..contents })).await?;
+        let mut changes = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
+        if let Some(mut keys) = changes.take_if(|_| may_append) {
+            // The file must not claim to be in sync until it has all changes.
+            while keys.len() > MAX_KEYS_PER_RECORD {
+                let writes = self.writes_of(keys.split_off(keys.len() - MAX_KEYS_PER_RECORD));
+                append(
+                    file,
+                    files,
+                    journal::changes_record(&MapFile { writes, last_sync, ..contents.clone() }),
+                )
+                .await?;
+            }
+            append(
+                file,
+                files,
+                journal::changes_record(&MapFile { writes: self.writes_of(keys), ..contents }),
+            )
+            .await?;
             file.is_compaction_due.set(file.is_compaction_due.get() || files.needs_compaction());
         } else {
+            let len = changes.as_ref().map_or(0, Vec::len);
+            drop_in_background(changes, len);
             files.tail = None;
             contents.writes = self.all_writes().await;
             files.base = file.store.replace_base(contents).await?;
@@ -201,13 +222,19 @@ impl Replication {
         })
     }
 
+    fn writes_of(&self, mut keys: Vec<Key>) -> Vec<Write> {
+        keys.sort_unstable();
+        keys.dedup();
+        self.replica.peek(|map| keys.iter().filter_map(|key| map.get(key)).collect())
+    }
+
     /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the
     /// changes in the meantime. A map without a journal fits into one page.
     async fn all_writes(&self) -> Vec<Write> {
         let (mut writes, mut after) = (Vec::new(), None);
         loop {
             let mut page =
-                self.replica.read(|map| map.page(&Digest::default(), after.as_deref(), DEFAULT_JOURNAL_FROM));
+                self.replica.peek(|map| map.page(&Digest::default(), after.as_deref(), DEFAULT_JOURNAL_FROM));
             writes.append(&mut page.writes);
             after = page.next;
             if after.is_none() {

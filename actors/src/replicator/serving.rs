@@ -46,8 +46,8 @@ impl Replicator {
         if is_compatible && profile.history.yields_to(&peer.history, map.replica.retention()).is_some() {
             map.pull_later(&from);
         }
-        let checksum =
-            map.replica.contents().map.checksum_since(profile.expired_before.max(peer.expired_before));
+        let since = profile.expired_before.max(peer.expired_before);
+        let checksum = map.replica.contents().checksum_within(since, Cutoffs::default());
         let mut holders = Vec::new();
         if greet.wants_holders {
             let mut room = map.page_size(usize::try_from(peer.max_message).unwrap_or(usize::MAX));
@@ -90,9 +90,9 @@ impl Replicator {
             if map.replica.contents().history.gap != fetch.gap {
                 return None;
             }
-            let mut page = map
-                .replica
-                .read(|map| map.page_within(fetch.since, cutoffs, &fetch.digest, after, max_bytes));
+            let mut page = map.replica.update(|contents, _| {
+                contents.page_within(fetch.since, cutoffs, &fetch.digest, after, max_bytes)
+            });
             let (count, max_entry) = (page.writes.len(), max_message.min(map.node.max_message()));
             page.writes.retain(|write| {
                 write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes
@@ -120,7 +120,7 @@ impl Replicator {
             self.find(&request.name).filter(|map| map.is_filled())?,
             request.keys.iter().take(MAX_LOOKED_UP),
         );
-        Some(map.replica.read(|map| keys.filter_map(|key| map.get(key)).collect()))
+        Some(map.replica.peek(|map| keys.filter_map(|key| map.get(key)).collect()))
     }
 
     pub(super) fn on_confirm(&self, confirm: Confirm) -> ResponseActFuture<Self, Receipt> {
@@ -159,7 +159,13 @@ impl Replicator {
             from.inspect(|from| drop(map.learn(from)));
             let page = replica.update(|contents, _| {
                 let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
-                contents.map.page_since(since, &pull.digest, pull.after.as_deref(), map.page_size(usize::MAX))
+                contents.page_within(
+                    since,
+                    Cutoffs::default(),
+                    &pull.digest,
+                    pull.after.as_deref(),
+                    map.page_size(usize::MAX),
+                )
             });
             Pulled::Page(replica.fingerprint, page)
         })

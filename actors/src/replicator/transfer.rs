@@ -6,13 +6,15 @@ use std::time::Duration;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Key, Page};
+use tokio::task::yield_now;
 
 use super::budget::Writer;
-use super::replication::Replication;
+use super::replication::{MAX_PAGE_BYTES, Replication};
 use super::wire::Fetched;
 use super::writes::Merged;
 use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
+use crate::runtime::slices::drop_in_background;
 use crate::runtime::{LogLine, log, logs, now};
 
 /// The timeout for a stalled transfer of map entries from a peer. The transfer is abandoned if it delivers no
@@ -83,7 +85,8 @@ impl Replication {
         let digest = if transfer.lists_keys {
             Digest::default()
         } else {
-            self.replica.read(|map| map.digest_within(transfer.since, transfer.cutoffs, buckets))
+            self.replica
+                .update(|contents, _| contents.digest_within(transfer.since, transfer.cutoffs, buckets))
         };
         let gap = self.replica.contents().history.gap;
         // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
@@ -128,13 +131,30 @@ impl Replication {
 
     /// Removes restored entries that a more up-to-date peer no longer has. These entries came from an
     /// outdated file. An entry is removed if it is older than `before` and its key is not in `confirmed`.
-    pub(super) fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeMap<Key, u64>) {
-        let dropped = self.replica.update(|contents, _| {
-            let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());
-            writes.retain(|write| write.time() < before && !confirmed.contains_key(&write.shared_key()));
-            self.replica.account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
-            entries - contents.map.len()
-        });
+    pub(super) async fn drop_provisional(
+        &self,
+        from: &NodeId,
+        before: Option<u64>,
+        confirmed: BTreeMap<Key, u64>,
+    ) {
+        let (mut dropped, mut after) = (0, None);
+        while let Some(before) = before {
+            after = self.replica.update(|contents, _| {
+                let Page { mut writes, next } =
+                    contents.map.page(&Digest::default(), after.as_deref(), MAX_PAGE_BYTES);
+                writes.retain(|write| write.time() < before && !confirmed.contains_key(&write.shared_key()));
+                dropped += writes.iter().filter(|write| write.value().is_some()).count();
+                self.replica
+                    .account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
+                next
+            });
+            if after.is_none() {
+                break;
+            }
+            yield_now().await;
+        }
+        let len = confirmed.len();
+        drop_in_background(confirmed, len);
         if dropped > 0 {
             self.node.counters.drop_many(DropReason::ExpiredWrite, dropped);
             let (name, peer, line) =

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, OVERHEAD, Write};
+use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHEAD, Page, Write};
 
 use super::budget::Writer;
 use super::contents::{Contents, Phase};
@@ -11,9 +11,14 @@ use super::options::Budget;
 use super::replica::{MAX_CLOCK_SKEW, Replica};
 use crate::metrics::DropReason;
 use crate::public_types::{MissingReason, SendError, ShareError};
+use crate::runtime::slices::let_waiters_lock;
 
 /// Maximum size of a map entry, in bytes.
 const MAX_ENTRY: usize = 1 << 20;
+
+/// The size of the entries that are cleared under one lock, in bytes. `READ_PAGE_BYTES` is the same for listing them.
+const CLEARED_PAGE_BYTES: usize = 256 << 10;
+const READ_PAGE_BYTES: usize = 1 << 20;
 
 /// The hard limit on how far in the future a write's timestamp may be: 1,000 years, in microseconds. The
 /// limit ensures that every accepted write can still be overwritten by a write with a higher timestamp.
@@ -62,13 +67,36 @@ impl Replica {
         })
     }
 
-    /// Removes all keys in this copy.
+    /// Removes all keys in this copy, one page at a time.
     pub(crate) fn clear(&self) -> Result<(), ShareError> {
-        self.update(|contents, now| {
-            self.check_writable(contents)?;
-            let keys: Vec<_> = contents.map.entries().map(|write| write.shared_key()).collect();
-            keys.iter().try_for_each(|key| self.set(contents, key, None, now))
-        })
+        let mut after = None;
+        loop {
+            after = self.update(|contents, now| {
+                self.check_writable(contents)?;
+                let Page { writes, next } =
+                    contents.map.page(&Digest::default(), after.as_deref(), CLEARED_PAGE_BYTES);
+                let mut live = writes.iter().filter(|write| write.value().is_some());
+                live.try_for_each(|write| self.set(contents, write.key(), None, now)).map(|()| next)
+            })?;
+            if after.is_none() {
+                return Ok(());
+            }
+            let_waiters_lock();
+        }
+    }
+
+    /// Returns all entries in key order. A large map is read one page at a time, so that it stays writable.
+    pub(crate) fn entries(&self) -> Vec<Write> {
+        let (mut entries, mut after) = (Vec::new(), None);
+        loop {
+            let Page { writes, next } =
+                self.read(|map| map.page(&Digest::default(), after.as_deref(), READ_PAGE_BYTES));
+            entries.extend(writes.into_iter().filter(|write| write.value().is_some()));
+            if next.is_none() {
+                return entries;
+            }
+            after = next;
+        }
     }
 
     /// Removes the key of `write` with the earliest possible timestamp, so that any later write wins.

@@ -234,9 +234,9 @@ impl<T: Item> Inbox<T> {
 
     /// Removes and returns all queued control messages for which `wanted` returns true, regardless of their
     /// position in the queue.
-    pub(crate) fn take_early(&self, wanted: impl Fn(&T) -> bool) -> VecDeque<T> {
+    pub(crate) fn take_early(&self, mut wanted: impl FnMut(&T) -> bool) -> VecDeque<T> {
         let mut queues = lock(&self.queues);
-        if !queues.control.iter().any(&wanted) {
+        if !queues.control.iter().any(&mut wanted) {
             return VecDeque::new();
         }
         let (early, rest): (VecDeque<T>, _) =

@@ -154,6 +154,7 @@ log_lines! {
     ProxyRefused WARN "streams from a local proxy that cidrs_allowed refused"
     UnverifiedSender WARN "messages from an unverified address for a member"
     Stalled WARN "stalled handlers"
+    ThreadStalled WARN "stalls of the node's thread"
     Order INFO "key, label and encryption commands"
     AllRestarted ERROR "restarts of all actors"
     Address INFO "changes of this node's advertised address"

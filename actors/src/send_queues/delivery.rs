@@ -49,6 +49,10 @@ impl DeliveryReport {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
 
+    pub(crate) fn is_unsent_request(&self) -> bool {
+        matches!(self, Self::Ask(Some(_)))
+    }
+
     /// Returns whether the message has been cancelled and need not be sent.
     pub(crate) fn is_cancelled(&self) -> bool {
         match self {

@@ -14,6 +14,7 @@ pub(crate) mod losses;
 pub(crate) mod message;
 pub(crate) mod peer_clock;
 pub(crate) mod peer_queue;
+mod shares;
 pub(crate) mod types;
 
 pub(crate) use self::actor_messages::ToLink;
@@ -21,4 +22,5 @@ pub(crate) use self::links::Links;
 pub(crate) use self::message::{MessageKind, OutboundMessage};
 pub(crate) use self::peer_queue::Link;
 pub use self::peer_queue::LinkStatus;
+pub(crate) use self::shares::WhenFull;
 pub(crate) use self::types::ReceivedTypes;

@@ -78,7 +78,7 @@ pub(crate) use panic::catch;
 
 use orders::{Order, OrderSender};
 use shell::{Report, Shell};
-use watchdog::Heartbeat;
+pub(crate) use watchdog::Heartbeat;
 
 /// An actor that can be supervised.
 pub trait Child: actix::Supervised + Actor<Context = Context<Self>> {
@@ -249,9 +249,13 @@ impl Supervisor {
 
     /// Not generic, so that the runtime's task code is compiled only once.
     fn spawn_boxed(&self, name: &'static str, task: Pin<Box<dyn Future<Output = ()>>>) {
-        let reports = self.reports.clone();
+        let (reports, heartbeat, mut task) = (self.reports.clone(), self.heartbeat.clone(), CatchPanic(task));
         spawn(&self.process, async move {
-            if let Err(panic) = CatchPanic(task).await {
+            let ended = std::future::poll_fn(|cx| match &heartbeat {
+                Some(heartbeat) => heartbeat.measure(name, || Pin::new(&mut task).poll(cx)),
+                None => Pin::new(&mut task).poll(cx),
+            });
+            if let Err(panic) = ended.await {
                 let _ = reports.send(Box::new(Report::TaskPanicked { task: name, panic }));
             }
         });

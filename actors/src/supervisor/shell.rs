@@ -125,13 +125,16 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         if down {
             return Poll::Pending;
         }
-        if let Some(heartbeat) = &self.heartbeat {
-            heartbeat.enter(self.reports.name);
-        }
-        let polled = Pin::new(&mut CatchPanic(&mut self.context)).poll(cx);
-        if let Some(heartbeat) = &self.heartbeat {
-            heartbeat.leave();
-        }
+        let mut step = || Pin::new(&mut CatchPanic(&mut self.context)).poll(cx);
+        let polled = match &self.heartbeat {
+            Some(heartbeat) => {
+                heartbeat.enter(self.reports.name);
+                let polled = heartbeat.measure(self.reports.name, step);
+                heartbeat.leave();
+                polled
+            }
+            None => step(),
+        };
         polled.map(|ended| ended.map_or_else(ShellInput::Panic, |()| ShellInput::End))
     }
 

@@ -1,5 +1,5 @@
-//! The watchdog, a single thread per process that detects stalled handlers. It reports them but cannot stop
-//! them.
+//! Measures how long each step of an actor or a task keeps its thread. The watchdog, a single thread per process,
+//! also reports handlers that do not return, but cannot stop them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,6 +12,9 @@ use super::panic::catch;
 
 type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
+/// Shorter steps are not reported.
+const MIN_SLOW_STEP: Duration = Duration::from_millis(1);
+
 /// A progress indicator that the watchdog reads to detect a stalled handler. The actors on one thread update
 /// it before and after each poll.
 pub(crate) struct Heartbeat {
@@ -21,15 +24,30 @@ pub(crate) struct Heartbeat {
     actor: Mutex<&'static str>,
     limit: Duration,
     report: StallCallback,
+    on_slow_step: StallCallback,
 }
 
 impl Heartbeat {
     /// Creates a heartbeat and registers it with the watchdog. If a handler runs for longer than `limit`,
-    /// `report` is called once, on the watchdog's thread.
-    pub(crate) fn watched(limit: Duration, report: StallCallback) -> Arc<Self> {
-        let heartbeat = Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report });
+    /// `report` is called once, on the watchdog's thread. `on_slow_step` is called after each step that took at
+    /// least a millisecond.
+    pub(crate) fn watched(limit: Duration, report: StallCallback, on_slow_step: StallCallback) -> Arc<Self> {
+        let heartbeat =
+            Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report, on_slow_step });
         watch(&heartbeat);
         heartbeat
+    }
+
+    /// Runs one step of an actor or a task, and measures its duration.
+    pub(super) fn measure<T>(&self, name: &'static str, step: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = step();
+        let duration = began.elapsed();
+        if duration >= MIN_SLOW_STEP {
+            // The callback runs the application's log subscriber.
+            let _ = catch(|| (self.on_slow_step)(name, duration));
+        }
+        result
     }
 
     pub(super) fn enter(&self, actor: &'static str) {
@@ -120,7 +138,7 @@ mod tests {
     fn watchdog_reports_a_stalled_handler_once() {
         let (sender, reports) = mpsc::channel();
         let report = move |actor, since| sender.send((actor, since)).unwrap();
-        let heartbeat = Heartbeat::watched(Duration::from_millis(150), Box::new(report));
+        let heartbeat = Heartbeat::watched(Duration::from_millis(150), Box::new(report), Box::new(|_, _| ()));
         for _ in 0..3 {
             heartbeat.enter("quick");
             heartbeat.leave();
@@ -140,7 +158,7 @@ mod tests {
             sender.send(actor).unwrap();
             panic!("the log subscriber fails");
         };
-        let heartbeat = Heartbeat::watched(Duration::ZERO, Box::new(report));
+        let heartbeat = Heartbeat::watched(Duration::ZERO, Box::new(report), Box::new(|_, _| ()));
         for actor in ["first", "second"] {
             heartbeat.enter(actor);
             assert_eq!(reports.recv_timeout(Duration::from_secs(60)), Ok(actor));

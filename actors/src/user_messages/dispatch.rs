@@ -20,6 +20,9 @@ use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::Body;
 use crate::runtime::Core;
 
+/// The maximum number of unrelated registrations that one message applies, so that the node's thread never stalls.
+const MAX_REGISTERED_EARLY: usize = 1024;
+
 impl HandlerRegistration {
     /// Registers the handler, and spawns the task that feeds messages to it if one is needed.
     pub(crate) fn register(self, handlers: &Handlers, node: &NodeLocal) {
@@ -52,7 +55,7 @@ impl Handlers {
     pub(crate) fn deliver(&self, node: &NodeLocal, arrived: IncomingMessage<'_>) -> Receipt {
         #[expect(clippy::result_large_err, reason = "the error is the message itself")]
         let delivered = self.table.try_deliver(node, arrived, None).or_else(|arrived| {
-            self.register_pending(node);
+            self.register_pending(node, arrived.name.number);
             self.table.try_deliver(node, arrived, None)
         });
         delivered.unwrap_or_else(|arrived| self.table.without_handler(node, arrived))
@@ -69,7 +72,7 @@ impl Handlers {
         body: Body,
     ) -> StartedUpload {
         if !self.has_upload_handler(name) {
-            self.register_pending(node);
+            self.register_pending(node, name.number);
         }
         self.begin_upload(node, name, from, head, body)
     }
@@ -77,12 +80,18 @@ impl Handlers {
     /// Returns the route to a running handler, including a handler whose registration is pending.
     pub(super) fn route(&self, node: &NodeLocal, name: HandlerName<'_>) -> Option<Arc<Route>> {
         let find = || self.table.open_route(name);
-        find().or_else(|| self.register_pending(node).then(find).flatten())
+        find().or_else(|| self.register_pending(node, name.number).then(find).flatten())
     }
 
-    /// Applies the registrations that are queued in the inbox of Delegates. Returns whether there were any.
-    pub(crate) fn register_pending(&self, node: &NodeLocal) -> bool {
-        let pending = node.mailboxes.delegates.take_early(|item| matches!(item, ToDelegates::Serve(_)));
+    /// Applies the registrations for the handler number `at` that are queued in the inbox of Delegates. Also applies
+    /// some others, whose messages probably follow. Returns whether there were any.
+    pub(crate) fn register_pending(&self, node: &NodeLocal, at: u64) -> bool {
+        let mut count = 0;
+        let pending = node.mailboxes.delegates.take_early(|item| {
+            let ToDelegates::Serve(registration) = item else { return false };
+            count += 1;
+            count <= MAX_REGISTERED_EARLY || registration.at == at
+        });
         let any = !pending.is_empty();
         for item in pending {
             if let ToDelegates::Serve(registration) = item {

@@ -21,7 +21,7 @@ use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{AskError, Cause, NotSent, SendError, readable};
 use crate::runtime::{Core, after};
 use crate::send_queues::delivery::DeliveryReport;
-use crate::send_queues::link::{MessageKind, OutboundMessage};
+use crate::send_queues::link::{MessageKind, OutboundMessage, WhenFull};
 
 /// The pending response to a request.
 pub(crate) type Response = oneshot::Receiver<Result<Bytes, AskError>>;
@@ -46,8 +46,9 @@ impl NodeShared {
         within: Duration,
     ) -> Result<M::Result, AskError> {
         let (handler, until) = (HandlerName { kind: M::KIND, number: 0 }, after(within).into());
-        let response =
-            self.queue_request::<M>(peer, handler, request, until, None).map_err(AskError::Send)?;
+        let response = self
+            .queue_request::<M>(peer, handler, request, (until, WhenFull::Fail), None)
+            .map_err(AskError::Send)?;
         self.response::<M>(response, until).await
     }
 
@@ -56,13 +57,13 @@ impl NodeShared {
         peer: &NodeId,
         handler: HandlerName<'static>,
         bytes: Bytes,
-        until: Instant,
+        (until, when_full): (Instant, WhenFull),
         trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {
         let (reply, response) = oneshot::channel();
         let what = MessageKind::Ask(handler, until.into_std());
         let request = OutboundMessage::new(what, bytes, DeliveryReport::Ask(Some(reply))).traced(trace);
-        self.queue_outbound(peer, M::LANE, request.of(Some(MessageType::find::<M>)))?;
+        self.queue_outbound(peer, M::LANE, request.of(Some(MessageType::find::<M>)).when_full(when_full))?;
         Ok(response)
     }
 

@@ -50,7 +50,6 @@ impl Hosting {
         state
             .registry
             .of_name(name)
-            .iter()
             .filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
     }
 
@@ -112,17 +111,12 @@ impl Hosts {
             let lease = Duration::from_millis(lease.parse::<u32>().ok()?.into()).min(MAX_LEASE);
             all.binary_search(&host).is_ok().then_some(Offer { host, lease })
         };
-        let mut offers: Vec<_> = state
-            .registry
-            .of_name(name)
-            .iter()
-            .filter(|entry| entry.kind() == OFFER)
-            .filter_map(offer)
-            .collect();
+        let mut offers: Vec<_> =
+            state.registry.of_name(name).filter(|entry| entry.kind() == OFFER).filter_map(offer).collect();
         offers.sort();
         offers.dedup_by(|a, b| a.host == b.host);
         let labelled = |label| {
-            let entries = state.registry.of_name(name).iter();
+            let entries = state.registry.of_name(name);
             entries.filter(move |entry| entry.kind() == HOST && entry.label() == label)
         };
         let closing: Vec<_> = labelled(CLOSING_STORE).map(|entry| &entry.node).collect();

@@ -22,6 +22,18 @@ pub(crate) const HOST: &str = "services.host/1";
 /// milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
+/// The KIND of the claim of a job that runs on one node.
+pub(crate) const JOB: &str = "services.job/1";
+
+/// The name and KIND of the entry that marks a replica that should get no keys or jobs. Its label is the reason.
+pub(crate) const INELIGIBLE: &str = "services.ineligible/1";
+
+/// The name and KIND of the entry that marks a node that retains messages for some topic.
+pub(crate) const RETAINS: &str = "services.retains/1";
+
+/// The KINDs of the entries that the library needs for itself.
+pub(super) const LIBRARY_KINDS: [&str; 6] = [STANDBY, HOST, OFFER, JOB, INELIGIBLE, RETAINS];
+
 /// The type of a registry entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {
@@ -96,6 +108,16 @@ impl Entry {
     pub(crate) fn renewed(&self, node: &NodeId) -> Self {
         let unreachable = self.unreachable.clone();
         Self { unreachable, ..Self::new(node.clone(), self.number, self.record.clone()) }
+    }
+
+    /// Returns the key by which the entries of a name are sorted. Subscribers come last, because a topic may have
+    /// 100,000 of them and lookups do not need them.
+    pub(crate) fn position(&self) -> (bool, &NodeId, u64) {
+        (self.is_subscriber(), &self.node, self.number)
+    }
+
+    pub(crate) fn is_subscriber(&self) -> bool {
+        self.record.role == Role::Subscriber
     }
 
     /// Returns the name under which the actor is registered, or the topic of a subscriber.

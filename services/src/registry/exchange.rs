@@ -12,10 +12,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::internal::now;
+use actix_memberlist::internal::{now, start_supervisor, update_registry_metrics};
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
-    AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, LinkEvent, MemberEvent, Merge, NodeId, NotSent,
+    AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, MemberEvent, Merge, NodeId, NotSent,
     PeerMessage, Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
 };
 use serde::{Deserialize, Serialize};
@@ -26,9 +26,11 @@ use super::replica::{Change, Event as Happened, NodeVersion, Registry, Update};
 
 mod known;
 mod past_claims;
+mod upkeep;
 
 pub use self::known::NotKnown;
 use self::past_claims::PullClaims;
+use self::upkeep::yield_after;
 
 /// The interval between two ticks, in which the replication actor does its periodic work.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -95,14 +97,16 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
         // Restart without limit. If the registry ended on a running node, peers would keep its entries and
         // claims.
         let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
-        let supervisor = Supervisor::start(policy, |event| match event {
+        let Some(node) = weak.upgrade() else { return };
+        let supervisor = start_supervisor(&node, policy, |event| match event {
             Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
                 tracing::error!(%panic, "service registry panicked; restarting");
             }
             event => tracing::error!(?event, "service registry supervisor reported an event"),
         });
         let exchange = supervise(&supervisor, &inner);
-        let subscribed = weak.upgrade().ok_or(Stopped).and_then(|node| subscribe(&node, &exchange));
+        let subscribed = subscribe(&node, &exchange);
+        drop(node);
         if subscribed.is_ok() {
             let reason = supervisor.ended().await;
             tracing::error!(?reason, "service registry stopped because its supervisor ended");
@@ -139,7 +143,6 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     node.serve::<OpenFor>(exchange.clone().recipient())?.detach();
     node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
     node.before_leave(exchange.clone().recipient());
-    node.subscribe_links(exchange.clone().recipient())?.detach();
     node.subscribe_pings(exchange.clone().recipient())?.detach();
     // The HashiCorp wire protocol has no typed messages, and its single shared state belongs to the
     // application.
@@ -158,24 +161,29 @@ async fn broadcast_changes(inner: Arc<Inner>) {
     }
     loop {
         inner.changed.notified().await;
-        loop {
-            let mut state = inner.write();
-            if !state.is_unsent() {
-                break;
-            }
-            let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
-            let known = first + changes.len() as u64;
-            // If the changes have been evicted from the log, the broadcast is empty and carries only the next
-            // version.
-            (state.unsent, state.announces) = (known, false);
-            drop(state);
-            let Some(node) = inner.node.upgrade() else { return };
-            tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
-            // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
-            let _ = node.broadcast(&Changes { first, changes });
+        while broadcast_page(&inner) {
+            tokio::task::yield_now().await;
         }
         tokio::time::sleep(BROADCAST_INTERVAL).await;
     }
+}
+
+/// Broadcasts the next page of local changes, if there are any. Returns whether more changes remain.
+fn broadcast_page(inner: &Inner) -> bool {
+    let mut state = inner.write();
+    if !state.is_unsent() {
+        return false;
+    }
+    let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
+    // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
+    (state.unsent, state.announces) = (first + changes.len() as u64, false);
+    let has_more = state.is_unsent();
+    drop(state);
+    let Some(node) = inner.node.upgrade() else { return false };
+    tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
+    // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
+    let _ = node.broadcast(&Changes { first, changes });
+    has_more
 }
 
 #[derive(Default)]
@@ -189,8 +197,10 @@ pub(crate) struct Exchange {
     /// The number of consecutive ticks with at least one unconfirmed member. A member is unconfirmed until
     /// this node knows that its copy of the member's registry entries is up to date.
     unconfirmed_ticks: u32,
-    /// The total number of messages that the links to peers had dropped when the counter was last read.
-    undelivered: u64,
+    /// Whether the next slice of [`settle`](Self::settle) is scheduled. `is_withdrawing` is the same for
+    /// [`withdraw_stopped`](Self::withdraw_stopped).
+    is_settling: bool,
+    is_withdrawing: bool,
     /// Set when a suspected or dead member is alive again. Holds that member and the time at which contact
     /// was lost (the earliest time, if several members have returned). On the next tick, this node asks the
     /// member which claims have ended since that time.
@@ -206,15 +216,11 @@ impl Supervised for Exchange {}
 impl Child for Exchange {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         ctx.run_later(TICK_INTERVAL, Self::tick);
+        self.settle(ctx);
         if let Some(inner) = self.inner.upgrade() {
             ctx.spawn(broadcast_changes(inner).into_actor(self));
         }
     }
-}
-
-/// Returns the total number of messages that the links have dropped.
-fn undelivered(node: &Cluster) -> u64 {
-    node.metrics().lanes.values().map(|lane| lane.undelivered).sum()
 }
 
 impl Exchange {
@@ -222,22 +228,20 @@ impl Exchange {
         let Some(inner) = self.inner.upgrade() else { return };
         self.ticks += 1;
         let state = inner.read();
-        let stopped: Vec<u64> =
-            state.own.iter().filter(|(_, own)| !(own.is_connected)()).map(|(n, _)| *n).collect();
+        let size =
+            [state.registry.len(), state.registry.bytes(), state.registry.max_bytes].map(|size| size as u64);
         let alone = state.registry.members() <= 1;
         self.unconfirmed_ticks =
             if state.registry.unconfirmed().is_empty() { 0 } else { self.unconfirmed_ticks + 1 };
         drop(state);
-        stopped.into_iter().for_each(|number| inner.withdraw_stopped(number));
+        if !self.is_withdrawing {
+            self.withdraw_stopped(0, ctx);
+        }
         if self.ticks.is_multiple_of(40) {
-            let undelivered = inner.node.upgrade().map_or(0, |node| undelivered(&node));
             inner.write().forget(now());
-            // `LinkEvent::Dropped` can itself be lost under overload or in a panic, so check the counter too.
-            if std::mem::replace(&mut self.undelivered, undelivered) != undelivered {
-                inner.extensions.iter().for_each(|extension| extension.on_dropped_messages(None));
-            }
         }
         let Some(node) = inner.node.upgrade().filter(Cluster::is_running) else { return ctx.stop() };
+        update_registry_metrics(&node, |metrics| [metrics.entries, metrics.bytes, metrics.budget] = size);
         // A node that is still trying to join does not count as alone.
         let is_first = || node.join_state().is_ready();
         if alone && (self.ticks >= STARTUP_TICKS || self.ticks > 1 && is_first()) {
@@ -283,6 +287,10 @@ impl Exchange {
     /// `true`, wakes the tasks that are waiting for those entries.
     fn complete(&self, is_complete: bool) {
         let Some(inner) = self.inner.upgrade() else { return };
+        // A claim that is not visible yet could be taken. A later tick completes the registry.
+        if is_complete && !inner.read().registry.is_settled() {
+            return;
+        }
         if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)
             && is_complete
         {
@@ -392,6 +400,7 @@ impl Handler<FromPeer<Changes>> for Exchange {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Changes>, ctx: &mut Context<Self>) {
         let Changes { first, changes } = m.msg;
+        yield_after(changes.len(), ctx);
         let applied = self.change(|registry, events| registry.apply(&m.from, first, changes, events));
         if applied == Some(false) {
             self.pull(None, ctx);
@@ -401,9 +410,10 @@ impl Handler<FromPeer<Changes>> for Exchange {
 
 impl Handler<Pull> for Exchange {
     type Result = Missing;
-    fn handle(&mut self, m: Pull, _: &mut Context<Self>) -> Missing {
+    fn handle(&mut self, m: Pull, ctx: &mut Context<Self>) -> Missing {
         let Some(inner) = self.inner.upgrade() else { return Missing { updates: Vec::new(), more: true } };
         let (updates, more) = inner.read().registry.missing(&m.known, m.of_all);
+        yield_after(updates.iter().map(Update::len).sum(), ctx);
         // A node whose own registry is incomplete must not report the response as complete.
         Missing { updates, more: more || m.of_all && !*inner.complete.borrow() }
     }
@@ -461,7 +471,7 @@ impl Handler<MemberEvent> for Exchange {
         if let Some(since) = change.partitioned_since {
             inner.renumber_claims(since);
         }
-        inner.end_claims_without_quorum();
+        self.settle(ctx);
         // The first peers have appeared, and they do not have this node's entries yet.
         if was_alone && inner.read().registry.members() > 1 {
             self.complete(false);
@@ -489,15 +499,6 @@ impl Handler<BeforeLeave> for Exchange {
             }
         };
         Box::pin(stopped.into_actor(self))
-    }
-}
-
-impl Handler<LinkEvent> for Exchange {
-    type Result = ();
-    fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
-        if let (LinkEvent::Dropped { peer, .. }, Some(inner)) = (event, self.inner.upgrade()) {
-            inner.extensions.iter().for_each(|extension| extension.on_dropped_messages(Some(&peer)));
-        }
     }
 }
 

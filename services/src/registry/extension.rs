@@ -7,29 +7,29 @@ use std::sync::Arc;
 use actix_memberlist::{BeforeLeave, Cluster, NodeId, WeakCluster};
 use futures_util::future::BoxFuture;
 
-use super::replica::{Event, Registry};
+use super::replica::{Event, Transition};
 
 /// The state of one feature on one node.
 ///
-/// The first three methods are called while the registry is locked, so they must not use the registry.
+/// The first four methods are called while the registry is locked, so they must not use the registry.
 pub(crate) trait Extension: Any + Send + Sync {
     /// Called when the hub of a topic opens or closes on any node. `own` is the ID of this node.
     fn on_hub_event(&self, _event: &Event, _own: &NodeId) {}
 
+    /// Called when a peer joins or is gone. `version` is the latest version of this node's own entries.
+    fn on_member(&self, _transition: &Transition, _version: u64) {}
+
     /// Called when this node has left and joined again as a new instance.
-    fn on_new_instance(&self) {}
+    fn on_new_instance(&self, _version: u64) {}
 
     /// Called every few seconds, so that the feature can drop state that is no longer needed.
-    fn forget_unused(&self, _registry: &Registry) {}
+    fn forget_unused(&self) {}
 
     /// Called after each change of the registry.
     fn after_change(&self, _node: &WeakCluster) {}
 
     /// Called several times per second.
     fn on_tick(&self, _node: &Cluster) {}
-
-    /// Called when the link to `peer` has dropped messages. `None` stands for any peer.
-    fn on_dropped_messages(&self, _peer: Option<&NodeId>) {}
 
     /// Called before the node `own` leaves. The node waits for the returned future.
     fn before_leave(&self, _own: NodeId, _leave: BeforeLeave) -> BoxFuture<'_, ()> {

@@ -12,7 +12,7 @@ use super::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
 use super::entry::{Ended, Entry, Role};
 use super::error::ServicesError;
 use super::extension::Extensions;
-use super::replica::{Change, Event, Registry};
+use super::replica::{Change, Event, Registry, SLICE};
 use super::state::{LocalActor, State};
 use super::stopped_actors::StoppedActors;
 
@@ -176,17 +176,19 @@ impl Inner {
         self.finish(guard, removed);
     }
 
-    /// Ends the claims that require a quorum, if this node cannot reach more than half of the members.
-    pub(crate) fn end_claims_without_quorum(&self) {
+    /// Ends the claims that require a quorum, if this node cannot reach more than half of the members. Returns
+    /// whether such claims may remain for another call.
+    pub(crate) fn end_claims_without_quorum(&self) -> bool {
         let state = self.read();
         if state.reachability.has_majority() {
-            return;
+            return false;
         }
         let needs_quorum = |own: &LocalActor| own.claim.as_ref().is_some_and(|claim| claim.needs_majority);
         let removed = state.own.iter().filter(|(_, own)| needs_quorum(own)).map(|(number, _)| *number);
-        let removed: Vec<u64> = removed.collect();
+        let removed: Vec<u64> = removed.take(SLICE).collect();
         drop(state);
-        removed.into_iter().for_each(|number| self.end(number, Ended::NoMajority));
+        removed.iter().for_each(|number| self.end(*number, Ended::NoMajority));
+        removed.len() == SLICE
     }
 
     /// Handles a peer's report that a claim has ended.

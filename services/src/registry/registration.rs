@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use actix_memberlist::internal::now;
+use actix_memberlist::internal::{now, update_registry_metrics};
 use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::claims::ClaimKey;
@@ -106,7 +106,8 @@ impl Registration {
             return Err(Stopped.into());
         }
         let registry = &state.registry;
-        if registry.bytes() + record.cost() > registry.max_bytes {
+        if !registry.has_capacity_for(&record) {
+            update_registry_metrics(&node, |metrics| metrics.refused += 1);
             let (entries, bytes, max) = (registry.len(), registry.bytes(), registry.max_bytes);
             return Err(ServicesError::Full { entries, bytes, max });
         }

@@ -1,23 +1,33 @@
 //! The local replica of all nodes' registry entries. This module does no I/O and reads no clock.
 //!
 //! An entry is *visible* while its node is a *present* member (alive or suspected). A claim must also win
-//! against the other claims of its name to be visible. Replication between nodes is in [`updates`].
+//! against the other claims of its name to be visible. Replication between nodes is in [`updates`], and
+//! changes to the membership are in [`members`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::claims::ClaimKey;
+use super::claims::{ClaimKey, key_of};
 use super::entry::{Ended, Entry, Pattern, Record, Role};
 
+mod members;
+mod names;
+mod size;
 mod updates;
 
+use self::members::Boundary;
+pub(crate) use self::members::Transition;
+use self::names::Names;
+use self::size::Size;
 pub(crate) use self::updates::{NodeVersion, Update};
+
+/// The number of entries that one step on the node's thread changes. Such a step takes a few milliseconds.
+pub(crate) const SLICE: usize = 1024;
 
 /// The base capacity of the log of a node's registry changes. The log keeps this many changes, plus one more
 /// for each registry entry of that node.
@@ -49,6 +59,14 @@ struct NodeEntries {
     present: bool,
     /// When this registry first noticed that the node is not a member.
     absent: Option<Instant>,
+    /// The reason why the node is no longer a member.
+    ended: Option<Ended>,
+    /// Whether a later instance of the node has joined. An earlier instance never returns.
+    is_replaced: bool,
+    /// The entries that are visible, or that are hidden only because another claim wins.
+    listed: Boundary,
+    /// The entries that watchers know to be unreachable.
+    reported_unreachable: Boundary,
     /// Whether the node is still a member although its machine does not respond. The node's entries share
     /// this flag.
     unreachable: Arc<AtomicBool>,
@@ -61,8 +79,7 @@ struct NodeEntries {
     /// rejoined.
     is_confirmed: bool,
     entries: BTreeMap<u64, Arc<Entry>>,
-    /// The total size of the node's registry entries, in bytes.
-    bytes: usize,
+    size: Size,
     log: VecDeque<Change>,
 }
 
@@ -79,32 +96,39 @@ impl NodeEntries {
 }
 
 /// All entries of all nodes.
+#[derive(Default)]
 pub(crate) struct Registry {
     nodes: BTreeMap<NodeId, NodeEntries>,
-    /// The visible entries, by name. Each list is sorted by node and registration number. A hash map is used
-    /// because a lookup among 100,000 names takes twice as long in a tree.
-    names: HashMap<Arc<str>, Vec<Arc<Entry>>>,
-    /// The keys of `names` in sorted order, for prefix patterns.
-    order: BTreeSet<Arc<str>>,
+    names: Names,
     /// The claims that are hidden from lookups although their nodes are current members. A claim is hidden if
     /// it has lost to a claim with a lower priority number, or if it may be stale.
-    hidden_claims: Vec<Arc<Entry>>,
+    hidden_claims: BTreeMap<ClaimKey, Vec<Arc<Entry>>>,
     /// The interned KINDs. There are few, so entries share the strings.
     kinds: BTreeSet<Arc<str>>,
-    /// The total size of the entries of all current members, in bytes.
-    bytes: usize,
+    /// The size of the entries of all current members.
+    size: Size,
     pub(crate) max_bytes: usize,
+    /// The nodes whose entries do not all reflect the node's membership yet.
+    unsettled: BTreeSet<NodeId>,
+    /// The changes to the membership that the extensions have not seen yet.
+    pub(crate) transitions: Vec<Transition>,
+    garbage: Vec<NodeEntries>,
 }
 
 impl Registry {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        let (nodes, names, order, hidden_claims, kinds) = Default::default();
-        Self { nodes, names, order, hidden_claims, kinds, bytes: 0, max_bytes }
+        Self { max_bytes, ..Self::default() }
     }
 
     /// Returns the total size of the entries of all current members, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.size.total
+    }
+
+    /// Returns whether this node may register another entry.
+    pub(crate) fn has_capacity_for(&self, record: &Record) -> bool {
+        let size = Size::of(record);
+        self.size.total + size.total <= self.max_bytes || self.size.has_reserve_for(size, self.max_bytes)
     }
 
     /// Returns the total number of entries of all current members.
@@ -117,15 +141,24 @@ impl Registry {
         self.nodes.get(node)?.entries.get(&number)
     }
 
-    /// Returns the visible entries of a name.
-    pub(crate) fn of_name(&self, name: &str) -> &[Arc<Entry>] {
-        self.names.get(name).map_or(&[], Vec::as_slice)
+    /// Returns the visible entries of a name, except subscribers.
+    pub(crate) fn of_name<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+        self.names.get(name).take_while(|entry| !entry.is_subscriber())
     }
 
-    /// Returns the visible entries that match a pattern.
-    pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<Arc<Entry>> {
-        let from = self.order.range::<str, _>((Bound::Included(pattern.text.as_str()), Bound::Unbounded));
-        from.take_while(|name| pattern.matches(name)).flat_map(|name| self.of_name(name)).cloned().collect()
+    /// Returns the visible entries of a name, including subscribers.
+    pub(crate) fn all_of_name<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+        self.names.get(name)
+    }
+
+    /// Returns the visible entries that match a pattern, ordered by name and [position](Entry::position). Starts
+    /// after the entry `after`.
+    pub(crate) fn matching<'a>(
+        &'a self,
+        pattern: &'a Pattern,
+        after: Option<&'a Arc<Entry>>,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> {
+        self.names.matching(pattern, after)
     }
 
     /// Returns the version of the local copy of a node's entries.
@@ -137,7 +170,9 @@ impl Registry {
     /// to version `number`.
     pub(crate) fn has_reached(&self, node: &NodeId, number: u64) -> bool {
         let copy = self.nodes.get(node);
-        copy.is_some_and(|copy| copy.present && copy.covered.is_none() && copy.version >= number)
+        copy.is_some_and(|copy| {
+            copy.present && copy.listed == Boundary::ALL && copy.covered.is_none() && copy.version >= number
+        })
     }
 
     /// Applies a change to the local node's own registry entries, and assigns the next version number to the
@@ -166,22 +201,26 @@ impl Registry {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         // The entry may already have arrived in a page. A single node must not exceed the size limit of the
         // whole registry.
-        if copy.entries.contains_key(&number) || !record.is_valid() || copy.bytes > self.max_bytes {
+        let size = Size::of(&record);
+        let fits = copy.size.total <= self.max_bytes || copy.size.has_reserve_for(size, self.max_bytes);
+        if copy.entries.contains_key(&number) || !record.is_valid() || !fits {
             return;
         }
         match self.kinds.get(&record.kind) {
             Some(known) => record.kind = known.clone(),
             None => drop(self.kinds.insert(record.kind.clone())),
         }
-        if let Some((known, _)) = self.names.get_key_value(&record.name) {
+        if let Some(known) = self.names.shared(&record.name) {
             record.name = known.clone();
         }
-        copy.bytes += record.cost();
+        copy.size += size;
         let unreachable = copy.unreachable.clone();
         let entry = Arc::new(Entry { unreachable, ..Entry::new(node.clone(), number, record) });
         copy.entries.insert(number, entry.clone());
         if copy.present {
-            self.bytes += entry.record.cost();
+            self.size += size;
+        }
+        if copy.listed.includes(number) {
             self.list(entry, events);
         }
     }
@@ -189,9 +228,12 @@ impl Registry {
     fn remove(&mut self, node: &NodeId, number: u64, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         let Some(entry) = copy.entries.remove(&number) else { return };
-        copy.bytes -= entry.record.cost();
+        let size = Size::of(&entry.record);
+        copy.size -= size;
         if copy.present {
-            self.bytes -= entry.record.cost();
+            self.size -= size;
+        }
+        if copy.listed.includes(number) {
             self.unlist(&entry, Ended::Stopped, events);
         }
     }
@@ -206,18 +248,33 @@ impl Registry {
             if !self.is_confirmed(&entry.node)
                 || self.is_confirmed(&competitor.node) && rank(&competitor) <= rank(&entry)
             {
-                return self.hidden_claims.push(entry);
+                return self.hide(entry);
             }
             self.take_out(&competitor, Ended::Replaced, events);
-            self.hidden_claims.push(competitor);
+            self.hide(competitor);
         }
-        let name = &entry.record.name;
-        let all = self.names.entry(name.clone()).or_default();
-        if all.is_empty() {
-            self.order.insert(name.clone());
-        }
-        all.insert(place_of(&entry, all), entry.clone());
+        self.names.insert(entry.clone());
         events.push(Event::Up(entry));
+    }
+
+    fn hide(&mut self, claim: Arc<Entry>) {
+        self.hidden_claims.entry(key_of(&claim)).or_default().push(claim);
+    }
+
+    /// Removes a claim from the hidden claims, if it is among them.
+    fn unhide(&mut self, claim: &Arc<Entry>) {
+        let key = key_of(claim);
+        let Some(hidden) = self.hidden_claims.get_mut(&key) else { return };
+        hidden.retain(|other| !Arc::ptr_eq(other, claim));
+        if hidden.is_empty() {
+            self.hidden_claims.remove(&key);
+        }
+    }
+
+    /// Returns the hidden claims of current members for `key`.
+    fn hidden<'a>(&'a self, key: &ClaimKey) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+        let is_present = |claim: &&Arc<Entry>| self.nodes.get(&claim.node).is_some_and(|copy| copy.present);
+        self.hidden_claims.get(key).into_iter().flatten().filter(is_present)
     }
 
     fn is_confirmed(&self, node: &NodeId) -> bool {
@@ -226,29 +283,25 @@ impl Registry {
 
     /// Returns the winning claim for a name and KIND.
     pub(crate) fn claim(&self, name: &str, kind: &str) -> Option<&Arc<Entry>> {
-        self.of_name(name).iter().find(|entry| entry.record.is_claim() && entry.kind() == kind)
+        self.of_name(name).find(|entry| entry.record.is_claim() && entry.kind() == kind)
     }
 
     /// Returns an unconfirmed claim for `key`, if any. A claim is unconfirmed if its node has rejoined but
     /// has not yet confirmed that it still claims the name.
     pub(crate) fn unconfirmed_claim(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
-        let of_key = |claim: &&Arc<Entry>| claim.name() == &*key.0 && claim.kind() == &*key.1;
-        self.hidden_claims.iter().filter(of_key).find(|claim| !self.is_confirmed(&claim.node))
+        self.hidden(key).find(|claim| !self.is_confirmed(&claim.node))
     }
 
     fn unlist(&mut self, entry: &Arc<Entry>, why: Ended, events: &mut Vec<Event>) {
-        self.hidden_claims.retain(|other| !Arc::ptr_eq(other, entry));
-        if !self.take_out(entry, why, events) || !entry.record.is_claim() {
+        let was_visible = self.take_out(entry, why, events);
+        if !entry.record.is_claim() {
             return;
         }
+        self.unhide(entry);
         // Promote the remaining claim with the lowest number.
-        let competitors = self
-            .hidden_claims
-            .iter()
-            .enumerate()
-            .filter(|(_, other)| other.name() == entry.name() && other.kind() == entry.kind());
-        if let Some(at) = competitors.min_by_key(|(_, other)| rank(other)).map(|(at, _)| at) {
-            let next = self.hidden_claims.swap_remove(at);
+        let next = self.hidden(&key_of(entry)).min_by_key(|other| rank(other)).filter(|_| was_visible);
+        if let Some(next) = next.cloned() {
+            self.unhide(&next);
             let next = self.recreate(&next);
             self.list(next, events);
         }
@@ -256,15 +309,8 @@ impl Registry {
 
     /// Removes an entry from the visible set. Returns whether the entry was visible.
     fn take_out(&mut self, entry: &Arc<Entry>, why: Ended, events: &mut Vec<Event>) -> bool {
-        let Some(all) = self.names.get_mut(&entry.record.name) else { return false };
-        let at = place_of(entry, all);
-        if all.get(at).is_none_or(|other| !Arc::ptr_eq(other, entry)) {
+        if !self.names.remove(entry) {
             return false;
-        }
-        all.remove(at);
-        if all.is_empty() {
-            self.names.remove(&entry.record.name);
-            self.order.remove(&entry.record.name);
         }
         let _ = entry.ended.set(why);
         events.push(Event::Down(entry.clone(), why));
@@ -280,76 +326,6 @@ impl Registry {
         new
     }
 
-    /// Marks a node as a present member. Its entries become visible, and the entries of its earlier instances
-    /// are removed.
-    pub(crate) fn present(&mut self, node: &NodeId, at: Instant, events: &mut Vec<Event>) {
-        let instances = NodeId::new(node.name(), 0)..=NodeId::new(node.name(), u64::MAX);
-        let gone = self.nodes.range(instances).map(|(id, _)| id).filter(|id| *id != node);
-        for id in gone.cloned().collect::<Vec<_>>() {
-            // An earlier instance never returns.
-            self.gone(&id, Ended::NodeDead, at, events);
-            self.nodes.remove(&id);
-        }
-        let copy = self.nodes.entry(node.clone()).or_default();
-        copy.absent = None;
-        if !std::mem::replace(&mut copy.present, true) {
-            self.bytes += copy.bytes;
-            let entries: Vec<_> = copy.entries.values().cloned().collect();
-            for entry in entries {
-                let entry = if entry.ended.get().is_some() { self.recreate(&entry) } else { entry };
-                self.list(entry, events);
-            }
-        }
-    }
-
-    /// Moves this node's own entries from its old instance ID to its new one. The entries keep their
-    /// registration numbers.
-    pub(crate) fn rename(&mut self, before: &NodeId, after: &NodeId, at: Instant, events: &mut Vec<Event>) {
-        self.gone(before, Ended::NodeLeft, at, events);
-        let Some(mut copy) = self.nodes.remove(before) else { return };
-        for entry in copy.entries.values_mut() {
-            *entry = Arc::new(entry.renewed(after));
-        }
-        (copy.announced, copy.is_confirmed) = (copy.version, true);
-        self.nodes.insert(after.clone(), copy);
-        self.present(after, at, events);
-    }
-
-    /// Marks a node as dead or departed. Its entries are hidden until it rejoins.
-    pub(crate) fn gone(&mut self, node: &NodeId, why: Ended, at: Instant, events: &mut Vec<Event>) {
-        let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.present) else { return };
-        (copy.present, copy.absent, copy.is_confirmed) = (false, Some(at), false);
-        copy.unreachable.store(false, Relaxed);
-        self.bytes -= copy.bytes;
-        let entries: Vec<_> = copy.entries.values().cloned().collect();
-        // Remove the node's hidden claims first, so that none of them is promoted below.
-        self.hidden_claims.retain(|entry| entry.node != *node);
-        for entry in entries {
-            self.unlist(&entry, why, events);
-        }
-    }
-
-    /// Records whether a member is unreachable. If the flag changed, returns the member's visible entries.
-    pub(crate) fn set_unreachable(&self, node: &NodeId, is_unreachable: bool) -> Vec<Arc<Entry>> {
-        let Some(copy) = self.nodes.get(node).filter(|copy| copy.present) else { return Vec::new() };
-        if copy.unreachable.swap(is_unreachable, Relaxed) == is_unreachable {
-            return Vec::new();
-        }
-        let counts =
-            |entry: &&Arc<Entry>| self.of_name(entry.name()).iter().any(|one| Arc::ptr_eq(one, entry));
-        copy.entries.values().filter(counts).cloned().collect()
-    }
-
-    /// Drops the entries of the nodes that have been dead or departed for longer than `RETENTION`.
-    pub(crate) fn forget(&mut self, at: Instant) {
-        self.nodes.retain(|_, copy| {
-            copy.present || at.saturating_duration_since(*copy.absent.get_or_insert(at)) < RETENTION
-        });
-        if self.kinds.len() > MIN_LOG_LEN {
-            self.kinds.retain(|kind| Arc::strong_count(kind) > 1);
-        }
-    }
-
     /// Returns whether the registry has a copy of a node's entries, even if the node is not a current member.
     pub(crate) fn knows(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node)
@@ -360,11 +336,6 @@ impl Registry {
 fn rank(entry: &Entry) -> (u64, &NodeId, u64) {
     let claim = if let Role::Claim(number) = entry.record.role { number } else { u64::MAX };
     (claim, &entry.node, entry.number)
-}
-
-/// Returns the index of an entry in `all`, which is sorted by node and registration number.
-fn place_of(entry: &Entry, all: &[Arc<Entry>]) -> usize {
-    all.partition_point(|other| (&other.node, other.number) < (&entry.node, entry.number))
 }
 
 #[cfg(test)]

@@ -167,7 +167,7 @@ impl<M: PeerMessage> Service<M> {
 
 fn not_found<M: PeerMessage>(state: &State, name: &str) -> NotFound {
     let mut kinds: Vec<_> =
-        state.registry.of_name(name).iter().map(|entry| format!("{:?}", entry.kind())).collect();
+        state.registry.all_of_name(name).map(|entry| format!("{:?}", entry.kind())).collect();
     kinds.sort();
     kinds.dedup();
     match &kinds[..] {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::now;
+use actix_memberlist::internal::{drop_in_background, now};
 use actix_memberlist::{Cluster, NodeId, Stopped, Subscription, View};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -122,6 +122,7 @@ impl State {
         let mut registry = Registry::new(max_bytes);
         registry.present(&id, now(), &mut Vec::new());
         registry.confirm(&id, &mut Vec::new());
+        registry.transitions.clear();
         Self {
             id,
             registry,
@@ -169,7 +170,25 @@ impl State {
             }
             events = more;
         }
+        for transition in std::mem::take(&mut self.registry.transitions) {
+            let version = self.registry.version(&self.id);
+            self.extensions.iter().for_each(|extension| extension.on_member(&transition, version));
+        }
+        self.free_garbage();
         (result, removed)
+    }
+
+    fn free_garbage(&mut self) {
+        let (garbage, len) = self.registry.take_garbage();
+        drop_in_background(garbage, len);
+    }
+
+    /// Applies membership changes to the next slice of entries. Returns the same as [`change`](Self::change).
+    #[must_use]
+    pub(crate) fn settle(&mut self) -> Vec<LocalActor> {
+        let (entries, removed) = self.change(Registry::settle);
+        self.report_reachability(entries);
+        removed
     }
 
     /// Waits until a registry entry ends, and returns the reason. If the entry has already ended, `known`
@@ -218,7 +237,8 @@ impl State {
             }
         }
         (self.unsent, self.announces) = (1, true);
-        self.extensions.iter().for_each(|extension| extension.on_new_instance());
+        let version = self.registry.version(&before);
+        self.extensions.iter().for_each(|extension| extension.on_new_instance(version));
         self.change(|registry, events| registry.rename(&before, &id, now(), events)).1
     }
 
@@ -265,11 +285,15 @@ impl State {
 
     /// Records whether a node is unreachable, and notifies the watchers of its actors.
     pub(crate) fn set_unreachable(&mut self, node: &NodeId, is_unreachable: bool) {
-        let event = if is_unreachable { ServiceEvent::Unreachable } else { ServiceEvent::Reachable };
-        for entry in self.registry.set_unreachable(node, is_unreachable) {
-            if entry.record.role != Role::Hub {
-                self.watchers.notify(&entry, &event(entry.clone()));
-            }
+        let entries = self.registry.set_unreachable(node, is_unreachable);
+        self.report_reachability(entries);
+    }
+
+    fn report_reachability(&mut self, entries: Vec<Arc<Entry>>) {
+        for entry in entries.iter().filter(|entry| entry.record.role != Role::Hub) {
+            let event =
+                if entry.is_unreachable() { ServiceEvent::Unreachable } else { ServiceEvent::Reachable };
+            self.watchers.notify(entry, &event(entry.clone()));
         }
     }
 
@@ -300,10 +324,11 @@ impl State {
     /// - Measurements of nodes that the registry no longer knows.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.registry.forget(at);
+        self.free_garbage();
         self.ended_claims.forget(at);
         self.claim_notifier.retain(|_, notifier| Arc::strong_count(notifier) > 1);
         self.host_changes.retain(|_, notifier| notifier.receiver_count() > 0);
-        self.extensions.iter().for_each(|extension| extension.forget_unused(&self.registry));
+        self.extensions.iter().for_each(|extension| extension.forget_unused());
         self.round_trips.retain(|node, _| self.registry.knows(node));
         self.reachability.forget(|node| self.registry.knows(node));
     }
@@ -317,14 +342,16 @@ impl State {
 
     /// Returns the actors that match a pattern.
     pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<Arc<Entry>> {
-        let mut all = self.registry.matching(pattern);
-        all.retain(|entry| entry.record.role != Role::Hub);
-        all
+        self.registry
+            .matching(pattern, None)
+            .filter(|entry| entry.record.role != Role::Hub)
+            .cloned()
+            .collect()
     }
 
     /// Returns the actors of a name that handle messages of the given KIND.
     pub(crate) fn actors<'s>(&'s self, name: &str, kind: &'s str) -> impl Iterator<Item = &'s Arc<Entry>> {
         let handles = |entry: &&Arc<Entry>| matches!(entry.record.role, Role::Actor | Role::Claim(_));
-        self.registry.of_name(name).iter().filter(handles).filter(move |entry| entry.kind() == kind)
+        self.registry.of_name(name).filter(handles).filter(move |entry| entry.kind() == kind)
     }
 }

@@ -1,6 +1,6 @@
 //! Watches, which send an actor a snapshot of the matching registrations and then every change.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use actix::Message;
@@ -68,25 +68,47 @@ impl Drop for Watch {
 
 /// All watches of a node.
 #[derive(Default)]
-pub(crate) struct Watchers(Vec<(Pattern, Arc<WatchQueue>)>);
+pub(crate) struct Watchers {
+    /// The watches of a single name. An application may have one for each room.
+    by_name: BTreeMap<String, Vec<Arc<WatchQueue>>>,
+    by_prefix: Vec<(Pattern, Arc<WatchQueue>)>,
+}
 
 impl Watchers {
     pub(crate) fn add(&mut self, pattern: Pattern) -> (Watch, Arc<WatchQueue>) {
         let queue = Arc::<WatchQueue>::default();
-        // A queue without another owner belongs to a watch that has ended.
-        self.0.retain(|(_, queue)| Arc::strong_count(queue) > 1);
-        self.0.push((pattern, queue.clone()));
+        if pattern.any_end {
+            self.by_prefix.push((pattern, queue.clone()));
+        } else {
+            self.by_name.entry(pattern.text).or_default().push(queue.clone());
+        }
         (Watch(Some(queue.clone())), queue)
     }
 
+    /// Removes a watch that has ended.
+    pub(crate) fn remove(&mut self, pattern: &Pattern, ended: &Arc<WatchQueue>) {
+        if pattern.any_end {
+            self.by_prefix.retain(|(_, queue)| !Arc::ptr_eq(queue, ended));
+        } else if let Some(queues) = self.by_name.get_mut(&pattern.text) {
+            queues.retain(|queue| !Arc::ptr_eq(queue, ended));
+            if queues.is_empty() {
+                self.by_name.remove(&pattern.text);
+            }
+        }
+    }
+
     /// Queues an event for every watch whose pattern matches the actor's name.
-    pub(crate) fn notify(&mut self, about: &Entry, event: &ServiceEvent) {
-        self.0.retain(|(pattern, queue)| !pattern.matches(about.name()) || queue.push(event));
+    pub(crate) fn notify(&self, about: &Entry, event: &ServiceEvent) {
+        let by_prefix = self.by_prefix.iter().filter(|(pattern, _)| pattern.matches(about.name()));
+        let by_name = self.by_name.get(about.name()).into_iter().flatten();
+        by_prefix.map(|(_, queue)| queue).chain(by_name).for_each(|queue| queue.push(about, event));
     }
 
     /// Ends all watches.
     pub(crate) fn close(&mut self) {
-        self.0.drain(..).for_each(|(_, queue)| queue.close());
+        let Self { by_name, by_prefix } = std::mem::take(self);
+        let queues = by_prefix.into_iter().map(|(_, queue)| queue).chain(by_name.into_values().flatten());
+        queues.for_each(|queue| queue.close());
     }
 }
 
@@ -101,10 +123,21 @@ pub(crate) struct WatchQueue {
 #[derive(Default)]
 struct QueueState {
     events: VecDeque<ServiceEvent>,
-    /// Whether new events are added to the queue. If `false`, events are skipped because the watcher is about
-    /// to receive a snapshot that includes their effects.
-    is_current: bool,
+    progress: Progress,
     closed: bool,
+}
+
+/// Determines which events are queued. The other events are skipped, because a snapshot will include their effects.
+#[derive(Default)]
+enum Progress {
+    #[default]
+    NeedsSnapshot,
+    /// A snapshot is being taken in slices, and has `len` entries up to `last`.
+    Partial {
+        last: Arc<Entry>,
+        len: usize,
+    },
+    Current,
 }
 
 /// The next item to deliver to a watcher.
@@ -115,30 +148,38 @@ pub(crate) enum Next {
 }
 
 impl WatchQueue {
-    /// Resumes queueing events after a snapshot has been taken.
-    pub(crate) fn resume(&self) {
-        self.lock().is_current = true;
+    /// Records that the snapshot has `len` entries up to `last`, or all entries if `last` is `None`. Call this while
+    /// the registry is still locked.
+    pub(crate) fn cover(&self, last: Option<Arc<Entry>>, len: usize) {
+        self.lock().progress = last.map_or(Progress::Current, |last| Progress::Partial { last, len });
+    }
+
+    /// Returns the last entry of a partial snapshot, or `None` if a new snapshot must begin.
+    pub(crate) fn covered(&self) -> Option<Arc<Entry>> {
+        if let Progress::Partial { last, .. } = &self.lock().progress { Some(last.clone()) } else { None }
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
         lock(&self.waiting)
     }
 
-    /// Adds an event. Returns false if the watch has ended.
-    fn push(&self, event: &ServiceEvent) -> bool {
+    fn push(&self, about: &Entry, event: &ServiceEvent) {
         let mut waiting = self.lock();
-        if waiting.closed {
-            return false;
-        }
-        if waiting.events.len() >= MAX_PENDING {
-            waiting.events.clear();
-            waiting.is_current = false;
-        }
-        if waiting.is_current {
+        let max = match &waiting.progress {
+            Progress::Current => MAX_PENDING,
+            Progress::Partial { last, len }
+                if (about.name(), about.position()) <= (last.name(), last.position()) =>
+            {
+                MAX_PENDING + len
+            }
+            Progress::Partial { .. } | Progress::NeedsSnapshot => return,
+        };
+        if waiting.events.len() < max {
             waiting.events.push_back(event.clone());
+        } else {
+            (waiting.events, waiting.progress) = (VecDeque::new(), Progress::NeedsSnapshot);
         }
         self.added.notify_one();
-        true
     }
 
     pub(crate) fn close(&self) {
@@ -162,7 +203,7 @@ impl QueueState {
     fn next(&mut self) -> Option<Next> {
         match self {
             Self { closed: true, .. } => Some(Next::End),
-            Self { is_current: false, .. } => Some(Next::Snapshot),
+            Self { progress: Progress::NeedsSnapshot, .. } => Some(Next::Snapshot),
             _ => self.events.pop_front().map(Next::Event),
         }
     }

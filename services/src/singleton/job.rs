@@ -15,15 +15,11 @@ use futures_util::FutureExt;
 use super::node_jobs::NodeJobs;
 use super::standby::competitors;
 use crate::eligibility::outranked;
-use crate::registry::entry::{Ended, check_name};
+use crate::registry::entry::{Ended, JOB, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::services::Services;
-
-/// A placeholder message KIND for jobs. Every entry in the registry needs a KIND, but a job handles no
-/// messages.
-pub(crate) const JOB: &str = "services.job/1";
 
 /// The initial and maximum backoff after a job has panicked. The node waits this long before it tries to
 /// claim the job's name again.

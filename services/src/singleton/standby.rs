@@ -17,12 +17,11 @@ use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::job::JOB;
 use super::join_gate::JoinGate;
 use super::node_jobs::NodeJobs;
 use crate::eligibility::{self, Standing};
 use crate::registry::claims::ClaimKey;
-use crate::registry::entry::{Entry, Record, Role, STANDBY, check_name};
+use crate::registry::entry::{Entry, JOB, Record, Role, STANDBY, check_name};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -228,7 +227,7 @@ pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
 
 /// Returns the entries of the standbys for a name.
 fn waiting<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
-    state.registry.of_name(name).iter().filter(|entry| entry.kind() == STANDBY)
+    state.registry.of_name(name).filter(|entry| entry.kind() == STANDBY)
 }
 
 /// Returns the sort key of a standby. The lowest key is first in line.

@@ -7,7 +7,8 @@ use std::time::Duration;
 use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Sent, WeakCluster};
 use tokio::time::Instant;
 
-use super::publisher::{CatchUpState, Publisher};
+use super::destination::CatchUpState;
+use super::publisher::Publisher;
 use crate::registry::exchange::OpenFor;
 
 /// The timeout for an [`OpenFor`] request.
@@ -22,7 +23,8 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 type HubAddress = (NodeId, u64);
 
 /// Brings the topic's hubs up to date. Each hub that may have missed messages is sent the publisher's last
-/// sequence number. For each hub that needs earlier messages replayed, a catch-up task is started.
+/// sequence number. For each hub that needs earlier messages replayed, a catch-up task is started. The call is
+/// repeated at the next tick until all hubs are up to date.
 pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
     let mut state = publisher.lock();
     let number = state.number;
@@ -41,7 +43,11 @@ pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
             let needs_notice = state.send_last(node, i, number).is_err();
             let to = &mut state.to[i];
             (to.needs_notice, to.lost) = (needs_notice, to.lost.filter(|_| needs_notice));
+            to.may_have_lost &= needs_notice;
         }
+    }
+    if state.to.iter().any(|to| to.is_present && (to.needs_notice || to.behind.is_some())) {
+        publisher.retry_later();
     }
     drop(state);
     // Spawn without the lock. If the node has stopped, the task is dropped immediately, and its `Drop` takes
@@ -85,6 +91,8 @@ impl CatchUpTask {
     /// Returns `false` if the request fails or the hub has been removed.
     async fn begin(&self, node: &WeakCluster) -> bool {
         let (publisher, (id, hub)) = (&self.0, &self.1);
+        let requests = publisher.common.age_requests(id);
+        let _permit = requests.acquire().await;
         let (Some(peer), asked) = (node.upgrade().and_then(|node| node.peer(id)), Instant::now()) else {
             return false;
         };
@@ -166,7 +174,7 @@ impl CatchUpTask {
         let last = state.send_last(node, at, next - 1).ok();
         let is_done = next > state.number;
         let to = &mut state.to[at];
-        to.needs_notice = last.is_none();
+        (to.needs_notice, to.may_have_lost) = (last.is_none(), last.is_none());
         if is_done {
             to.behind = None;
             return None;
@@ -180,9 +188,6 @@ impl CatchUpTask {
 mod tests {
     use std::sync::mpsc;
 
-    use actix_memberlist::internal::LogLimiter;
-
-    use super::super::recent::Recent;
     use super::*;
     use crate::registry::entry::{Entry, Record, Role};
     use crate::registry::replica::Event;
@@ -194,9 +199,7 @@ mod tests {
             actix::System::new().block_on(async {
                 let node = Cluster::builder("a").bind_addr("127.0.0.1:0").start().await.unwrap();
                 let key = ("prices".into(), "price/1");
-                let recent = Recent::new(Arc::default());
-                let warnings = Arc::new(LogLimiter::new(1, Duration::ZERO));
-                let publisher = Publisher::new::<OpenFor>(key, 1, recent, Vec::new(), warnings);
+                let publisher = Publisher::new::<OpenFor>(key, 1, Vec::new(), Arc::default(), Arc::default());
                 publisher.lock().number = 1;
                 let record =
                     Record { name: "prices".into(), kind: "price/1".into(), label: None, role: Role::Hub };

@@ -1,241 +1,216 @@
 //! The receiving side of a topic. A node's hub receives each message once, detects gaps, and passes the
-//! message to all local subscribers.
+//! message to the [`FanOut`].
 
+use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::thread::{self, ThreadId};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 use actix::Recipient;
-use actix_memberlist::internal::lock;
+use actix_memberlist::internal::{SavedSpan, lock, now};
 use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 
 use super::TopicKey;
-use super::kept::{KeepsLast, Kept, RETAINS_LABEL};
-use super::node_topics::{NodeTopics, OpenHub};
-use super::publication::{MAX_PUBLISHED, Position, Publication};
-use super::subscriber::{Subscriber, TopicEvent};
-use crate::registry::entry::{Ended, Record, Role};
-use crate::registry::error::ServicesError;
+use super::fan_out::FanOut;
+use super::kept::{KeepsLast, Kept};
+use super::merge::{MERGE_TIMEOUT, Merge, PublishingTimes};
+use super::publication::{Position, Publication};
+use super::sequence::SequenceState;
+use super::subscriber::{Event, Subscriber, TopicEvent, replay};
+use crate::registry::entry::RETAINS;
 use crate::registry::inner::Inner;
-use crate::registry::registration::Registration;
 
-impl OpenHub {
-    fn subscribers<M: Send + Sync + 'static>(&self) -> Option<Arc<Subscribers<M>>> {
-        self.subscribers.clone().downcast().ok()
-    }
-}
+/// A hub merges replays only if the first one begins this soon after the hub has opened. A later notice comes from a
+/// publisher that has only begun to retain messages.
+const MAX_MERGE_AGE: Duration = Duration::from_secs(10);
 
-/// Adds a subscriber to the local hub, opening the hub if necessary. Returns the subscriber's ID within the
-/// hub.
-pub(super) fn join<M: PeerMessage + Sync>(
-    inner: &Arc<Inner>,
-    key: TopicKey,
-    to: Recipient<TopicEvent<M>>,
-) -> Result<u64, ServicesError> {
-    inner.check_type::<M>()?;
-    let mut hubs = NodeTopics::of(inner).hubs();
-    if let Some(hub) = hubs.open.get(&key).and_then(OpenHub::subscribers) {
-        return Ok(hub.add(to));
-    }
-    let subscribers = Arc::new(Subscribers::new(Kept::new(hubs.kept.clone())));
-    let number = subscribers.add(to);
-    let (services, shared) = (Arc::downgrade(inner), subscribers.clone());
-    let mut hub = Hub { subscribers: subscribers.clone(), received: BTreeMap::new(), services };
-    let (kind, label) = (M::KIND.into(), Some(RETAINS_LABEL.into()));
-    let record = Record { name: key.0.clone(), kind, label, role: Role::Hub };
-    let mut keepers = None;
-    let registration = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
-        let apply = move |keeps: FromPeer<KeepsLast>| shared.lock().kept.apply(keeps.from, keeps.msg);
-        keepers = Some(node.serve_in_place(number, apply)?);
-        node.serve_topic_in_place(number, key.clone(), move |m| hub.fan_out(m)).map(Some)
-    })?;
-    hubs.open.insert(key, OpenHub { subscribers, number: registration.number(), _keepers: keepers });
-    registration.detach();
-    Ok(number)
-}
-
-/// Removes a subscriber from the local hub, and closes the hub if no subscribers remain.
-pub(super) fn leave<M: PeerMessage + Sync>(inner: &Inner, key: &TopicKey, number: u64) {
-    let mut hubs = NodeTopics::of(inner).hubs();
-    let subscribers = hubs.open.get(key).and_then(OpenHub::subscribers::<M>);
-    let left = subscribers.map(|subscribers| subscribers.remove(number));
-    let closed = left.as_ref().filter(|(_, is_empty)| *is_empty).and_then(|_| hubs.open.remove(key));
-    drop(hubs);
-    // Dropping an actor's address may run application code, so do it after releasing the lock.
-    drop(left);
-    if let Some(hub) = closed {
-        inner.end(hub.number, Ended::Stopped);
-    }
-}
-
-/// The subscribers of a topic on one node.
-struct Subscribers<M: Send + Sync + 'static>(Mutex<SubscriberList<M>>);
-
-struct SubscriberList<M: Send + Sync + 'static> {
-    /// The ID for the next subscriber.
-    next: u64,
-    all: Vec<(u64, Subscriber<M>)>,
-    /// The retained messages, which are replayed to new subscribers.
-    kept: Kept,
-    /// The thread that opened the hub.
-    thread: ThreadId,
-}
-
-impl<M: PeerMessage + Sync> Subscribers<M> {
-    fn add(&self, to: Recipient<TopicEvent<M>>) -> u64 {
-        let mut subscribers = self.lock();
-        let (number, subscriber) = (subscribers.next, Subscriber::new(to, subscribers.thread));
-        for kept in subscribers.kept.all() {
-            let message = kept.bytes.and_then(|bytes| from_bytes(bytes).ok());
-            let unread = u64::from(kept.bytes.is_some() && message.is_none());
-            subscriber.replay(kept.from, kept.missed + unread, message);
-        }
-        subscribers.next += 1;
-        subscribers.all.push((number, subscriber));
-        number
-    }
-}
-
-impl<M: Send + Sync + 'static> Subscribers<M> {
-    fn new(kept: Kept) -> Self {
-        Self(Mutex::new(SubscriberList { next: 0, all: Vec::new(), kept, thread: thread::current().id() }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SubscriberList<M>> {
-        lock(&self.0)
-    }
-
-    /// Removes a subscriber. Returns the subscriber, and whether the list is now empty.
-    fn remove(&self, number: u64) -> (Option<Subscriber<M>>, bool) {
-        let mut subscribers = self.lock();
-        let at = subscribers.all.iter().position(|(n, _)| *n == number);
-        let removed = at.map(|at| subscribers.all.remove(at).1);
-        (removed, subscribers.all.is_empty())
-    }
+/// A hub of any message type.
+pub(super) trait AnyHub: Any + Send + Sync {
+    /// Notifies the subscribers that an unknown number of messages may have been lost.
+    fn report_possible_loss(&self);
 }
 
 /// Receives the messages of a topic on behalf of all local subscribers.
-struct Hub<M: Send + Sync + 'static> {
-    subscribers: Arc<Subscribers<M>>,
-    /// The state of the received sequence numbers, for each node that publishes to the topic.
-    received: BTreeMap<NodeId, SequenceState>,
+pub(super) struct Hub<M: Send + Sync + 'static> {
+    state: Mutex<State<M>>,
+    pub(super) fan_out: Arc<FanOut<M>>,
+    topic: TopicKey,
     services: Weak<Inner>,
 }
 
-/// Tracks the sequence numbers received from one publisher.
-struct SequenceState {
-    epoch: u64,
-    next: u64,
-    /// The first sequence number that this hub received from the publisher. The publisher later reports where
-    /// the hub's sequence should have started, and the value is then cleared.
-    began: Option<u64>,
-    pieces: Option<Pieces>,
+struct State<M> {
+    /// The state of the received sequence numbers, for each node that publishes to the topic.
+    received: BTreeMap<NodeId, SequenceState>,
+    /// The retained messages, which are replayed to new subscribers.
+    kept: Kept,
+    /// When the hub opened. `None` once a publisher has announced retained messages.
+    opened: Option<Instant>,
+    merge: Option<Box<Merge<Arrival<M>>>>,
 }
 
-/// A partially received message that is sent in several pieces.
-struct Pieces {
-    number: u64,
-    next: u32,
-    bytes: Vec<u8>,
-}
-
-impl SequenceState {
-    /// Records the sequence number of a received message, and returns how many messages were missed before
-    /// it. Returns `None` for a duplicate. If `first` is set, the hub has received a notice instead of a
-    /// message: `first` and `at` are then the publisher's first and last sequence numbers.
-    fn note(&mut self, at: Position, first: Option<u64>) -> Option<u64> {
-        let begins = first.unwrap_or(at.number);
-        if at.epoch > self.epoch {
-            *self = Self::new(at.epoch, begins);
-        }
-        let is_message = first.is_none();
-        if at.epoch < self.epoch || is_message && at.number < self.next {
-            return None;
-        }
-        let mut missed = first.and_then(|first| Some(self.began.take()?.saturating_sub(first))).unwrap_or(0);
-        missed =
-            missed.saturating_add(at.number.saturating_add(u64::from(!is_message)).saturating_sub(self.next));
-        self.next = self.next.max(at.number.saturating_add(1));
-        // A partially received message counts as missed.
-        self.pieces = self.pieces.take().filter(|pieces| pieces.number >= self.next);
-        Some(missed)
-    }
-
-    fn new(epoch: u64, begins: u64) -> Self {
-        Self { epoch, next: begins, began: Some(begins), pieces: None }
-    }
-
-    /// Adds one piece of a large message, and returns the reassembled message after the last piece. If a
-    /// piece is missing, the whole message is treated as missed.
-    fn add(&mut self, number: u64, index: u32, left: u32, bytes: &[u8]) -> Option<Vec<u8>> {
-        let begun = self.pieces.take().filter(|pieces| pieces.number == number && pieces.next == index);
-        let mut pieces = match begun {
-            Some(pieces) => pieces,
-            None if index == 0 => Pieces { number, next: 0, bytes: Vec::new() },
-            None => return None,
-        };
-        if pieces.bytes.len() + bytes.len() > MAX_PUBLISHED {
-            return None;
-        }
-        pieces.bytes.extend_from_slice(bytes);
-        pieces.next += 1;
-        if left == 0 {
-            return Some(pieces.bytes);
-        }
-        self.pieces = Some(pieces);
-        None
-    }
+/// A message or a notice from a publisher.
+struct Arrival<M> {
+    from: NodeId,
+    at: Position,
+    missed: u64,
+    message: Option<M>,
+    bytes: usize,
+    span: SavedSpan,
 }
 
 impl<M: PeerMessage + Sync> Hub<M> {
-    /// Passes a message to all subscribers. Returns whether they all keep up on the thread that opened the
-    /// hub.
-    fn fan_out(&mut self, m: FromPeer<Publication<M>>) -> bool {
-        let (at, first) = match &m.msg {
+    /// `kept` is the total size of the messages that the node's hubs retain.
+    pub(super) fn new(
+        inner: &Arc<Inner>,
+        topic: TopicKey,
+        fan_out: FanOut<M>,
+        kept: Arc<AtomicUsize>,
+    ) -> Self {
+        let state =
+            State { received: BTreeMap::new(), kept: Kept::new(kept), opened: Some(now()), merge: None };
+        Self { state: Mutex::new(state), fan_out: Arc::new(fan_out), topic, services: Arc::downgrade(inner) }
+    }
+
+    /// Adds a subscriber, and sends it the retained messages.
+    pub(super) fn add(&self, to: Recipient<TopicEvent<M>>) -> Arc<Subscriber<M>> {
+        let state = lock(&self.state);
+        for kept in state.kept.all() {
+            let message = kept.bytes.and_then(|bytes| from_bytes(bytes).ok());
+            let unread = u64::from(kept.bytes.is_some() && message.is_none());
+            replay(&to, kept.from, kept.missed + unread, message);
+        }
+        self.fan_out.add(to)
+    }
+
+    /// Handles a publication of the size `bytes`. Returns whether the subscribers all keep up on the thread that
+    /// opened the hub.
+    pub(super) fn receive(&self, FromPeer { from, msg }: FromPeer<Publication<M>>, mut bytes: usize) -> bool {
+        let (at, first) = match &msg {
             Publication::Message(at, _) | Publication::Piece { at, .. } => (*at, None),
             Publication::Last { first, at } => (*at, Some(*first)),
         };
-        if !self.received.contains_key(&m.from) {
-            self.forget();
-        }
-        let begins = first.unwrap_or(at.number);
-        let received =
-            self.received.entry(m.from.clone()).or_insert_with(|| SequenceState::new(at.epoch, begins));
-        let message = match m.msg {
-            Publication::Message(_, message) => Some(message),
-            Publication::Last { .. } => None,
-            Publication::Piece { index, left, bytes, .. } => {
-                match received.add(at.number, index, left, &bytes) {
-                    Some(whole) => from_bytes(&whole).ok(),
-                    None => return true,
-                }
+        let state = &mut *lock(&self.state);
+        let received = match state.received.get_mut(&from) {
+            Some(received) => received,
+            None => {
+                self.forget(state);
+                state
+                    .received
+                    .entry(from.clone())
+                    .or_insert(SequenceState::new(at.epoch, first.unwrap_or(at.number)))
             }
         };
-        let Some(mut missed) = received.note(at, first) else { return true };
+        let message = match msg {
+            Publication::Message(_, message) => Some(message),
+            Publication::Last { .. } => None,
+            Publication::Piece { index, left, bytes: piece, .. } => {
+                let Some(whole) = received.add(at.number, index, left, &piece) else { return true };
+                bytes = whole.len();
+                from_bytes(&whole).ok()
+            }
+        };
+        let Some(missed) = received.note(at, first) else { return true };
         // A message that cannot be decoded counts as missed.
-        missed = missed.saturating_add(u64::from(first.is_none() && message.is_none()));
-        let mut subscribers = self.subscribers.lock();
-        let is_kept = subscribers.kept.keeps(&m.from, at);
+        let missed = missed.saturating_add(u64::from(first.is_none() && message.is_none()));
+        let arrival = Arrival { from, at, missed, message, bytes, span: SavedSpan::current() };
+        let Some(merge) = &mut state.merge else { return self.deliver(&mut state.kept, arrival) };
+        merge.hold(arrival.from.clone(), at, bytes, arrival);
+        self.end_merge_if_complete(state);
+        true
+    }
+
+    fn deliver(
+        &self,
+        kept: &mut Kept,
+        Arrival { from, at, missed, message, bytes, span }: Arrival<M>,
+    ) -> bool {
+        let is_kept = kept.keeps(&from, at);
         if is_kept.is_some() {
-            let bytes = message.as_ref().and_then(|message| to_bytes(message).ok());
-            subscribers.kept.add(&m.from, at, bytes);
+            kept.add(&from, at, message.as_ref().and_then(|message| to_bytes(message).ok()));
         }
-        let (message, is_old) = (message.map(Arc::new), is_kept == Some(true));
-        for (_, subscriber) in &subscribers.all {
-            subscriber.deliver(&m.from, missed, message.as_ref(), is_old);
+        let counters = &self.fan_out.counters;
+        if missed > 0 {
+            counters.lost.fetch_add(missed, Relaxed);
+        } else if message.is_none() {
+            return true;
         }
-        subscribers.all.iter().all(|(_, subscriber)| subscriber.keeps_up_on_hub_thread())
+        counters.received.fetch_add(message.is_some().into(), Relaxed);
+        let (missed, message) =
+            ((missed > 0).then_some(missed), message.map(|message| (from, Arc::new(message))));
+        self.fan_out.push(Event { missed, message, is_kept: is_kept == Some(true), span }, bytes)
+    }
+
+    /// Handles a publisher's notice that it retains messages.
+    pub(super) fn keep(self: &Arc<Self>, FromPeer { from, msg }: FromPeer<KeepsLast>) {
+        let state = &mut *lock(&self.state);
+        if state.opened.take().is_some_and(|opened| now() < opened + MAX_MERGE_AGE) {
+            state.merge = self.begin_merge(&from);
+        }
+        state.kept.apply(from, msg);
+        self.end_merge_if_complete(state);
+    }
+
+    /// Asks the nodes that may retain messages when they published them, unless `first` is the only such node.
+    fn begin_merge(self: &Arc<Self>, first: &NodeId) -> Option<Box<Merge<Arrival<M>>>> {
+        let services = self.services.upgrade()?;
+        let (node, state) = (services.node.upgrade()?, services.read());
+        let marks = state.registry.of_name(RETAINS).filter(|mark| !mark.is_unreachable());
+        let nodes: Vec<_> = marks.map(|mark| mark.node.clone()).collect();
+        drop(state);
+        if nodes.iter().all(|node| node == first) {
+            return None;
+        }
+        let (hub, merge) = (self.clone(), Merge::new(nodes.len()));
+        let mut responses: FuturesUnordered<_> =
+            nodes.into_iter().map(|id| PublishingTimes::fetch(&node, id, &self.topic)).collect();
+        let task = async move {
+            let deadline = tokio::time::Instant::now() + MERGE_TIMEOUT;
+            while let Some(times) = responses.next().await {
+                let state = &mut *lock(&hub.state);
+                state.merge.iter_mut().for_each(|merge| merge.add_response(times.clone()));
+                hub.end_merge_if_complete(state);
+            }
+            if lock(&hub.state).merge.is_some() {
+                tokio::time::sleep_until(deadline).await;
+                hub.end_merge(&mut lock(&hub.state));
+            }
+        };
+        node.spawn(task).ok().map(|()| Box::new(merge))
+    }
+
+    fn end_merge_if_complete(&self, state: &mut State<M>) {
+        let has_replayed = |node: &NodeId| {
+            state.kept.is_replayed(node, state.received.get(node).map(|received| received.next))
+        };
+        if state.merge.as_ref().is_some_and(|merge| merge.is_complete(has_replayed)) {
+            self.end_merge(state);
+        }
+    }
+
+    fn end_merge(&self, state: &mut State<M>) {
+        for arrival in state.merge.take().into_iter().flat_map(|merge| merge.into_ordered()) {
+            self.deliver(&mut state.kept, arrival);
+        }
+    }
+
+    /// Discards the state of publishing nodes that the registry no longer knows. Called before a new
+    /// publisher is added.
+    fn forget(&self, state: &mut State<M>) {
+        if let Some(services) = self.services.upgrade() {
+            let registry = &services.read().registry;
+            state.received.retain(|node, _| registry.knows(node));
+            state.kept.forget(|node| registry.knows(node));
+        }
     }
 }
 
-impl<M: Send + Sync + 'static> Hub<M> {
-    /// Discards the state of publishing nodes that the registry no longer knows. Called before a new
-    /// publisher is added.
-    fn forget(&mut self) {
-        if let Some(services) = self.services.upgrade() {
-            let state = services.read();
-            self.received.retain(|node, _| state.registry.knows(node));
-            self.subscribers.lock().kept.forget(|node| state.registry.knows(node));
-        }
+impl<M: PeerMessage + Sync> AnyHub for Hub<M> {
+    fn report_possible_loss(&self) {
+        self.fan_out
+            .push(Event { missed: Some(0), message: None, is_kept: false, span: SavedSpan::current() }, 0);
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use actix::Message;
 use actix_memberlist::{NodeId, PeerMessage};
@@ -12,9 +13,6 @@ use tokio::time::Instant;
 
 use super::publication::Position;
 use super::recent::Recent;
-
-/// The label that a hub puts in its registry entry to announce that it supports the [`KeepsLast`] message.
-pub(super) const RETAINS_LABEL: &str = "keeps";
 
 /// Asks a hub to retain the publisher's last `count` messages. The publisher retains the same number of
 /// messages itself.
@@ -36,6 +34,8 @@ pub(super) struct Kept {
     by_node: BTreeMap<NodeId, KeptOfNode>,
     /// The total size of the retained messages in all local hubs, in bytes.
     total: Arc<AtomicUsize>,
+    /// The arrival time of the latest message. No two messages have the same time, so that their order is defined.
+    latest: Option<Instant>,
 }
 
 struct KeptOfNode {
@@ -56,7 +56,7 @@ pub(super) struct KeptMessage<'a> {
 
 impl Kept {
     pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
-        Self { by_node: BTreeMap::new(), total }
+        Self { by_node: BTreeMap::new(), total, latest: None }
     }
 
     /// Handles a publisher's notice that it retains its most recent messages. This hub then retains them too.
@@ -77,6 +77,12 @@ impl Kept {
         known.map(|known| at.number < known.notice.live)
     }
 
+    /// Returns whether a publisher has replayed its retained messages. `next` is the sequence number that the hub
+    /// expects from that publisher.
+    pub(super) fn is_replayed(&self, from: &NodeId, next: Option<u64>) -> bool {
+        self.by_node.get(from).is_some_and(|known| next.unwrap_or(known.notice.first) >= known.notice.live)
+    }
+
     /// Adds a publisher's next message. If `message` is `None`, records the message as missing.
     pub(super) fn add(&mut self, from: &NodeId, at: Position, message: Option<Bytes>) {
         let Some(known) = self.by_node.get_mut(from).filter(|known| known.notice.epoch == at.epoch) else {
@@ -84,7 +90,10 @@ impl Kept {
         };
         known.next = known.next.max(at.number.saturating_add(1));
         if let Some(message) = message {
-            known.messages.push(at.number, Instant::now(), vec![message], None);
+            let now = Instant::now();
+            let arrival = self.latest.map_or(now, |latest| now.max(latest + Duration::from_micros(1)));
+            self.latest = Some(arrival);
+            known.messages.push(at.number, arrival, vec![message], None);
             known.messages.trim();
         }
     }

@@ -16,6 +16,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
 
 use actix::Recipient;
+use actix_memberlist::internal::topic_counters;
 use actix_memberlist::{PeerMessage, SendError, to_bytes};
 
 use crate::registry::entry::{Record, Role};
@@ -24,17 +25,26 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::services::Services;
 
+mod backlog;
 mod behind;
+mod departures;
+mod destination;
+mod fan_out;
+mod group;
 mod hub;
 mod kept;
+mod merge;
 mod node_topics;
+mod pacing;
 mod presence;
 mod publication;
 mod publisher;
 mod publishers;
 mod reach;
 mod recent;
+mod sequence;
 mod subscriber;
+mod upkeep;
 
 use self::behind::sync_hubs;
 pub(crate) use self::node_topics::NodeTopics;
@@ -42,6 +52,7 @@ pub use self::publication::MAX_PUBLISHED;
 use self::publisher::Publisher;
 pub use self::reach::{Missed, Published, Reach};
 pub use self::subscriber::{TopicEvent, TopicMessage};
+pub(crate) use self::upkeep::start;
 
 /// The name of a topic and the KIND of its messages.
 pub(crate) type TopicKey = (Arc<str>, &'static str);
@@ -90,6 +101,9 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// The messages of each publishing node arrive in order and at most once. [`TopicEvent::Missed`] reports
     /// the number of messages that did not arrive.
     ///
+    /// Call this method on the actor's thread if you can. A topic with many subscribers passes its messages to them
+    /// on the threads that subscribed them.
+    ///
     /// If a publisher learns of the subscription late, it replays the messages that it published in the
     /// meantime. The replay may include a message from just before the subscription. Use
     /// [`Registration::known`] to wait until all nodes know of the subscription.
@@ -117,17 +131,11 @@ impl<M: PeerMessage + Sync> Topic<M> {
         to: impl Into<Recipient<TopicEvent<M>>>,
     ) -> Result<Registration, ServicesError> {
         let to = to.into();
-        let number = hub::join(&self.inner, self.key(), to.clone())?;
-        let (inner, key) = (Arc::downgrade(&self.inner), self.key());
-        let leave = move || {
-            if let Some(inner) = inner.upgrade() {
-                hub::leave::<M>(&inner, &key, number);
-            }
-        };
+        let leave = node_topics::join(&self.inner, self.key(), to.clone())?;
         let label = Some(label).filter(|label| !label.is_empty()).map(Into::into);
         let record = Record { name: self.name.clone(), kind: M::KIND.into(), label, role: Role::Subscriber };
         let is_connected = Arc::new(move || to.connected());
-        Registration::enter(&self.inner, record, is_connected, Some(Box::new(leave)), |_, _| Ok(None))
+        Registration::enter(&self.inner, record, is_connected, Some(leave), |_, _| Ok(None))
     }
 
     /// Retains the last `count` messages that this node publishes to the topic, and replays them to later
@@ -135,7 +143,8 @@ impl<M: PeerMessage + Sync> Topic<M> {
     ///
     /// A new subscriber first receives the retained messages, marked by
     /// [`TopicMessage::is_kept`](crate::TopicMessage::is_kept), and then the subsequent messages without a
-    /// gap.
+    /// gap. If several nodes retain messages, the subscriber receives those of each node, merged into the order of
+    /// their publication.
     ///
     /// The setting applies to everything that this node publishes to the topic, until the node stops. At most
     /// 4,096 messages or 4 MiB are retained per topic. When the node's total budget runs low, it evicts the
@@ -144,6 +153,9 @@ impl<M: PeerMessage + Sync> Topic<M> {
     #[must_use]
     #[doc(alias = "retain", alias = "replay")]
     pub fn keep_last(self, count: usize) -> Self {
+        if count > 0 {
+            node_topics::mark_as_retaining(&self.inner);
+        }
         let publisher = self.publisher();
         if publisher.keep_last(count)
             && let Some(node) = self.inner.node.upgrade()
@@ -154,7 +166,11 @@ impl<M: PeerMessage + Sync> Topic<M> {
     }
 
     fn publisher(&self) -> &Arc<Publisher> {
-        self.publisher.get_or_init(|| NodeTopics::of(&self.inner).publishers().open::<M>(self.key()))
+        self.publisher.get_or_init(|| {
+            let node = self.inner.node.upgrade();
+            let counters = || node.as_ref().map(|node| topic_counters(node, M::KIND)).unwrap_or_default();
+            NodeTopics::of(&self.inner).publishers().open::<M>(self.key(), counters)
+        })
     }
 
     /// Publishes a message to the subscribers on all nodes, including this node.
@@ -165,6 +181,9 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// The message is sent immediately. The returned future reports which nodes received it, and dropping the
     /// future does not cancel delivery. This method never waits: if the queue to a node is full, that node
     /// misses the message and its subscribers receive [`TopicEvent::Missed`].
+    ///
+    /// Await the future, or limit the number of pending futures, to avoid such losses. The future takes longer
+    /// while a node is still passing earlier messages to its subscribers.
     ///
     /// # Errors
     /// Nothing is sent if one of these errors is returned:

@@ -76,17 +76,14 @@ impl<M: Serialize + DeserializeOwned + Send + 'static> PeerMessage for Publicati
 /// buffer saves allocations.
 const SHARED_BUFFER_SIZE: usize = 16 << 10;
 
-/// The number of published messages after which a topic is considered busy, and starts to encode short
-/// messages into a shared buffer.
-const BUSY_THRESHOLD: u64 = 64;
-
 /// Encodes a published message for sending, and splits it into pieces if it exceeds the link's size limit,
-/// `longest`. A message that fits in one piece is written to `buffer`.
+/// `longest`. A message that fits in one piece is written to `buffer`, which is shared if the topic `is_busy`.
 pub(super) fn publications(
     at: Position,
     message: &Bytes,
     longest: usize,
     buffer: &mut BytesMut,
+    is_busy: bool,
 ) -> Result<SmallVec<[Bytes; 1]>, SendError> {
     let longest = longest.saturating_sub(MESSAGE_OVERHEAD).max(MAX_SHORT_MESSAGE);
     if message.len() <= longest {
@@ -94,7 +91,7 @@ pub(super) fn publications(
         let own = to_bytes(&Publication::Message(at, AnyMessage))?;
         let len = own.len() + message.len();
         if buffer.capacity() < len {
-            *buffer = BytesMut::with_capacity(if at.number > BUSY_THRESHOLD && len <= MAX_SHORT_MESSAGE {
+            *buffer = BytesMut::with_capacity(if is_busy && len <= MAX_SHORT_MESSAGE {
                 SHARED_BUFFER_SIZE
             } else {
                 len

@@ -1,25 +1,87 @@
 //! The sending side of a topic. The publisher numbers this node's messages and sends them to the nodes with
 //! subscribers.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
 
-use actix_memberlist::internal::{LogLimiter, lock};
+use actix_memberlist::internal::{LogLimiter, TopicCounters, lock};
 use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent, TraceContext};
 use bytes::{Bytes, BytesMut};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::TopicKey;
-use super::kept::KeepsLast;
+use super::destination::{CatchUpState, Destination, SendEncoded};
+use super::merge::Ages;
 use super::publication::{AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, publications};
-use super::reach::{Delivery, Missed, Published, Reach, SentLater};
+use super::reach::{Delivery, Missed, Published, Reach};
 use super::recent::Recent;
 use crate::registry::entry::Ended;
 use crate::registry::replica::Event;
 
+/// The number of hubs of one peer whose age is requested concurrently. A peer may open 100,000 hubs together.
+const MAX_AGE_REQUESTS: usize = 256;
+
+/// The number of messages whose ages are reported in addition to the retained messages. They may have been published
+/// after the hub opened.
+const EXTRA_AGES: u64 = 256;
+
+/// The state that the publishers of a node share.
+pub(super) struct Common {
+    /// The total size of the buffered messages, in bytes.
+    pub(super) bytes: Arc<AtomicUsize>,
+    /// The publishers with a hub that needs a notice or a replay.
+    retries: Mutex<VecDeque<Weak<Publisher>>>,
+    age_requests: Mutex<BTreeMap<NodeId, Weak<Semaphore>>>,
+    /// Limits the warnings about a KIND mismatch.
+    warnings: LogLimiter,
+}
+
+impl Default for Common {
+    fn default() -> Self {
+        let (bytes, retries, age_requests) = Default::default();
+        Self { bytes, retries, age_requests, warnings: LogLimiter::new(1, Duration::from_secs(1)) }
+    }
+}
+
+impl Common {
+    pub(super) fn retries(&self) -> usize {
+        lock(&self.retries).len()
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Arc<Publisher>> {
+        let publisher = lock(&self.retries).pop_front()?.upgrade()?;
+        publisher.is_scheduled.store(false, Relaxed);
+        Some(publisher)
+    }
+
+    pub(super) fn all_retries(&self) -> Vec<Arc<Publisher>> {
+        lock(&self.retries).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the semaphore that limits the requests to `peer` for the age of a hub.
+    pub(super) fn age_requests(&self, peer: &NodeId) -> Arc<Semaphore> {
+        let mut all = lock(&self.age_requests);
+        all.get(peer).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let semaphore = Arc::new(Semaphore::new(MAX_AGE_REQUESTS));
+            all.retain(|_, semaphore| semaphore.strong_count() > 0);
+            all.insert(peer.clone(), Arc::downgrade(&semaphore));
+            semaphore
+        })
+    }
+}
+
 /// The publisher of one topic on this node.
-pub(super) struct Publisher(Mutex<PublisherState>);
+pub(super) struct Publisher {
+    state: Mutex<PublisherState>,
+    pub(super) common: Arc<Common>,
+    counters: Arc<TopicCounters>,
+    /// Whether the publisher is among the retries in `common`.
+    is_scheduled: AtomicBool,
+}
 
 pub(super) struct PublisherState {
     pub(super) epoch: u64,
@@ -38,132 +100,20 @@ pub(super) struct PublisherState {
     /// The nodes whose subscribers expect a different message KIND than this publisher sends. Each node is
     /// paired with the KIND that it expects.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
-    /// Limits the warnings about a KIND mismatch across all topics. The field becomes `None` once a mismatch
-    /// has been logged for this topic, so that it is logged only once.
-    warnings: Option<Arc<LogLimiter>>,
+    /// Whether a KIND mismatch has been logged for this topic.
+    has_warned: bool,
     send: SendEncoded,
-}
-
-/// A function that sends an already encoded [`Publication`] of the topic's message type.
-type SendEncoded = fn(&Peer, Bytes) -> Result<Sent, SendError>;
-
-/// The state of a hub that is catching up. New messages for the hub are held back, in order, until it has
-/// caught up.
-#[derive(Default)]
-pub(super) struct CatchUpState {
-    /// The sequence number of the next message to replay to the hub. `None` until the hub's node has reported
-    /// how long the hub has been open.
-    pub(super) next: Option<u64>,
-    /// Whether a catch-up task is running.
-    pub(super) has_task: bool,
-    /// The channels that report delivery results to pending `publish` calls. There is one channel for each
-    /// message that is held back for this hub. Each channel is paired with the sequence number of its
-    /// message.
-    pub(super) waiting: VecDeque<(u64, oneshot::Sender<SentLater>)>,
-}
-
-impl CatchUpState {
-    /// Creates the catch-up state for a hub that needs all messages from sequence number `next` onwards.
-    pub(super) fn from(next: u64) -> Self {
-        Self { next: Some(next), ..Self::default() }
-    }
-
-    /// Fails the pending `publish` calls whose messages are no longer buffered. These are the messages with a
-    /// sequence number below `first`.
-    pub(super) fn give_up(&mut self, first: u64) {
-        while self.waiting.front().is_some_and(|(number, _)| *number < first)
-            && let Some((_, caller)) = self.waiting.pop_front()
-        {
-            let _ = caller.send(Err(SendError::Full));
-        }
-    }
-
-    /// Passes the delivery futures of a message to the `publish` call that is waiting for them. `number` is
-    /// the message's sequence number. There is one future per piece of the message.
-    pub(super) fn report(&mut self, number: u64, sent: Vec<Sent>) {
-        self.give_up(number);
-        if self.waiting.front().is_some_and(|(waiting, _)| *waiting == number)
-            && let Some((_, caller)) = self.waiting.pop_front()
-        {
-            let _ = caller.send(Ok(sent));
-        }
-    }
-}
-
-/// A hub to which this publisher sends messages. The hub's node has subscribers, or had subscribers when it
-/// was declared dead.
-pub(super) struct Destination {
-    pub(super) node: NodeId,
-    /// The hub's registration number.
-    pub(super) hub: u64,
-    /// The sequence number of the first message that this hub should receive.
-    pub(super) first: u64,
-    /// The sequence number of the first message published after the hub opened.
-    pub(super) live: u64,
-    pub(super) is_present: bool,
-    /// Whether the hub still needs to be sent the publisher's last sequence number, which lets the hub detect
-    /// lost messages.
-    pub(super) needs_notice: bool,
-    /// The sequence number of the first message that could not be queued for the hub. Only failures since the
-    /// hub was last sent a sequence-number notice are considered.
-    pub(super) lost: Option<u64>,
-    peer: Option<Peer>,
-    /// The progress of replaying the messages that were published before this node knew of the hub. `None`
-    /// once the hub has caught up.
-    pub(super) behind: Option<CatchUpState>,
-    /// Whether the hub supports [`KeepsLast`].
-    can_keep: bool,
-    /// Whether [`KeepsLast`] has been sent to the hub.
-    pub(super) knows_retention: bool,
-}
-
-impl Destination {
-    /// Sends [`KeepsLast`] to ask the hub to retain the last `count` messages, unless that request was
-    /// already sent.
-    fn send_keeps_last(&mut self, node: &Cluster, epoch: u64, count: u64) -> Result<(), SendError> {
-        if count > 0 && self.can_keep && !self.knows_retention {
-            let (first, live) = (self.first, self.live);
-            // If the link drops the notice, it is sent again.
-            drop(self.peer(node)?.send(&KeepsLast { epoch, count, first, live })?);
-            self.knows_retention = true;
-        }
-        Ok(())
-    }
-
-    /// Sends a published message, or one piece of a large message, to the hub.
-    fn send(
-        &mut self,
-        node: &Cluster,
-        send: SendEncoded,
-        bytes: Bytes,
-        trace: Option<TraceContext>,
-    ) -> Result<Sent, SendError> {
-        let peer = self.peer(node)?;
-        if trace.is_some() { send(&peer.with_trace_context(trace), bytes) } else { send(peer, bytes) }
-    }
-
-    fn peer(&mut self, node: &Cluster) -> Result<&Peer, SendError> {
-        if self.peer.is_none() {
-            let is_own = node.view().local().id == self.node;
-            let peer = if is_own { Some(node.loopback()) } else { node.peer(&self.node) };
-            // Notices are not traced, and a message has the context of its `publish` call.
-            self.peer = peer.map(|peer| peer.at(self.hub).with_trace_context(None));
-        }
-        self.peer.as_ref().ok_or(SendError::Gone)
-    }
 }
 
 impl PublisherState {
     /// Logs a warning that subscribers expect a different message KIND. The warning is logged only once per
     /// topic, and at most once per second across all topics.
-    fn warn(&mut self, now: Instant) {
-        let (Some((node, theirs)), Some(warnings)) = (self.other_kinds.first(), &self.warnings) else {
-            return;
-        };
+    fn warn(&mut self, warnings: &LogLimiter, now: Instant) {
+        let Some((node, theirs)) = self.other_kinds.first().filter(|_| !self.has_warned) else { return };
         if warnings.allow("kind", now.into_std()).is_none() {
             return;
         }
-        self.warnings = None;
+        self.has_warned = true;
         let ((topic, kind), nodes) = (&self.topic, self.other_kinds.len());
         tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers expect a different KIND and do not receive the published messages");
     }
@@ -177,6 +127,18 @@ impl PublisherState {
         trace: Option<TraceContext>,
     ) -> Result<Sent, SendError> {
         self.to[to].send(node, self.send, bytes, trace)
+    }
+
+    /// Drops the old messages, and the spare memory of a quiet topic. Returns the number of messages that were
+    /// dropped or copied.
+    pub(super) fn forget(&mut self, now: Instant) -> usize {
+        let before = self.recent.len();
+        self.recent.forget(now);
+        if self.recent.compact_if_quiet(now) {
+            self.buffer = BytesMut::new();
+            return before;
+        }
+        before - self.recent.len()
     }
 
     /// Chooses the first message to send to a hub. `live` is the sequence number of the first message
@@ -209,27 +171,65 @@ impl Publisher {
     pub(super) fn new<M: PeerMessage>(
         topic: TopicKey,
         epoch: u64,
-        recent: Recent,
         other_kinds: Vec<(NodeId, Arc<str>)>,
-        warnings: Arc<LogLimiter>,
+        common: Arc<Common>,
+        counters: Arc<TopicCounters>,
     ) -> Self {
-        Self(Mutex::new(PublisherState {
+        let state = PublisherState {
             epoch,
             number: 0,
             to: Vec::new(),
-            recent,
+            recent: Recent::new(common.bytes.clone()),
             kept_from: 1,
             renamed: None,
             buffer: BytesMut::new(),
             topic,
             other_kinds,
-            warnings: Some(warnings),
+            has_warned: false,
             send: |peer, bytes| peer.send_encoded::<Publication<M>>(bytes),
-        }))
+        };
+        Self { state: Mutex::new(state), common, counters, is_scheduled: AtomicBool::new(false) }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, PublisherState> {
-        lock(&self.0)
+        lock(&self.state)
+    }
+
+    /// Schedules a call to [`sync_hubs`](super::behind::sync_hubs) for the next tick.
+    pub(super) fn retry_later(self: &Arc<Self>) {
+        if !self.is_scheduled.swap(true, Relaxed) {
+            lock(&self.common.retries).push_back(Arc::downgrade(self));
+        }
+    }
+
+    /// Records that a link has lost a message to a hub. A notice lets the hub detect the loss.
+    pub(super) fn mark_lost(self: &Arc<Self>, node: &NodeId, hub: u64) {
+        for to in self.lock().to.iter_mut().filter(|to| to.node == *node && to.hub == hub) {
+            (to.needs_notice, to.may_have_lost, to.knows_retention) = (true, true, false);
+        }
+        self.retry_later();
+    }
+
+    /// Returns the nodes whose hubs may lack messages without knowing it.
+    pub(super) fn incomplete_nodes(&self) -> Vec<NodeId> {
+        let state = self.lock();
+        state
+            .to
+            .iter()
+            .filter(|to| to.may_have_lost || to.behind.is_some())
+            .map(|to| to.node.clone())
+            .collect()
+    }
+
+    /// Returns the ages of the latest messages at the wall-clock time `now`, or `None` if no message is retained.
+    pub(super) fn ages(&self, now: u64) -> Option<Ages> {
+        let (state, instant) = (self.lock(), Instant::now());
+        let kept = Some(state.recent.kept()).filter(|kept| *kept > 0)?;
+        let number = state.recent.first()?.max(state.number.saturating_sub(kept + EXTRA_AGES));
+        let messages = state.recent.from(number).filter(|piece| piece.ends);
+        let ages =
+            messages.map(|piece| instant.saturating_duration_since(piece.at).as_micros() as u64).collect();
+        Some(Ages { first: Position { epoch: state.epoch, number }, ages, now })
     }
 
     /// Applies a registry event for a hub. `may_be_behind` indicates that messages may have been published
@@ -243,22 +243,12 @@ impl Publisher {
                 match known {
                     // The hub's node was declared dead, so the hub has missed the messages published in the
                     // meantime.
-                    Some(to) => (to.is_present, to.needs_notice) = (true, true),
+                    Some(to) => (to.is_present, to.needs_notice, to.may_have_lost) = (true, true, true),
                     None => {
-                        state.to.push(Destination {
-                            node: entry.node.clone(),
-                            hub: entry.number,
-                            first,
-                            live: first,
-                            is_present: true,
-                            // The notice tells the hub the first sequence number.
-                            needs_notice: true,
-                            lost: None,
-                            peer: None,
-                            behind: (may_be_behind && first > 1).then(CatchUpState::default),
-                            can_keep: entry.record.label.is_some(),
-                            knows_retention: false,
-                        });
+                        let behind = (may_be_behind && first > 1).then(CatchUpState::default);
+                        // Most rooms have subscribers on few nodes.
+                        state.to.reserve_exact(1);
+                        state.to.push(Destination::new(entry, first, behind));
                         if !may_be_behind {
                             let at = state.to.len() - 1;
                             state.begin(at, first, 1);
@@ -296,7 +286,7 @@ impl Publisher {
         is_more
     }
 
-    pub(super) fn publish(&self, node: &Cluster, message: &Bytes) -> Result<Published, SendError> {
+    pub(super) fn publish(self: &Arc<Self>, node: &Cluster, message: &Bytes) -> Result<Published, SendError> {
         let trace = node.trace_context();
         let mut guard = self.lock();
         let state = &mut *guard;
@@ -309,7 +299,8 @@ impl Publisher {
             let peers = state.to.iter_mut().filter(|to| to.is_present).filter_map(|to| to.peer(node).ok());
             longest = peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min);
         }
-        let pieces = publications(at, message, longest, &mut state.buffer)?;
+        let now = Instant::now();
+        let pieces = publications(at, message, longest, &mut state.buffer, state.recent.is_busy(now))?;
         let (mut deliveries, mut missed) = (VecDeque::with_capacity(state.to.len()), Vec::new());
         for to in state.to.iter_mut().filter(|to| to.is_present) {
             if let Some(behind) = &mut to.behind {
@@ -329,7 +320,8 @@ impl Publisher {
                         deliveries.push_back((to.node.clone(), delivery));
                     }
                     Err(error) => {
-                        to.needs_notice = true;
+                        (to.needs_notice, to.may_have_lost) = (true, true);
+                        self.retry_later();
                         to.lost.get_or_insert(at.number);
                         missed.push((to.node.clone(), Missed::NotQueued(error)));
                         break;
@@ -337,10 +329,10 @@ impl Publisher {
                 }
             }
         }
-        let now = Instant::now();
+        self.counters.published.fetch_add(1, Relaxed);
         state.number = at.number;
         state.recent.push(at.number, now, pieces, trace);
-        state.warn(now);
+        state.warn(&self.common.warnings, now);
         let first = state.recent.first().unwrap_or(at.number + 1);
         state.to.iter_mut().filter_map(|to| to.behind.as_mut()).for_each(|behind| behind.give_up(first));
         deliveries.retain(|(to, _)| {

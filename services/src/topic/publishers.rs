@@ -1,25 +1,32 @@
 //! The local publishers, and an index of all nodes' hubs that shows where the subscribers are.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
 
-use actix_memberlist::internal::LogLimiter;
-use actix_memberlist::{Cluster, NodeId, PeerMessage};
+use actix_memberlist::internal::TopicCounters;
+use actix_memberlist::{NodeId, PeerMessage};
 use tokio::time::Instant;
 
 use super::TopicKey;
-use super::behind::sync_hubs;
-use super::publisher::Publisher;
-use super::recent::{MAX_TOTAL_BYTES, Recent};
+use super::publisher::{Common, Publisher};
+use super::recent::MAX_TOTAL_BYTES;
 use crate::registry::entry::Entry;
 use crate::registry::replica::{Event, Registry};
+
+/// The label of a hub's registry entry. A hub with any label handles [`KeepsLast`](super::kept::KeepsLast), and the
+/// node of a hub with this label also handles [`Finished`](super::departures::Finished).
+pub(super) const HUB_LABEL: &str = "keeps 2";
+
+/// Dropping this many messages takes about as long as visiting a topic.
+const MESSAGES_PER_VISIT: usize = 32;
 
 /// The name and KIND of a topic, as stored in a registry entry.
 type EntryTopicKey = (Arc<str>, Arc<str>);
 
 /// The publishers of a node, by topic.
+#[derive(Default)]
 pub(super) struct Publishers {
     all: BTreeMap<TopicKey, Arc<Publisher>>,
     /// The number of publishers created so far on this node. Each new publisher uses the incremented count as
@@ -27,44 +34,54 @@ pub(super) struct Publishers {
     epoch: u64,
     /// The hubs of all nodes by topic, including topics to which this node has not published.
     hubs: BTreeMap<EntryTopicKey, Vec<Arc<Entry>>>,
-    /// The total size of the buffered messages, in bytes.
-    kept: Arc<AtomicUsize>,
-    /// Limits the warnings about a KIND mismatch.
-    warnings: Arc<LogLimiter>,
+    /// The number of hubs with [`HUB_LABEL`] on each node.
+    hub_counts: BTreeMap<NodeId, usize>,
+    pub(super) common: Arc<Common>,
     /// The publishers that need a call to `sync_hubs`, because a hub of their topic has opened or reappeared.
     pub(super) due: Vec<Arc<Publisher>>,
 }
 
-impl Default for Publishers {
-    fn default() -> Self {
-        Self {
-            all: BTreeMap::new(),
-            epoch: 0,
-            hubs: BTreeMap::new(),
-            kept: Arc::default(),
-            warnings: Arc::new(LogLimiter::new(1, Duration::from_secs(1))),
-            due: Vec::new(),
-        }
-    }
-}
-
 impl Publishers {
     /// Returns the local publisher for a topic, creating it if necessary.
-    pub(super) fn open<M: PeerMessage>(&mut self, key: TopicKey) -> Arc<Publisher> {
+    pub(super) fn open<M: PeerMessage>(
+        &mut self,
+        key: TopicKey,
+        counters: impl FnOnce() -> Arc<TopicCounters>,
+    ) -> Arc<Publisher> {
         if let Some(known) = self.all.get(&key) {
             return known.clone();
         }
         self.epoch += 1;
-        let (recent, other_kinds) = (Recent::new(self.kept.clone()), self.other_kinds(&key));
-        let publisher =
-            Publisher::new::<M>(key.clone(), self.epoch, recent, other_kinds, self.warnings.clone());
+        let publisher = Publisher::new::<M>(
+            key.clone(),
+            self.epoch,
+            self.other_kinds(&key),
+            self.common.clone(),
+            counters(),
+        );
         let publisher = Arc::new(publisher);
         let hubs = self.hubs.get(&(key.0.clone(), key.1.into()));
         hubs.into_iter().flatten().for_each(|hub| {
             publisher.apply(&Event::Up(hub.clone()), false);
+            publisher.retry_later();
         });
         self.all.insert(key, publisher.clone());
         publisher
+    }
+
+    pub(super) fn get(&self, name: &Arc<str>, kind: &str) -> Option<&Arc<Publisher>> {
+        let of_name =
+            self.all.range::<TopicKey, _>((name.clone(), "")..).take_while(|(key, _)| key.0 == *name);
+        of_name.filter(|(key, _)| key.1 == kind).map(|(_, publisher)| publisher).next()
+    }
+
+    pub(super) fn has_published(&self) -> bool {
+        self.epoch > 0
+    }
+
+    /// Returns the nodes that have a hub with [`HUB_LABEL`].
+    pub(super) fn nodes_with_hubs(&self) -> Vec<NodeId> {
+        self.hub_counts.keys().cloned().collect()
     }
 
     /// Returns the nodes whose subscribers to the topic `name` expect a message KIND other than `kind`. Each
@@ -85,6 +102,7 @@ impl Publishers {
     /// the node was not a member.
     pub(super) fn become_instance(&mut self) {
         for publisher in self.all.values() {
+            publisher.retry_later();
             let mut state = publisher.lock();
             let next = state.number + 1;
             state.renamed = Some((Instant::now(), next));
@@ -101,6 +119,11 @@ impl Publishers {
     /// Handles the opening or closing of a hub. `own` is the ID of this node.
     pub(super) fn apply(&mut self, event: &Event, own: &NodeId) {
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
+        if entry.label() == HUB_LABEL {
+            let count = self.hub_counts.remove(&entry.node).unwrap_or(0);
+            let count = if let Event::Up(_) = event { count + 1 } else { count.saturating_sub(1) };
+            self.hub_counts.extend((count > 0).then(|| (entry.node.clone(), count)));
+        }
         let key = (entry.record.name.clone(), entry.record.kind.clone());
         let hubs = self.hubs.entry(key.clone()).or_default();
         hubs.retain(|hub| hub.node != entry.node || hub.number != entry.number);
@@ -119,58 +142,53 @@ impl Publishers {
         }
     }
 
-    /// Marks hubs as needing a notice of each publisher's last sequence number. Only hubs on the nodes that
-    /// `to_whom` selects are marked. Called when links have dropped messages, so that those hubs can detect
-    /// the loss.
-    pub(super) fn schedule_notices(&self, to_whom: impl Fn(&NodeId) -> bool) {
-        for publisher in self.all.values() {
-            let mut state = publisher.lock();
-            let those = state.to.iter_mut().filter(|to| to_whom(&to.node));
-            those.for_each(|to| (to.needs_notice, to.knows_retention) = (true, false));
-        }
-    }
-
-    /// Calls [`sync_hubs`] for all publishers.
-    pub(super) fn sync_hubs(&self, node: &Cluster) {
-        self.all.values().for_each(|publisher| sync_hubs(publisher, node));
-    }
-
-    /// Discards the state of nodes that are no longer in the registry, and discards unused topics. A topic is
-    /// unused if it has no local handle, no subscribers and no buffered messages. A topic that is configured
-    /// to retain messages is not treated as unused.
-    pub(super) fn forget_unused(&mut self, registry: &Registry) {
-        self.all.retain(|_, publisher| {
+    /// Discards old messages, the state of nodes that are no longer in the registry, and unused topics. A topic is
+    /// unused if it has no local handle, no subscribers and no buffered messages, and does not retain messages.
+    ///
+    /// Visits up to `max` topics after the topic `after`, and returns the last one unless the end was reached.
+    /// `on_buffered` gets each topic that still has messages, with the time of its last message.
+    pub(super) fn forget_unused(
+        &mut self,
+        registry: &Registry,
+        after: Option<TopicKey>,
+        max: usize,
+        mut on_buffered: impl FnMut(&TopicKey, Instant),
+    ) -> Option<TopicKey> {
+        let (now, mut work, mut unused, mut last) = (Instant::now(), 0, Vec::new(), None);
+        for (key, publisher) in self.all.range((after.map_or(Unbounded, Excluded), Unbounded)) {
             let mut state = publisher.lock();
             state.to.retain(|to| to.is_present || registry.get(&to.node, to.hub).is_some());
-            state.recent.forget(Instant::now());
+            work += 1 + state.forget(now) / MESSAGES_PER_VISIT;
+            state.recent.last_at().inspect(|at| on_buffered(key, *at));
             let has_some = !state.recent.is_empty() || state.recent.kept() > 0;
-            Arc::strong_count(publisher) > 1 || !state.to.is_empty() || has_some
-        });
-        if self.kept.load(Relaxed) > MAX_TOTAL_BYTES / 2 {
-            self.evict_idle_topics();
-        }
-    }
-
-    /// Frees memory by dropping the messages of the topics that have been idle longest.
-    fn evict_idle_topics(&mut self) {
-        let mut all: Vec<_> = self
-            .all
-            .iter()
-            .map(|(key, publisher)| (publisher.lock().recent.last_at(), key.clone()))
-            .collect();
-        all.sort_unstable();
-        for (_, key) in all {
-            if self.kept.load(Relaxed) <= MAX_TOTAL_BYTES / 2 {
+            if Arc::strong_count(publisher) == 1 && state.to.is_empty() && !has_some {
+                unused.push(key.clone());
+            }
+            if work >= max {
+                last = Some(key.clone());
                 break;
             }
-            let Some(publisher) = self.all.get(&key) else { continue };
-            let mut state = publisher.lock();
-            state.recent.clear();
-            let is_used = Arc::strong_count(publisher) > 1 || !state.to.is_empty();
-            drop(state);
-            if !is_used {
-                self.all.remove(&key);
-            }
         }
+        unused.iter().for_each(|key| drop(self.all.remove(key)));
+        last
+    }
+
+    /// Returns whether the buffered messages use so much memory that idle topics must give up theirs.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.common.bytes.load(Relaxed) > MAX_TOTAL_BYTES / 2
+    }
+
+    /// Drops the messages of a topic if memory is short. Returns the amount of work, in visits to a topic.
+    pub(super) fn evict_if_crowded(&mut self, key: &TopicKey) -> usize {
+        let Some(publisher) = self.all.get(key).filter(|_| self.is_crowded()) else { return 1 };
+        let mut state = publisher.lock();
+        let work = 1 + state.recent.len() / MESSAGES_PER_VISIT;
+        state.recent.clear();
+        let is_used = Arc::strong_count(publisher) > 1 || !state.to.is_empty();
+        drop(state);
+        if !is_used {
+            self.all.remove(key);
+        }
+        work
     }
 }

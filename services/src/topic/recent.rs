@@ -9,6 +9,8 @@ use actix_memberlist::TraceContext;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::publication::MAX_SHORT_MESSAGE;
+
 /// How long published messages are buffered for replay. This is long enough for a publisher to learn of a new
 /// subscription, even with packet loss.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -30,6 +32,12 @@ const TOPIC_OVERHEAD: usize = 1024;
 /// interval between two remembered times.
 const MAX_MARKS: usize = 128;
 const MIN_MARK_GAP: Duration = Duration::from_millis(50);
+
+/// Replaces `MAX_MARKS` for a topic that has had no message for `RETENTION`.
+const MAX_QUIET_MARKS: usize = 16;
+
+/// A topic is busy if it has had more than this many messages within `RETENTION`.
+const BUSY_MESSAGES: usize = 64;
 
 /// An encoded message, or one piece of a large message.
 pub(super) struct Piece {
@@ -53,11 +61,13 @@ pub(super) struct Recent {
     marks: VecDeque<(Instant, u64)>,
     /// The number of most recent messages to retain regardless of age.
     keep: u64,
+    /// Whether the spare memory was freed after the last message.
+    is_compact: bool,
 }
 
 impl Recent {
     pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
-        Self { pieces: VecDeque::new(), bytes: 0, total, marks: VecDeque::new(), keep: 0 }
+        Self { pieces: VecDeque::new(), bytes: 0, total, marks: VecDeque::new(), keep: 0, is_compact: true }
     }
 
     /// Retains at least the last `count` messages from now on, within the size limits. Returns whether the
@@ -83,6 +93,7 @@ impl Recent {
         pieces: impl IntoIterator<Item = Bytes, IntoIter: ExactSizeIterator>,
         trace: Option<TraceContext>,
     ) {
+        self.is_compact = false;
         let pieces = pieces.into_iter();
         let last = pieces.len().saturating_sub(1);
         for (i, bytes) in pieces.enumerate() {
@@ -128,15 +139,41 @@ impl Recent {
             self.marks.pop_back();
         }
         self.marks.push_back((at, number));
-        if self.marks.len() > MAX_MARKS {
-            // Thin out the timestamps, so that older timestamps are further apart.
+        self.thin_marks(MAX_MARKS);
+    }
+
+    /// Thins out the timestamps to at most `max`, so that older timestamps are further apart.
+    fn thin_marks(&mut self, max: usize) {
+        while self.marks.len() > max {
+            let last = self.marks.len() - 1;
             let gap = |i: &usize| {
-                let [before, mark, after] = [i - 1, *i, i + 1].map(|i| self.marks[i].0);
-                (after - before).as_secs_f64() / (at - mark).as_secs_f64()
+                let [before, mark, after, newest] = [i - 1, *i, i + 1, last].map(|i| self.marks[i].0);
+                (after - before).as_secs_f64() / (newest - mark).as_secs_f64()
             };
-            let least = (1..MAX_MARKS).min_by(|one, other| gap(one).total_cmp(&gap(other)));
-            least.and_then(|i| self.marks.remove(i));
+            let least = (1..last).min_by(|one, other| gap(one).total_cmp(&gap(other)));
+            self.marks.remove(least.unwrap_or(0));
         }
+    }
+
+    pub(super) fn is_busy(&self, now: Instant) -> bool {
+        let earlier = self.pieces.len().checked_sub(BUSY_MESSAGES + 1).map(|index| &self.pieces[index]);
+        earlier.is_some_and(|piece| now.saturating_duration_since(piece.at) <= RETENTION)
+    }
+
+    /// Frees the spare memory if the topic has had no message for `RETENTION`. Returns whether it has done so.
+    pub(super) fn compact_if_quiet(&mut self, now: Instant) -> bool {
+        if self.is_compact || self.last_at().is_some_and(|at| now.saturating_duration_since(at) <= RETENTION)
+        {
+            return false;
+        }
+        // A short message would keep the whole buffer into which it was encoded.
+        let short = self.pieces.iter_mut().filter(|piece| piece.bytes.len() <= MAX_SHORT_MESSAGE);
+        short.for_each(|piece| piece.bytes = Bytes::copy_from_slice(&piece.bytes));
+        self.thin_marks(MAX_QUIET_MARKS);
+        self.pieces.shrink_to_fit();
+        self.marks.shrink_to_fit();
+        self.is_compact = true;
+        true
     }
 
     /// Drops the messages that are older than `RETENTION`, except those that are retained for new
@@ -167,6 +204,10 @@ impl Recent {
     /// Returns the time of the newest buffered message.
     pub(super) fn last_at(&self) -> Option<Instant> {
         self.pieces.back().map(|piece| piece.at)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.pieces.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {

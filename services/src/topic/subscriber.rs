@@ -1,19 +1,15 @@
-//! Topic subscribers, and the limit on their pending messages.
+//! Topic subscribers, and the events that they receive.
 
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, ThreadId};
 
 use actix::{Message, Recipient};
 use actix_memberlist::NodeId;
-use actix_memberlist::internal::lock;
-
-/// The maximum number of pending messages per subscriber. A message is pending from the time it enters the
-/// subscriber's mailbox until the subscriber drops it. Further messages are discarded and reported as missed.
-const MAX_PENDING: usize = 4096;
+use actix_memberlist::internal::{SavedSpan, lock};
 
 /// The message that a topic subscriber handles.
 #[derive(Debug)]
@@ -22,6 +18,9 @@ pub enum TopicEvent<M: Send + Sync + 'static> {
     Message(TopicMessage<M>),
     /// The subscriber missed this many messages, because a node was unreachable, a queue was full, or the
     /// subscriber was too slow.
+    ///
+    /// `Missed(0)` means that messages may have been lost, and that their number is unknown. A peer that crashes
+    /// causes this event, because it may have had messages that it could not send.
     Missed(u64),
 }
 
@@ -31,8 +30,9 @@ impl<M: Send + Sync + 'static> Message for TopicEvent<M> {
 
 /// A published message, shared by all subscribers on a node.
 ///
-/// The message is pending until this value is dropped, and a subscriber can have at most 4,096 pending
-/// messages. To keep the message for longer, clone `msg` and drop this value.
+/// The message is pending until this value is dropped. A subscriber gets no further messages while it has 4,096
+/// pending messages, or as few as 128 if the topic has thousands of subscribers on its node.
+/// To keep the message for longer, clone `msg` and drop this value.
 #[derive(Debug)]
 pub struct TopicMessage<M: Send + Sync + 'static> {
     /// The node that published the message.
@@ -60,17 +60,41 @@ impl<M: Send + Sync + 'static> Deref for TopicMessage<M> {
     }
 }
 
-/// An actor that is subscribed to a topic.
-pub(crate) struct Subscriber<M: Send + Sync + 'static>(Arc<Inbox<M>>);
+/// An event for all local subscribers of a topic.
+pub(super) struct Event<M> {
+    /// The number to report as [`TopicEvent::Missed`] before the message.
+    pub(super) missed: Option<u64>,
+    /// The message and its publisher.
+    pub(super) message: Option<(NodeId, Arc<M>)>,
+    pub(super) is_kept: bool,
+    pub(super) span: SavedSpan,
+}
 
-struct Inbox<M: Send + Sync + 'static> {
-    to: Recipient<TopicEvent<M>>,
-    waiting: AtomicUsize,
-    /// The number of missed messages that have not been reported to the subscriber yet.
-    missed: AtomicU64,
-    /// A lock that keeps the subscriber's events in order. It is held while events are sent. If `flush`
-    /// cannot acquire the lock, it leaves the reporting of missed messages to the thread that holds the lock.
-    order: Mutex<()>,
+impl<M> Clone for Event<M> {
+    fn clone(&self) -> Self {
+        Self { message: self.message.clone(), span: self.span.clone(), ..*self }
+    }
+}
+
+/// The source of a subscriber's events.
+pub(super) trait Source: Send + Sync {
+    /// Called when a paused subscriber has capacity again.
+    fn resume(self: Arc<Self>, subscriber: u64);
+}
+
+/// An actor that is subscribed to a topic.
+pub(super) struct Subscriber<M: Send + Sync + 'static> {
+    /// Identifies the subscriber within its hub.
+    pub(super) id: u64,
+    /// The index of the subscriber's [`Group`](super::group::Group).
+    pub(super) group: usize,
+    /// `None` once the subscription has ended.
+    to: Mutex<Option<Recipient<TopicEvent<M>>>>,
+    /// The number of messages that have entered the actor's mailbox, and that the actor has not dropped.
+    pending: AtomicUsize,
+    /// The source is notified when `pending` falls below this number. Zero unless the subscriber is paused.
+    resume_below: AtomicUsize,
+    source: Weak<dyn Source>,
     /// The thread that opened the subscriber's hub, on which the node may run the topic's connections.
     hub_thread: ThreadId,
     /// Whether the latest message was handled on another thread than `hub_thread`.
@@ -78,69 +102,92 @@ struct Inbox<M: Send + Sync + 'static> {
 }
 
 impl<M: Send + Sync + 'static> Subscriber<M> {
-    pub(crate) fn new(to: Recipient<TopicEvent<M>>, hub_thread: ThreadId) -> Self {
-        let (waiting, missed, order, is_elsewhere) = Default::default();
-        Self(Arc::new(Inbox { to, waiting, missed, order, hub_thread, is_elsewhere }))
+    pub(super) fn new(
+        (id, group): (u64, usize),
+        to: Recipient<TopicEvent<M>>,
+        source: Weak<dyn Source>,
+        hub_thread: ThreadId,
+    ) -> Self {
+        let (pending, resume_below, is_elsewhere) = Default::default();
+        Self { id, group, to: Mutex::new(Some(to)), pending, resume_below, source, hub_thread, is_elsewhere }
     }
 
-    /// Sends a retained message to a new subscriber, after reporting any missed messages. The limit on
-    /// pending messages does not apply, because a new subscriber has had no time to handle messages yet.
-    pub(crate) fn replay(&self, from: &NodeId, missed: u64, msg: Option<M>) {
-        let to = &self.0.to;
-        if missed > 0 {
-            to.do_send(TopicEvent::Missed(missed));
-        }
-        if let Some(msg) = msg {
-            let (from, msg) = (from.clone(), Arc::new(msg));
-            to.do_send(TopicEvent::Message(TopicMessage { from, msg, is_kept: true, _waiting: None }));
-        }
+    pub(super) fn pending(&self) -> usize {
+        self.pending.load(SeqCst)
     }
 
-    /// Sends a message to the subscriber, after reporting any missed messages.
-    pub(crate) fn deliver(&self, from: &NodeId, missed: u64, msg: Option<&Arc<M>>, is_kept: bool) {
-        let inbox = &self.0;
-        let order = lock(&inbox.order);
-        inbox.missed.fetch_add(missed, SeqCst);
-        if inbox.waiting.load(SeqCst) >= MAX_PENDING {
-            inbox.missed.fetch_add(u64::from(msg.is_some()), SeqCst);
-        } else {
-            inbox.report_missed();
-            if let Some(msg) = msg {
-                inbox.waiting.fetch_add(1, SeqCst);
-                let (from, msg, _waiting) = (from.clone(), msg.clone(), Some(PendingGuard(inbox.clone())));
-                inbox.to.do_send(TopicEvent::Message(TopicMessage { from, msg, is_kept, _waiting }));
+    pub(super) fn is_on_hub_thread(&self) -> bool {
+        !self.is_elsewhere.load(Relaxed)
+    }
+
+    /// Sends `events` to the actor until it has `max_pending` messages. Returns the number of events that were sent,
+    /// or `None` if the subscription has ended.
+    pub(super) fn send<'a>(
+        self: &Arc<Self>,
+        events: impl Iterator<Item = &'a Event<M>>,
+        max_pending: usize,
+    ) -> Option<usize> {
+        let to = lock(&self.to);
+        let (to, mut count) = (to.as_ref()?, 0);
+        for event in events.take(max_pending.saturating_sub(self.pending())) {
+            if let Some(missed) = event.missed {
+                to.do_send(TopicEvent::Missed(missed));
             }
+            if let Some((from, msg)) = event.message.clone() {
+                self.pending.fetch_add(1, SeqCst);
+                let message = TopicMessage {
+                    from,
+                    msg,
+                    is_kept: event.is_kept,
+                    _waiting: Some(PendingGuard(self.clone())),
+                };
+                event.span.in_scope(|| to.do_send(TopicEvent::Message(message)));
+            }
+            count += 1;
         }
-        drop(order);
-        inbox.flush();
+        Some(count)
     }
 
-    /// Returns whether the subscriber runs on its hub's thread, and is still far from missing messages.
-    pub(crate) fn keeps_up_on_hub_thread(&self) -> bool {
-        !self.0.is_elsewhere.load(Relaxed) && self.0.waiting.load(SeqCst) < MAX_PENDING / 8
+    /// Asks to be resumed when fewer than `below` messages are pending. Returns `false` if that is already the case,
+    /// or if the subscription has ended.
+    pub(super) fn pause(&self, below: usize) -> bool {
+        self.resume_below.store(below, SeqCst);
+        let is_paused = self.pending() >= below && lock(&self.to).is_some();
+        if !is_paused {
+            self.unpause();
+        }
+        is_paused
+    }
+
+    pub(super) fn unpause(&self) {
+        self.resume_below.store(0, SeqCst);
+    }
+
+    /// Ends the subscription. Returns the actor's address, because dropping it may run application code.
+    pub(super) fn cancel(&self) -> Option<Recipient<TopicEvent<M>>> {
+        lock(&self.to).take()
     }
 }
 
-impl<M: Send + Sync + 'static> Inbox<M> {
-    fn report_missed(&self) {
-        let missed = self.missed.swap(0, SeqCst);
-        if missed > 0 {
-            self.to.do_send(TopicEvent::Missed(missed));
-        }
+/// Sends a retained message to a new subscriber, after reporting any missed messages. The message does not count as
+/// pending, because a new subscriber has had no time to handle messages yet.
+pub(super) fn replay<M: Send + Sync>(
+    to: &Recipient<TopicEvent<M>>,
+    from: &NodeId,
+    missed: u64,
+    msg: Option<M>,
+) {
+    if missed > 0 {
+        to.do_send(TopicEvent::Missed(missed));
     }
-
-    /// Tells the subscriber how many messages it has missed, but only after its pending messages have dropped
-    /// to half of `MAX_PENDING`.
-    fn flush(&self) {
-        while self.waiting.load(SeqCst) <= MAX_PENDING / 2 && self.missed.load(SeqCst) > 0 {
-            let Ok(_order) = self.order.try_lock() else { return };
-            self.report_missed();
-        }
+    if let Some(msg) = msg {
+        let (from, msg) = (from.clone(), Arc::new(msg));
+        to.do_send(TopicEvent::Message(TopicMessage { from, msg, is_kept: true, _waiting: None }));
     }
 }
 
 /// A guard that counts a message as pending for its subscriber.
-struct PendingGuard<M: Send + Sync + 'static>(Arc<Inbox<M>>);
+struct PendingGuard<M: Send + Sync + 'static>(Arc<Subscriber<M>>);
 
 impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -150,9 +197,12 @@ impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
 
 impl<M: Send + Sync + 'static> Drop for PendingGuard<M> {
     fn drop(&mut self) {
-        self.0.is_elsewhere.store(thread::current().id() != self.0.hub_thread, Relaxed);
-        if self.0.waiting.fetch_sub(1, SeqCst) == MAX_PENDING / 2 + 1 {
-            self.0.flush();
+        let subscriber = &self.0;
+        subscriber.is_elsewhere.store(thread::current().id() != subscriber.hub_thread, Relaxed);
+        if subscriber.pending.fetch_sub(1, SeqCst) <= subscriber.resume_below.load(SeqCst)
+            && let Some(source) = subscriber.source.upgrade()
+        {
+            source.resume(subscriber.id);
         }
     }
 }

@@ -10,6 +10,9 @@ use super::{BUCKETS, LwwMap, Write, add, bucket, subtract};
 /// times the page size in bytes. It then stops, even if the page is not full.
 const SCAN_FACTOR: usize = 8;
 
+/// The number of left-out writes that can be looked up and hashed in a few milliseconds.
+const MAX_LEFT_OUT: usize = 16_384;
+
 /// A summary of a map, consisting of the sum of the write hashes in each bucket. The default digest matches
 /// no map, so comparing with it yields all writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +41,15 @@ impl LwwMap {
     /// Like [`checksum_since`](Self::checksum_since), but also leaves out the writes before `cutoffs`.
     pub fn checksum_within(&self, since: u64, cutoffs: Cutoffs) -> u64 {
         self.left_out(since, cutoffs).fold(self.checksum(), u64::wrapping_sub)
+    }
+
+    /// Returns whether the methods that leave out the writes before `since` take at most a few milliseconds.
+    pub fn is_quick_to_compare(&self, since: u64) -> bool {
+        // An evicting map stores its hashes. A map without an index visits all entries, but needs no lookups.
+        since <= self.expired_before
+            || self.eviction.is_some()
+            || self.entries.len() <= 4 * MAX_LEFT_OUT && !self.indexes_values
+            || self.indexes_values && self.limit_expiry(since, MAX_LEFT_OUT) == since
     }
 
     /// Returns the hashes of the writes that a comparison leaves out.

@@ -10,13 +10,16 @@ use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
 
 use super::memory::{INDEX_ENTRY, Usage};
-use super::{Key, LwwMap, Version};
+use super::{Key, LwwMap, Version, nth_before};
 
 /// How long an expired entry is kept. It may still override older writes on a replica that is cut off.
 const EXPIRED_RETENTION: u64 = 3600 * 1_000_000;
 
 /// Replaces [`EXPIRED_RETENTION`] if protected entries would be evicted otherwise.
 const MIN_EXPIRED_RETENTION: u64 = 60 * 1_000_000;
+
+/// The number of long-expired entries after which [`LwwMap::evict`] leaves the rest to later calls.
+const MAX_EXPIRED_PER_CALL: usize = 1024;
 
 /// Unprotected entries may always use this fraction of the budget. Otherwise a map that is full of protected
 /// entries would evict each new entry before it could become protected.
@@ -197,6 +200,12 @@ impl Eviction {
         self.unprotected.oldest().into_iter().chain(self.protected.oldest()).min()
     }
 
+    /// Returns the earliest time below `before` at which one of the classes has more than `count` writes.
+    pub(super) fn nth_before(&self, before: u64, count: usize) -> Option<u64> {
+        let of = |class: &Class| nth_before(class.by_time.keys().map(|(time, _)| *time), before, count);
+        of(&self.unprotected).into_iter().chain(of(&self.protected)).min()
+    }
+
     /// Returns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
     pub(super) fn next_write_time(&mut self, now: u64) -> u64 {
         let cutoff = self.cutoffs.unprotected.max(self.cutoffs.expired);
@@ -250,7 +259,7 @@ impl LwwMap {
         self.eviction.as_ref().map(|eviction| eviction.protected.memory)
     }
 
-    /// Drops the entries that expired over an hour ago. Then evicts entries in the following order, until the
+    /// Drops up to about 1,000 entries that expired over an hour ago. Then evicts entries in the following order, until the
     /// [`memory`](Self::memory) is at most `budget`:
     ///
     /// 1. Unprotected entries, while they use more than a sixteenth of the budget.
@@ -264,7 +273,9 @@ impl LwwMap {
         if eviction.cutoffs.expired > now {
             (eviction.cutoffs, eviction.last_local_write) = (Cutoffs::default(), 0);
         }
-        let expired = Cutoffs { expired: now.saturating_sub(EXPIRED_RETENTION), ..Cutoffs::default() };
+        let before = now.saturating_sub(EXPIRED_RETENTION);
+        let last = nth_before(eviction.by_expiry.iter().map(|(time, _)| *time), before, MAX_EXPIRED_PER_CALL);
+        let expired = Cutoffs { expired: last.map_or(before, |last| last + 1), ..Cutoffs::default() };
         let mut next = Some(eviction.cutoffs.max(expired));
         while let Some(cutoffs) = next {
             self.raise_cutoffs(cutoffs, now, &mut on_dropped);

@@ -249,3 +249,58 @@ fn counter_keeps_the_additions_of_nodes_with_one_rng_seed() {
         soon(&world, REPLICATION_TIMEOUT, || counters.iter().all(|counter| counter.get() == 30)).await;
     });
 }
+
+#[test]
+fn entries_that_expire_together_are_removed_in_slices_but_never_read() {
+    with_cluster(20, Config::lan(), 2, async |world| {
+        let (read, unread) =
+            (open_with(&world.nodes[0], ttl(10)).await, open_with(&world.nodes[1], ttl(10)).await);
+        // Writes with the same time expire in the same slice.
+        for key in 0..10_000 {
+            read.insert(key, key).unwrap();
+            if key % 500 == 0 {
+                sleep(ms(1)).await;
+            }
+        }
+        soon(&world, secs(5), || unread.len() == 10_000).await;
+        let entries = || map_metrics(&world.nodes[1]).entries;
+        let mut counts = vec![entries()];
+        while entries() > 0 {
+            sleep(ms(1)).await;
+            counts.push(entries());
+            if entries() < 9000 {
+                assert_eq!(read.get(&9999), None);
+            }
+        }
+        assert!(
+            counts.windows(2).all(|pair| pair[0] - pair[1] <= 3000),
+            "a step has removed too many entries"
+        );
+    });
+}
+
+#[test]
+fn map_of_several_pages_is_listed_and_cleared_completely() {
+    with_cluster(21, Config::lan(), 1, async |world| {
+        let map = open_with(&world.nodes[0], MapOptions::new()).await;
+        (0..60_000).for_each(|key| map.insert(key, key).unwrap());
+        map.remove(&7).unwrap();
+        let mut entries = map.to_vec();
+        entries.sort_unstable();
+        assert!(entries.into_iter().eq((0..60_000).filter(|key| *key != 7).map(|key| (key, key))));
+        map.clear().unwrap();
+        assert_eq!((map.len(), map_metrics(&world.nodes[0]).tombstones), (0, 60_000));
+    });
+}
+
+#[test]
+fn holder_with_a_ttl_is_repaired_by_a_large_holder_without_one() {
+    with_cluster(22, Config::lan(), 2, async |world| {
+        let endless = open_with(&world.nodes[0], MapOptions::new()).await;
+        (0..70_000).for_each(|key| endless.insert(key, key).unwrap());
+        sleep(secs(100)).await;
+        endless.insert(1, 2).unwrap();
+        let short = open_with(&world.nodes[1], ttl(60)).await;
+        assert_eq!((short.sync_state(), short.to_vec()), (SyncState::Synced, vec![(1, 2)]));
+    });
+}

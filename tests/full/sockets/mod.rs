@@ -2,6 +2,7 @@
 
 mod blocking_handlers;
 mod dns;
+mod fan_out;
 mod joining;
 mod keyed_threads;
 mod lent_connections;

@@ -103,6 +103,8 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Removes all keys that are currently in the local copy, and replicates the removals to the other nodes.
     /// Each removed key leaves a tombstone. Keys that this node has not received yet are not removed.
     ///
+    /// A map of more than 256 KiB is cleared in several steps, between which other threads can read and write.
+    ///
     /// # Errors
     /// Returns the same errors as [`remove`](Self::remove).
     pub fn clear(&self) -> Result<(), ShareError> {
@@ -110,9 +112,11 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     }
 
     /// Returns all entries. Their order is unspecified, but the same on all nodes.
+    ///
+    /// A map of more than 1 MiB is read in several steps, so the result may include only some concurrent changes.
     pub fn to_vec(&self) -> Vec<(K, V)> {
-        let writes: Vec<_> = self.replica.read(|map| map.entries().collect());
-        writes
+        self.replica
+            .entries()
             .iter()
             .filter_map(|write| {
                 Some((decode(&self.replica, write.key())?, decode(&self.replica, write.value()?)?))

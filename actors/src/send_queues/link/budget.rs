@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use tokio::sync::Notify;
 
+use super::shares::{Usage, WhenFull};
+
 /// Tracks the total number of bytes queued in all of a node's links, and enforces a limit on that total.
 #[derive(Debug)]
 pub(crate) struct QueueBudget {
@@ -26,12 +28,11 @@ impl QueueBudget {
         self.used.load(Relaxed)
     }
 
-    /// Reserves `bytes`, and returns whether that succeeded. A message that exceeds the whole budget is
-    /// accepted if nothing else is queued.
-    pub(crate) fn take(&self, bytes: usize) -> bool {
-        let more = |used: usize| {
-            let sum = used.saturating_add(bytes);
-            (used == 0 || sum <= self.max).then_some(sum)
+    /// Reserves `bytes`, and returns whether that succeeded. `of_link` is the usage of the message's link.
+    pub(super) fn take(&self, bytes: usize, of_link: Usage, when_full: WhenFull) -> bool {
+        let more = |total: usize| {
+            let fits = bytes == 0 || when_full.fits(self.max, Usage { total, ..of_link }, bytes);
+            fits.then_some(total + bytes)
         };
         if self.used.fetch_update(SeqCst, SeqCst, more).is_ok() {
             return true;
@@ -55,23 +56,29 @@ impl QueueBudget {
 mod tests {
     use super::*;
 
+    /// Reserves bytes for the only handler that has any.
+    fn take(budget: &QueueBudget, bytes: usize) -> bool {
+        let total = budget.used();
+        budget.take(bytes, Usage { total, of_kind: total, of_handler: total }, WhenFull::Fail)
+    }
+
     #[test]
     fn queue_budget_is_bounded_and_lets_a_single_large_message_in() {
         let budget = QueueBudget::new(100);
-        assert!(budget.take(60) && !budget.take(41) && budget.take(40));
+        assert!(take(&budget, 60) && !take(&budget, 41) && take(&budget, 40));
         budget.release(60);
         budget.release(40);
         assert_eq!(budget.used(), 0);
-        assert!(budget.take(1000) && !budget.take(1));
+        assert!(take(&budget, 1000) && !take(&budget, 1));
     }
 
     #[tokio::test]
     async fn releasing_capacity_wakes_a_waiting_sender() {
         let budget = QueueBudget::new(100);
         let mut room = std::pin::pin!(budget.room.notified());
-        assert!(budget.take(100));
+        assert!(take(&budget, 100));
         room.as_mut().enable();
-        assert!(!budget.take(1));
+        assert!(!take(&budget, 1));
         budget.release(100);
         room.await;
     }

@@ -55,7 +55,7 @@ impl Links {
         if core.present(peer).is_none() && !is_own() {
             return Err(SendError::Gone);
         }
-        let link = Arc::new(Link::new(peer.clone(), core.number(), &core.config, self.budget.clone()));
+        let link = Arc::new(Link::new(peer.clone(), core.number(), self.budget.clone()));
         all.links.insert(peer.clone(), link.clone());
         Ok((link, true))
     }
@@ -103,7 +103,7 @@ impl Links {
     /// abandoned. New sends to peers are rejected until [`Links::open`] is called.
     ///
     /// Returns the number of acknowledged messages and the number of abandoned messages.
-    pub(crate) async fn drain(&self, deadline: Instant) -> (u64, u64) {
+    pub(crate) async fn drain(&self, core: &Core, deadline: Instant) -> (u64, u64) {
         self.set_leaving(true);
         let leaving = Leaving(self);
         let links = self.all();
@@ -126,6 +126,10 @@ impl Links {
         std::mem::forget(leaving);
         // A queue also empties when its messages fail, for example because the peer is declared dead.
         let left = queued() + (dropped() - dropped_before);
+        if let Some(observer) = core.link_observer.get() {
+            let unfinished = links.iter().filter(|link| link.status().queued > 0);
+            observer.after_drain(&unfinished.map(|link| link.peer.clone()).collect::<Vec<_>>());
+        }
         let links = std::mem::take(&mut self.lock().links);
         for link in links.into_values() {
             link.leave(Cause::Stopped);

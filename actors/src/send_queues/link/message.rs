@@ -12,6 +12,7 @@ use memberlist_protocol::wire::link::{ClockFrame, Frame};
 use memberlist_protocol::wire::message::Receipt;
 
 use super::peer_clock::PeerClock;
+use super::shares::WhenFull;
 use crate::public_types::message_type::FindType;
 use crate::public_types::{Cause, NotSent};
 use crate::send_queues::delivery::DeliveryReport;
@@ -30,6 +31,14 @@ pub(crate) enum MessageKind {
 }
 
 impl MessageKind {
+    /// Returns the handler whose share of the queue the message uses. All broadcasts have one share.
+    pub(super) fn handler(self) -> HandlerName<'static> {
+        match self {
+            Self::Tell(name) | Self::Ask(name, _) => name,
+            Self::Broadcast => HandlerName { kind: "", number: u64::MAX },
+        }
+    }
+
     /// Appends the frame header for a message. `len` is the payload size in bytes, `at` is the send time, and
     /// `room` is scratch space for the handler's name.
     ///
@@ -72,11 +81,16 @@ pub(crate) struct OutboundMessage {
     /// The time at which flow control started holding back this message, in seconds since the link was
     /// created.
     pub(super) paused: Option<u32>,
+    pub(super) when_full: WhenFull,
 }
 
 impl OutboundMessage {
     pub(crate) fn new(what: MessageKind, bytes: Bytes, report: DeliveryReport) -> Self {
-        Self { what, of: None, bytes, report, trace: None, paused: None }
+        Self { what, of: None, bytes, report, trace: None, paused: None, when_full: WhenFull::Fail }
+    }
+
+    pub(crate) fn when_full(self, when_full: WhenFull) -> Self {
+        Self { when_full, ..self }
     }
 
     /// Sets the message's type.
@@ -95,13 +109,14 @@ impl OutboundMessage {
     pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
         let Self { what, of, bytes, report, .. } = self;
         let outcome = outcome.map_err(|why| Box::new(LostMessage { what, of, why }));
-        EndedMessage { lane, bytes: bytes.len(), report, outcome }
+        EndedMessage { lane, handler: what.handler(), bytes: bytes.len(), report, outcome }
     }
 }
 
 /// An outgoing message that has left the link's queue, together with its delivery outcome.
 pub(super) struct EndedMessage {
     pub(super) lane: Lane,
+    pub(super) handler: HandlerName<'static>,
     pub(super) bytes: usize,
     pub(super) report: DeliveryReport,
     pub(super) outcome: Result<(), Box<LostMessage>>,

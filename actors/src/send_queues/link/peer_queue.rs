@@ -6,12 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use actix_rt::Arbiter;
-use memberlist_protocol::config::Config;
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
-use memberlist_protocol::link::{
-    Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender, SendBufferFull,
-};
+use memberlist_protocol::link::{Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::Notify;
@@ -20,21 +16,22 @@ use super::budget::QueueBudget;
 use super::losses;
 use super::message::{EndedMessage, EndedMessages, MessageKind, OutboundMessage};
 use super::peer_clock::PeerClock;
+use super::shares::Shares;
 use crate::metrics::{DropReason, up};
-use crate::public_types::{Cause, LinkEvent, NotSent, SendError};
+use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::main_user::MainUser;
-use crate::runtime::{Core, Inbox, now, thread};
+use crate::runtime::{Core, Inbox, now};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::ToLink;
 
+mod admission;
 mod handshake;
 mod mismatches;
 mod pauses;
 mod requests;
 
-use handshake::select_lane;
-use requests::{PendingRequests, end_message, fail_requests};
+use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
 /// Capacity of a PeerLink actor's inbox, in messages.
 const INBOX_CAPACITY: usize = 64;
@@ -86,7 +83,10 @@ pub struct LinkStatus {
 
 struct LinkState {
     out: LinkSender<OutboundMessage>,
+    shares: Shares,
     requests: PendingRequests,
+    /// The number of queued requests that are not in `requests` yet.
+    unsent_requests: usize,
     /// The sequence number of the next response that this node expects from the peer.
     answers: u64,
     connections: [LinkConnection; 2],
@@ -119,7 +119,6 @@ pub(crate) struct Link {
     state: Mutex<LinkState>,
     /// The time at which the link was created.
     since: Instant,
-    max_requests: usize,
     /// Notified when queue capacity may be available again.
     pub(crate) room: Notify,
     /// The memory budget that all links share.
@@ -127,10 +126,13 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(peer: NodeId, number: u64, config: &Config, budget: Arc<QueueBudget>) -> Self {
+    pub(super) fn new(peer: NodeId, number: u64, budget: Arc<QueueBudget>) -> Self {
         let state = LinkState {
-            out: LinkSender::new(config.peer_queue_depth, config.peer_queue_bytes),
+            // `admission` enforces the limits.
+            out: LinkSender::new(usize::MAX / 2, usize::MAX / 2),
+            shares: Shares::default(),
             requests: PendingRequests::new(),
+            unsent_requests: 0,
             answers: 0,
             connections: Default::default(),
             connection: 0,
@@ -145,77 +147,11 @@ impl Link {
             user: MainUser::default(),
         };
         let inbox = Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY);
-        Self {
-            peer,
-            number,
-            inbox,
-            state: Mutex::new(state),
-            since: now(),
-            max_requests: config.peer_queue_depth,
-            room: Notify::new(),
-            budget,
-        }
+        Self { peer, number, inbox, state: Mutex::new(state), since: now(), room: Notify::new(), budget }
     }
 
     fn lock(&self) -> MutexGuard<'_, LinkState> {
         lock(&self.state)
-    }
-
-    /// Queues a message for the peer. If that fails, for example because the queue is full, returns the error
-    /// together with the message's delivery report.
-    pub(crate) fn send(
-        &self,
-        core: &Core,
-        lane: Lane,
-        outbound: OutboundMessage,
-    ) -> Result<(), (SendError, DeliveryReport)> {
-        let room = outbound.report.queue_bytes(outbound.bytes.len());
-        if !self.budget.take(room) {
-            return Err((SendError::Full, outbound.report));
-        }
-        let len = outbound.bytes.len();
-        let queued = self.queue(lane, outbound);
-        match &queued {
-            Ok(lane) => core.counters.lanes[*lane as usize].queued(len),
-            Err(_) => self.budget.release(room),
-        }
-        queued.map(drop)
-    }
-
-    fn queue(&self, lane: Lane, outbound: OutboundMessage) -> Result<Lane, (SendError, DeliveryReport)> {
-        let mut state = self.lock();
-        if let Some(cause) = state.ended {
-            let error = if cause == Cause::Stopped { SendError::Stopped } else { SendError::Gone };
-            return Err((error, outbound.report));
-        }
-        if matches!(outbound.report, DeliveryReport::Ask(_)) && state.requests.len() >= self.max_requests {
-            state.requests.retain(|_, reply| !reply.is_closed());
-            if state.requests.len() >= self.max_requests {
-                return Err((SendError::Full, outbound.report));
-            }
-        }
-        let len = outbound.bytes.len();
-        let lane = match state.limits.map(|limits| select_lane(lane, len, limits)) {
-            Some(Err(max)) => return Err((SendError::TooLarge { len, max }, outbound.report)),
-            Some(Ok(lane)) => lane,
-            None => lane,
-        };
-        let pushed = if state.is_paused(outbound.what) {
-            state.out.push_paused(lane, OutboundMessage { paused: Some(self.second(now())), ..outbound }, len)
-        } else {
-            state.out.push(lane, outbound, len)
-        };
-        pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
-        state.user.note(Some(thread::id()), len, Arbiter::try_current);
-        let connection = &mut state.connections[lane.carrier() as usize];
-        let waker = connection.waker.take();
-        let ask = connection.ask();
-        drop(state);
-        waker.into_iter().for_each(Waker::wake);
-        if ask {
-            let _ = self.inbox.push_unbounded(ToLink::Wanted(lane.carrier()));
-        }
-        Ok(lane)
     }
 
     /// Returns whether the connection is idle. An idle connection has no queued or unacknowledged messages.
@@ -319,7 +255,7 @@ impl Link {
         mut write: impl FnMut(Lane, u64, &OutboundMessage) -> bool,
     ) {
         let mut state = self.lock();
-        let LinkState { out, requests, connections, ended, .. } = &mut *state;
+        let LinkState { out, requests, unsent_requests, connections, ended, .. } = &mut *state;
         if ended.is_some() {
             return;
         }
@@ -329,7 +265,8 @@ impl Link {
             if let DeliveryReport::Ask(reply) = &mut outbound.report
                 && let Some(reply) = reply.take()
             {
-                requests.insert((lane, number), reply);
+                requests.insert((lane, number), PendingRequest { handler: outbound.what.handler(), reply });
+                *unsent_requests -= 1;
                 asked = true;
             }
             if !write(lane, number, outbound) {
@@ -403,7 +340,7 @@ impl Link {
     /// stopped waiting.
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
-            state.requests.retain(|_, reply| !reply.is_closed());
+            state.requests.retain(|_, request| !request.reply.is_closed());
             let is_over = |_, outbound: &OutboundMessage| match (&outbound.what, &outbound.report) {
                 (MessageKind::Ask(_, until), _) => *until <= now,
                 (_, report) => report.is_cancelled(),
@@ -444,6 +381,10 @@ impl Link {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();
         let result = change(&mut state, &mut ended);
+        for message in &ended {
+            state.shares.subtract(message.handler, message.bytes);
+            state.unsent_requests -= usize::from(message.report.is_unsent_request());
+        }
         let sent = ended.iter().filter(|message| message.outcome.is_ok()).count() as u64;
         state.status.sent += sent;
         state.status.dropped += ended.len() as u64 - sent;
@@ -462,7 +403,7 @@ impl Link {
         // Report in reverse order. Most senders wait for the result of their first message. If that result
         // comes last, the other results are already available when the sender wakes.
         for message in ended.into_iter().rev() {
-            let EndedMessage { lane, bytes, report, outcome } = message;
+            let EndedMessage { lane, handler, bytes, report, outcome } = message;
             let counters = &core.counters.lanes[lane as usize];
             match outcome {
                 Ok(()) => {
@@ -475,6 +416,11 @@ impl Link {
                     losses::log_lost(core, &self.peer, self.limits(), (&message, bytes), &report);
                     if why == NotSent::Never(Cause::Undecodable) {
                         self.log_undecodable(core, &message);
+                    }
+                    if let (MessageKind::Tell(_), 1.., Some(observer)) =
+                        (message.what, handler.number, core.link_observer.get())
+                    {
+                        observer.on_lost(&self.peer, handler.kind, handler.number);
                     }
                     core.counters.drop(DropReason::Undelivered);
                     up(&counters.undelivered);

@@ -3,8 +3,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
-use actix_memberlist::internal::panic_error;
+use actix_memberlist::internal::{now, panic_error};
 use actix_memberlist::{Receiver, Subscription, channel};
 
 use super::messages::{Backup, Claim};
@@ -14,6 +15,9 @@ use crate::keyed::hosts::store_record;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
+
+/// The time after which the store lets other tasks run, although more messages are waiting.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// A running store. Dropping this value removes the store from the cluster.
 pub(in crate::keyed) struct StoreServer {
@@ -57,12 +61,14 @@ async fn serve(
     mut claims: Receiver<Claim>,
 ) {
     let with_store = |respond: Box<dyn FnOnce(&mut Store)>| {
-        let store = &mut copies.lock();
-        if let Err(cause) = catch_unwind(AssertUnwindSafe(|| respond(store))).map_err(panic_error) {
+        let mut store = copies.lock();
+        if let Err(cause) = catch_unwind(AssertUnwindSafe(|| respond(&mut store))).map_err(panic_error) {
             tracing::error!(name = &*name, cause, "the store of keyed states failed to handle a request");
         }
-        copies.wake_host(store);
+        copies.wake_host(&store);
+        Copies::unlock(store);
     };
+    let mut yielded = now();
     loop {
         tokio::select! {
             biased;
@@ -73,6 +79,11 @@ async fn serve(
                 with_store(Box::new(|store| responder.send(store.on_backup(backup, clock::now()))));
             }
             else => return,
+        }
+        // The cooperative budget counts messages, but one message can hold thousands of states.
+        if now() >= yielded + TIME_SLICE {
+            tokio::task::yield_now().await;
+            yielded = now();
         }
         tokio::task::coop::consume_budget().await;
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::lock;
+use actix_memberlist::internal::{drop_in_background, lock};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -47,6 +47,7 @@ impl Copies {
             changed: Vec::new(),
             deposed: Vec::new(),
             released: Vec::new(),
+            garbage: Vec::new(),
             is_in_minority: false,
         };
         Self { store: Mutex::new(store), has_work: Notify::new() }
@@ -54,6 +55,23 @@ impl Copies {
 
     pub(in crate::keyed) fn lock(&self) -> MutexGuard<'_, Store> {
         lock(&self.store)
+    }
+
+    /// Unlocks the store, and frees the copies that it has dropped.
+    pub(in crate::keyed) fn unlock(mut store: MutexGuard<'_, Store>) {
+        let garbage = std::mem::take(&mut store.garbage);
+        drop(store);
+        let states = garbage.iter().map(|copy| copy.entries().len()).sum();
+        drop_in_background(garbage, states);
+    }
+}
+
+impl Drop for Copies {
+    /// The last reference often belongs to a task on the node's thread.
+    fn drop(&mut self) {
+        let mut store = self.lock();
+        (0..SLOTS).for_each(|slot| drop(store.take_copy(slot)));
+        Self::unlock(store);
     }
 }
 
@@ -82,6 +100,8 @@ pub(in crate::keyed) struct Store {
     pub(in crate::keyed) deposed: Vec<Slot>,
     /// The responses that the host may send now.
     pub(in crate::keyed) released: Vec<(Caller, Outcome)>,
+    /// The copies that were dropped, and whose memory is freed once the store is unlocked.
+    garbage: Vec<SlotCopy>,
     pub(in crate::keyed) is_in_minority: bool,
 }
 
@@ -234,6 +254,16 @@ impl Store {
         result
     }
 
+    /// Empties a slot's copy, and returns its history.
+    fn take_copy(&mut self, slot: Slot) -> History {
+        let mut copy = self.edit(slot, std::mem::take);
+        let history = std::mem::take(&mut copy.history);
+        if !copy.entries().is_empty() {
+            self.garbage.push(copy);
+        }
+        history
+    }
+
     fn entry(&self, slot: Slot, key: &str) -> Option<&Entry> {
         self.at(slot).copy.entries().get(key)
     }
@@ -286,12 +316,12 @@ impl Store {
     /// Drops the copy of a slot that a host without a store has taken over. Returns the number of its states.
     pub(in crate::keyed) fn discard(&mut self, slot: Slot) -> usize {
         self.depose(slot);
-        let mut copy = self.edit(slot, std::mem::take);
-        let states = copy.entries().len();
+        let states = self.at(slot).copy.entries().len();
+        let mut history = self.take_copy(slot);
         // The higher version marks the slot's other copy as outdated.
-        copy.history.advance();
+        history.advance();
         let stored = self.at_mut(slot);
-        (stored.retired, stored.tenure, stored.held) = (copy.history, None, Vec::new());
+        (stored.retired, stored.tenure, stored.held) = (history, None, Vec::new());
         states
     }
 

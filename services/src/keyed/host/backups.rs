@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
+use actix_memberlist::internal::let_waiters_lock;
 use actix_memberlist::{AskError, Cluster, SendError};
 
 use super::{Host, Source};
@@ -14,6 +15,9 @@ use crate::keyed::hosts::{peer_of, store_record};
 use crate::keyed::placement::{HostId, SLOTS, Slot, name_hash, weight};
 use crate::keyed::slot::Phase;
 use crate::registry::registration::Registration;
+
+/// The number of states that are checked for expiry before the node's thread may use the store.
+const MAX_CHECKED_PER_LOCK: usize = 8192;
 
 /// A store that needs longer for a batch is slow. Its backups move to other stores, if there are any.
 const SLOW_BATCH: Duration = Duration::from_millis(500);
@@ -254,8 +258,16 @@ impl Host {
         // A key that is busy on another host has no actor here, but is not idle.
         let may_expire =
             |slot: &Slot| self.slots.phase(*slot) == Phase::Open && !self.busy_keys.has_any_in(*slot);
-        (0..SLOTS).filter(may_expire).for_each(|slot| store.expire(slot, now));
-        drop(store);
+        let mut checked = 0;
+        for slot in (0..SLOTS).filter(may_expire) {
+            checked += store.expire(slot, now);
+            if checked >= MAX_CHECKED_PER_LOCK {
+                drop(store);
+                let_waiters_lock();
+                (store, checked) = (copies.lock(), 0);
+            }
+        }
+        Copies::unlock(store);
         self.send_backups(ctx);
     }
 

@@ -39,8 +39,11 @@ fn pull(nodes: &mut [Registry], to: usize, from: usize) {
 
 /// Returns the name, node and number of each visible entry.
 fn held(registry: &Registry) -> Vec<(String, NodeId, u64)> {
-    let all = registry.matching(&Pattern::read("*").unwrap());
-    all.iter().map(|entry| (entry.name().to_owned(), entry.node.clone(), entry.number)).collect()
+    let all = Pattern::read("*").unwrap();
+    registry
+        .matching(&all, None)
+        .map(|entry| (entry.name().to_owned(), entry.node.clone(), entry.number))
+        .collect()
 }
 
 #[test]
@@ -192,8 +195,8 @@ fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
     registry.present(&id(1), at, &mut events);
     registry.apply(&id(1), 1, vec![up("a", Role::Actor)], &mut events);
     let states = |registry: &Registry| {
-        let all = registry.matching(&Pattern::read("*").unwrap());
-        all.iter().map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
+        let all = Pattern::read("*").unwrap();
+        registry.matching(&all, None).map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
     };
     assert_eq!(
         (registry.set_unreachable(&id(1), true).len(), registry.set_unreachable(&id(1), true).len()),

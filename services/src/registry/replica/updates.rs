@@ -9,13 +9,13 @@
 //!   page is at least as new as the version sent with the first page. The changes since that version follow
 //!   the pages, and are skipped if a page already included them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Event, NodeEntries, Registry};
+use super::{Change, Event, NodeEntries, Registry, SLICE};
 use crate::registry::entry::Record;
 
 /// The maximum size of the changes or entries in one message, in bytes. A message of this size is processed
@@ -78,6 +78,14 @@ pub(crate) struct Update {
 }
 
 impl Update {
+    /// Returns the number of changes or entries.
+    pub(crate) fn len(&self) -> usize {
+        match &self.payload {
+            UpdatePayload::Changes(_, changes) => changes.len(),
+            UpdatePayload::Page { entries, .. } => entries.len(),
+        }
+    }
+
     pub(crate) fn id(&self) -> NodeId {
         NodeId::new(self.name.as_str(), self.run)
     }
@@ -109,7 +117,7 @@ impl Registry {
         let next = copy.version + 1;
         copy.announced = copy.announced.max(first.saturating_add(changes.len() as u64).saturating_sub(1));
         // Limit the data accepted from a node that is not a member yet. The rest is pulled after it joins.
-        let is_unknown_sender = !copy.present && copy.bytes > max_bytes / 64;
+        let is_unknown_sender = !copy.present && copy.size.total > max_bytes / 64;
         if first > next || copy.covered.is_some() || is_unknown_sender {
             return false;
         }
@@ -152,7 +160,7 @@ impl Registry {
         node: &NodeId,
         version: u64,
         after: u64,
-        entries: Vec<(u64, Record)>,
+        mut entries: Vec<(u64, Record)>,
         ends: bool,
         events: &mut Vec<Event>,
     ) {
@@ -166,9 +174,9 @@ impl Registry {
         if version < copy.version || !(begins || copy.covered == Some(after)) {
             return;
         }
+        let log = if begins { std::mem::take(&mut copy.log) } else { VecDeque::new() };
         if begins {
             copy.version = version;
-            copy.log.clear();
         }
         copy.announced = copy.announced.max(version);
         let last = entries.last().map_or(after, |(number, _)| *number);
@@ -176,7 +184,13 @@ impl Registry {
         let covered = (Bound::Excluded(after), Bound::Included(if ends { u64::MAX } else { last }));
         let has: BTreeSet<u64> = entries.iter().map(|(number, _)| *number).collect();
         let removed: Vec<u64> =
-            copy.entries.range(covered).map(|(n, _)| *n).filter(|n| !has.contains(n)).collect();
+            copy.entries.range(covered).map(|(n, _)| *n).filter(|n| !has.contains(n)).take(SLICE).collect();
+        // The page may end any number of entries. The next pull fetches the rest of it again.
+        if let Some(last) = removed.get(SLICE - 1) {
+            copy.covered = Some(*last);
+            entries.retain(|(number, _)| number < last);
+        }
+        self.garbage.push(NodeEntries { log, ..NodeEntries::default() });
         for number in removed {
             self.remove(node, number, events);
         }
@@ -232,8 +246,9 @@ impl Registry {
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         if !std::mem::replace(&mut copy.is_confirmed, true) {
-            let waiting: Vec<_> = self.hidden_claims.extract_if(.., |claim| claim.node == *node).collect();
-            for claim in waiting {
+            let waiting = self.hidden_claims.values().flatten().filter(|claim| claim.node == *node);
+            for claim in waiting.cloned().collect::<Vec<_>>() {
+                self.unhide(&claim);
                 let claim = self.recreate(&claim);
                 self.list(claim, events);
             }

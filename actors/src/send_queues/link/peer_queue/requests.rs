@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
+use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 
 use super::Link;
@@ -13,8 +14,13 @@ use crate::send_queues::answers;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage, outcome};
 
-/// The reply channels of pending requests, keyed by priority class (`Lane`) and sequence number.
-pub(super) type PendingRequests = SortedMap<(Lane, u64), Reply<Result<Bytes, AskError>>>;
+/// The pending requests, keyed by priority class (`Lane`) and sequence number.
+pub(super) type PendingRequests = SortedMap<(Lane, u64), PendingRequest>;
+
+pub(super) struct PendingRequest {
+    pub(super) handler: HandlerName<'static>,
+    pub(super) reply: Reply<Result<Bytes, AskError>>,
+}
 
 impl Link {
     /// Checks an answer's sequence number and passes the answer to the requester. Returns the next expected
@@ -36,27 +42,21 @@ impl Link {
             return Ok(state.answers);
         }
         state.answers += 1;
-        let (next, reply) = (state.answers, state.requests.remove(&request));
+        let (next, request) = (state.answers, state.requests.remove(&request));
         drop(state);
-        self.complete(core, reply, how, Bytes::copy_from_slice(payload));
+        self.complete(core, request, how, Bytes::copy_from_slice(payload));
         Ok(next)
     }
 
     /// Passes an answer to the requester, if the requester is still waiting.
     pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: Bytes) {
-        let reply = self.lock().requests.remove(&request);
-        self.complete(core, reply, how, payload);
+        let request = self.lock().requests.remove(&request);
+        self.complete(core, request, how, payload);
     }
 
-    fn complete(
-        &self,
-        core: &Core,
-        reply: Option<Reply<Result<Bytes, AskError>>>,
-        how: AnswerKind,
-        payload: Bytes,
-    ) {
-        match reply {
-            Some(reply) => {
+    fn complete(&self, core: &Core, request: Option<PendingRequest>, how: AnswerKind, payload: Bytes) {
+        match request {
+            Some(PendingRequest { reply, .. }) => {
                 let _ = reply.send(answers::decode(how, payload));
                 // The link has capacity for another request.
                 self.room.notify_waiters();
@@ -82,7 +82,7 @@ pub(super) fn end_message(
 ) {
     let outcome = outcome(settled);
     if let (DeliveryReport::Ask(_), Err(not_sent)) = (&outbound.report, outcome)
-        && let Some(reply) = requests.remove(&at)
+        && let Some(PendingRequest { reply, .. }) = requests.remove(&at)
     {
         let _ = reply.send(Err(AskError::NotSent(not_sent)));
     }
@@ -91,7 +91,7 @@ pub(super) fn end_message(
 
 /// Fails all pending requests with an unknown outcome, because the peer may have handled them.
 pub(super) fn fail_requests(requests: PendingRequests, cause: Cause) {
-    for reply in requests.into_values() {
+    for PendingRequest { reply, .. } in requests.into_values() {
         let _ = reply.send(Err(AskError::NotSent(NotSent::Unknown(cause))));
     }
 }

@@ -55,7 +55,7 @@ impl Store {
     fn give_way(&mut self, slot: Slot, history: &History) {
         self.promise(slot, history.last().epoch);
         self.depose(slot);
-        let own = self.edit(slot, std::mem::take).history;
+        let own = self.take_copy(slot);
         let stored = &mut self.slots[usize::from(slot)];
         (stored.tenure, stored.retired) = (None, history.clone());
         // The callers of the other responses learn that their outcome is unknown.

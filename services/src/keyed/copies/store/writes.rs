@@ -286,12 +286,13 @@ impl Store {
         states
     }
 
-    /// Removes the states without an actor that have had no request within the idle timeout.
-    pub(in crate::keyed) fn expire(&mut self, slot: Slot, now: Instant) {
+    /// Removes the states without an actor that have had no request within the idle timeout. Returns the
+    /// number of states that were checked.
+    pub(in crate::keyed) fn expire(&mut self, slot: Slot, now: Instant) -> usize {
         let idle = self.budget.idle + self.budget.idle / AGE_DIVISOR;
-        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
+        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return 0 };
         if tenure.is_deposed || tenure.next_expiry.is_some_and(|at| now < at) || copy.bytes() == 0 {
-            return;
+            return 0;
         }
         let (mut expired, mut next) = (Vec::new(), now + idle);
         for (key, entry) in copy.entries() {
@@ -302,6 +303,8 @@ impl Store {
             }
         }
         tenure.next_expiry = Some(next.max(now + MIN_EXPIRY_INTERVAL.max(idle / 256)));
+        let checked = copy.entries().len();
         expired.iter().for_each(|key| self.record(slot, key, |_| None));
+        checked
     }
 }

@@ -1,0 +1,43 @@
+//! Flow control for a handler that has no queue in this crate.
+
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Waker;
+
+use memberlist_protocol::internal::lock;
+
+/// While the gate of a handler is closed, each peer that sends it a message is asked to pause. Messages that are
+/// already in flight still arrive.
+#[derive(Debug, Default)]
+pub struct Gate {
+    /// Changes only while `waiting` is locked.
+    is_closed: AtomicBool,
+    /// The tasks of the connections whose peers have paused.
+    waiting: Mutex<Vec<Waker>>,
+}
+
+impl Gate {
+    /// Returns whether peers are asked to pause.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Relaxed)
+    }
+
+    /// Closes or opens the gate.
+    pub fn set_closed(&self, is_closed: bool) {
+        let mut waiting = lock(&self.waiting);
+        self.is_closed.store(is_closed, Relaxed);
+        let wakers = if is_closed { Vec::new() } else { std::mem::take(&mut *waiting) };
+        drop(waiting);
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// Returns whether the gate is open. If not, `waker` is woken when the gate opens.
+    pub(super) fn poll_open(&self, waker: &Waker) -> bool {
+        let mut waiting = lock(&self.waiting);
+        if self.is_closed() && !waiting.iter().any(|known| known.will_wake(waker)) {
+            waiting.push(waker.clone());
+        }
+        !self.is_closed()
+    }
+}

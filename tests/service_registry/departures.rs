@@ -1,0 +1,116 @@
+//! Topics with several publishers that come and go: the order of retained messages, and possible losses.
+
+use std::time::Duration;
+
+use actix_memberlist::Cluster;
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist_services::{Services, Topic};
+use memberlist_tests::recorder::Records;
+use memberlist_tests::{ms, secs};
+
+use super::actors::{Price, Received, subscriber};
+
+async fn start(node: Cluster) -> Services {
+    Services::start(&node).await.unwrap()
+}
+
+fn topic(cluster: &TestCluster, replica: usize) -> Topic<Price> {
+    cluster.app::<Services>(replica).topic("prices")
+}
+
+fn subscribe(cluster: &TestCluster, replica: usize) -> Records<Received> {
+    let (recorder, received) = subscriber();
+    topic(cluster, replica).subscribe(recorder).unwrap().detach();
+    received
+}
+
+/// Returns the numbers of the received messages. `None` stands for `Missed`.
+fn numbers(received: &Records<Received>) -> Vec<Option<u32>> {
+    let number = |event| if let Received::Price(_, number) = event { Some(number) } else { None };
+    received.take().into_iter().map(number).collect()
+}
+
+#[test]
+fn retained_messages_of_several_publishers_are_replayed_in_the_order_of_publication() {
+    for (gap, skew) in [(ms(1), Duration::ZERO), (ms(100), secs(600))] {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(4, start).await;
+            cluster.set_clock(1, cluster.now() + skew);
+            for number in 1..=9 {
+                topic(&cluster, number as usize % 3).keep_last(2).publish(&Price(number)).unwrap().await;
+                cluster.run_for(gap).await;
+            }
+            cluster.run_for(secs(1)).await;
+            // The second subscriber on a replica gets the messages from its hub.
+            for replica in [0, 0, 1, 3] {
+                let received = subscribe(&cluster, replica);
+                cluster.run_for(ms(300)).await;
+                assert_eq!(numbers(&received), (4..=9).map(Some).collect::<Vec<_>>(), "on {replica}");
+            }
+        });
+    }
+}
+
+#[test]
+fn paused_publisher_delays_the_replay_of_other_publishers_by_two_seconds_at_most() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(3, start).await;
+        for replica in 0..2 {
+            topic(&cluster, replica).keep_last(1).publish(&Price(replica as u32)).unwrap().await;
+        }
+        cluster.run_for(secs(1)).await;
+        let subscription = async {
+            let received = subscribe(&cluster, 2);
+            cluster.run_for(ms(2200)).await;
+            assert_eq!(numbers(&received), [Some(1)]);
+            cluster.run_for(secs(5)).await;
+            assert_eq!(numbers(&received), [Some(0)]);
+        };
+        tokio::join!(cluster.pause(0, ms(2500)), subscription);
+    });
+}
+
+#[test]
+fn subscriber_is_notified_if_a_publisher_leaves_during_a_partition() {
+    for (duration, cut_off_from) in [(4, &[0, 1][..]), (4, &[0]), (300, &[0, 1])] {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(3, start).await;
+            let [beside, cut_off] = [1, 2].map(|replica| subscribe(&cluster, replica));
+            // Idle connections close, so that no socket buffer delivers the message after the partition.
+            cluster.run_for(secs(200)).await;
+            cluster.partition(cut_off_from, &[2]);
+            cluster.run_for(secs(duration / 2)).await;
+            // Only a notification after the message counts.
+            cut_off.take();
+            beside.take();
+            drop(topic(&cluster, 0).publish(&Price(1)).unwrap());
+            cluster.terminate(0, secs(2)).await;
+            cluster.run_for(secs(duration / 2)).await;
+            cluster.heal();
+            cluster.run_for(secs(100)).await;
+            assert_eq!(cut_off.take().first(), Some(&Received::Missed(0)), "{duration} s, {cut_off_from:?}");
+            assert_eq!(numbers(&beside)[0], Some(1));
+        });
+    }
+}
+
+#[test]
+fn crash_is_reported_as_a_possible_loss_but_a_leave_is_not() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(4, start).await;
+        let received = subscribe(&cluster, 3);
+        cluster.run_for(secs(1)).await;
+        // The first replica leaves with messages in flight, and the second has never published.
+        (0..100).for_each(|number| drop(topic(&cluster, 0).publish(&Price(number))));
+        for _ in 0..2 {
+            cluster.terminate(0, secs(10)).await;
+        }
+        cluster.start(1, start).await;
+        cluster.run_for(secs(5)).await;
+        assert_eq!(numbers(&received), (0..100).map(Some).collect::<Vec<_>>());
+
+        cluster.kill(0).await;
+        cluster.run_for(secs(5)).await;
+        assert_eq!(received.take(), [Received::Missed(0)]);
+    });
+}
