@@ -519,7 +519,8 @@ settings! {
     ///
     /// Range: 1 KiB to 1 GiB. Default: 20 MiB.
     max_message_size: usize as Size = 20 << 20 => 1 << 10..=1 << 30;
-    /// Capacity of the send queue for each peer, in application messages.
+    /// Capacity of the send queue for each peer, in application messages. Handlers that have little in a full
+    /// queue can use a reserve of the same size. The two limits in bytes have such a reserve too.
     ///
     /// Range: 1 to 1,000,000. Default: 4,096.
     peer_queue_depth: usize = 4096 => 1..=MAX_COUNT;
@@ -618,7 +619,8 @@ settings! {
     /// Range: 65,536 to 2,147,483,648. Default: 16,777,216.
     max_incarnation_step: u32 = 1 << 24 => 1 << 16..=1 << 31;
 
-    /// How long one of the node's internal handlers may run before it is reported as stalled.
+    /// How long one of the node's internal handlers may run before it is reported as stalled. Any task
+    /// that keeps the node's thread for half of this time causes a warning.
     ///
     /// Range: 10 ms to 1 min. Default: 1 s.
     #[serde(with = "crate::config::span")]
