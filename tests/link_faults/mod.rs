@@ -328,8 +328,9 @@ impl Campaign {
         for node in &self.world.nodes {
             for peer in node.peers() {
                 let status = peer.status();
-                let bytes = self.config.peer_queue_bytes.max(400_000);
-                if status.queued > self.config.peer_queue_depth || status.queued_bytes > bytes {
+                // The reserve for handlers with few messages is as large as the queue.
+                let bytes = (2 * self.config.peer_queue_bytes).max(400_000);
+                if status.queued > 2 * self.config.peer_queue_depth || status.queued_bytes > bytes {
                     self.shared_ledger
                         .borrow_mut()
                         .faults

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use actix::Message;
-use actix_memberlist::{Config, Peer, PeerMessage, SendError, handler_fn};
+use actix_memberlist::{Config, Peer, PeerMessage, SendError, channel, handler_fn};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -81,4 +82,32 @@ fn transfer_to_slow_handlers_fails_no_unrelated_request() {
     {
         assert_unrelated_requests_succeed(call, size, ms(5), ms(20));
     }
+}
+
+#[test]
+fn waiting_sender_gets_capacity_beside_senders_that_do_not_wait() {
+    with_cluster(2, Config::lan(), 2, async |world| {
+        let (peer, chunk) = (world.peer(0, 1), Chunk(Bytes::new()));
+        (0..3000).for_each(|_| drop(peer.send(&chunk).unwrap()));
+        assert!(peer.send_wait(&chunk).now_or_never().is_some());
+    });
+}
+
+#[test]
+fn request_that_waits_for_capacity_fails_when_its_peer_dies() {
+    with_cluster(3, Config { peer_queue_depth: 8, ..Config::lan() }, 2, async |world| {
+        let (recipient, _unanswered) = channel::<Chunk>();
+        world.nodes[1].serve(recipient).unwrap().detach();
+        let (peer, chunk, mut responses) = (world.peer(0, 1), Chunk(Bytes::new()), Vec::new());
+        for _ in 0..8 {
+            responses.push(peer.ask_wait(&chunk, secs(600)).await.unwrap());
+            sleep(ms(100)).await;
+        }
+        let crash = async {
+            sleep(secs(1)).await;
+            world.kill(1).await;
+        };
+        let (queued, ()) = tokio::join!(timeout(secs(60), peer.ask_wait(&chunk, secs(600))), crash);
+        assert_eq!(queued.unwrap().err(), Some(SendError::Gone));
+    });
 }

@@ -47,8 +47,14 @@ fn subscribe_quick(topic: &Topic<Price>) -> (Counts, Registration) {
 
 /// Publishes with up to 1,000 messages in flight, and returns how long that took.
 async fn publish(topic: &Topic<Price>, count: u32) -> Duration {
+    publish_from(topic, 0, count).await
+}
+
+async fn publish_from(topic: &Topic<Price>, first: u32, count: u32) -> Duration {
     let began = Instant::now();
-    let reaches = stream::iter(0..count).map(|number| topic.publish(&Price(number)).unwrap()).buffered(1000);
+    let reaches = stream::iter(first..first + count)
+        .map(|number| topic.publish(&Price(number)).unwrap())
+        .buffered(1000);
     reaches.for_each(async |reach| assert_eq!(reach.missed, [])).await;
     began.elapsed()
 }
@@ -91,6 +97,24 @@ fn stuck_or_slow_subscriber_among_many_does_not_delay_the_publisher() {
 }
 
 #[test]
+fn stuck_subscriber_costs_its_only_neighbour_neither_messages_nor_time() {
+    with_cluster(36, 2, async |_world, nodes| {
+        let (_, _stuck) = subscribe(&nodes[1].topic("prices"), secs(1000), 1);
+        let (counts, _working) = subscribe(&nodes[1].topic("prices"), ms(5), 100);
+        sleep(PROPAGATION_DELAY).await;
+        // At this rate, the node sees that the subscriber is stuck before the backlog is large.
+        let topic = nodes[0].topic("prices");
+        for first in (0..10_000).step_by(100) {
+            assert!(publish_from(&topic, first, 100).await < ms(10));
+            sleep(ms(20)).await;
+        }
+        publish_from(&topic, 10_000, 30_000).await;
+        sleep(secs(2)).await;
+        assert_eq!(counts.get(), (40_000, 0));
+    });
+}
+
+#[test]
 fn only_subscriber_that_is_slow_pauses_the_publisher_once() {
     with_cluster(33, 2, async |_world, nodes| {
         let (counts, _subscription) = subscribe(&nodes[1].topic("prices"), ms(1), 1);
@@ -119,6 +143,26 @@ fn closing_a_room_costs_a_few_messages_however_many_rooms_are_open() {
             sleep(ms(250)).await;
         }
         assert!(sent() - before <= 30, "{}", sent() - before);
+    });
+}
+
+#[test]
+fn first_messages_to_more_rooms_than_a_queue_holds_all_arrive() {
+    with_cluster(37, 2, async |_world, nodes| {
+        let room = |node: usize, number: usize| nodes[node].topic::<Price>(&format!("room/{number}"));
+        let (events, socket) = record::<TopicEvent<Price>>();
+        // The first publishers exist before their rooms open, and replay their messages.
+        for number in 0..8000 {
+            room(1, number).subscribe(socket.clone()).unwrap().detach();
+            drop(room(0, number).publish(&Price(0)).unwrap());
+        }
+        (8000..16_000).for_each(|number| room(1, number).subscribe(socket.clone()).unwrap().detach());
+        sleep(secs(5)).await;
+        let reaches = stream::iter(8000..16_000).map(|number| room(0, number).publish(&Price(0)).unwrap());
+        reaches.buffered(100).for_each(async |reach| assert_eq!(reach.missed, [])).await;
+        sleep(secs(1)).await;
+        assert!(events.borrow().iter().all(|event| matches!(event, TopicEvent::Message(_))));
+        assert_eq!(events.borrow().len(), 16_000);
     });
 }
 

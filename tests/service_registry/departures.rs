@@ -114,3 +114,51 @@ fn crash_is_reported_as_a_possible_loss_but_a_leave_is_not() {
         assert_eq!(received.take(), [Received::Missed(0)]);
     });
 }
+
+#[test]
+fn subscriber_is_notified_of_a_partition_that_began_before_its_node_joined() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(3, start).await;
+        cluster.partition(&[0], &[1, 2]);
+        cluster.run_for(secs(60)).await;
+        // This subscriber's node has never seen the publisher as a member.
+        cluster.start(1, start).await;
+        cluster.partition(&[0], &[3]);
+        let received = subscribe(&cluster, 3);
+        cluster.run_for(secs(60)).await;
+        received.take();
+        topic(&cluster, 0).publish(&Price(1)).unwrap().await;
+        cluster.run_for(secs(200)).await;
+        cluster.heal();
+        cluster.run_for(secs(100)).await;
+        assert_eq!(received.take().first(), Some(&Received::Missed(0)));
+    });
+}
+
+#[test]
+fn subscriber_is_notified_after_its_node_was_paused_for_longer_than_messages_are_buffered() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(3, start).await;
+        let received = subscribe(&cluster, 2);
+        let publish = async {
+            cluster.run_for(secs(30)).await;
+            assert_eq!(topic(&cluster, 0).publish(&Price(1)).unwrap().await.reached, []);
+        };
+        tokio::join!(cluster.pause(2, secs(150)), publish);
+        cluster.run_for(secs(30)).await;
+        assert_eq!(received.take().first(), Some(&Received::Missed(0)));
+    });
+}
+
+#[test]
+fn subscriber_is_notified_of_a_message_that_a_node_publishes_while_it_leaves() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(2, start).await;
+        let (received, publisher) = (subscribe(&cluster, 1), topic(&cluster, 0));
+        cluster.run_for(secs(1)).await;
+        cluster.node(0).leave(secs(5)).await.unwrap();
+        assert_eq!(publisher.publish(&Price(1)).unwrap().await.missed.len(), 1);
+        cluster.run_for(secs(2)).await;
+        assert_eq!(received.take(), [Received::Missed(0)]);
+    });
+}

@@ -183,16 +183,10 @@ impl Replica {
 
     /// Calls `look` with the map, after removing all expired entries.
     pub(crate) fn read<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
-        let before = self.ttl().map(|ttl| self.now().saturating_sub(ttl));
-        let has_expired = |map: &LwwMap| {
-            before.is_some_and(|before| map.oldest_indexed().is_some_and(|oldest| oldest < before))
-        };
         loop {
-            let contents = self.contents();
-            if !has_expired(&contents.map) {
+            if let Some(contents) = self.contents_without_expired() {
                 return look(&contents.map);
             }
-            drop(contents);
             if !self.update(|contents, _| contents.has_expiry_backlog) {
                 return look(&self.contents().map);
             }
@@ -200,9 +194,21 @@ impl Replica {
         }
     }
 
-    /// Calls `look` with the map, which may still have expired entries if thousands have expired together.
-    pub(super) fn peek<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
-        self.update(|contents, _| look(&contents.map))
+    /// Replaces [`read`](Self::read) on the node's thread. The map may still have expired entries if thousands have
+    /// expired together.
+    pub(crate) fn peek<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
+        match self.contents_without_expired() {
+            Some(contents) => look(&contents.map),
+            None => self.update(|contents, _| look(&contents.map)),
+        }
+    }
+
+    fn contents_without_expired(&self) -> Option<RwLockReadGuard<'_, Contents>> {
+        let before = self.ttl().map(|ttl| self.now().saturating_sub(ttl));
+        let contents = self.contents();
+        let has_expired =
+            before.is_some_and(|before| contents.map.oldest_indexed().is_some_and(|oldest| oldest < before));
+        (!has_expired).then_some(contents)
     }
 
     pub(crate) fn visible_changes(&self) -> u64 {

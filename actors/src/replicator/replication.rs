@@ -82,6 +82,8 @@ pub(super) struct Replication {
     pub(super) send_directly_before: Cell<u64>,
     /// Counts the flushes in progress through its reference count. Each flush holds a clone of this `Rc`.
     pub(super) flushes: Rc<()>,
+    /// Counts the running calls to `drop_provisional` in the same way.
+    pub(super) provisional_sweeps: Rc<()>,
     /// Notified each time that Replicator has processed this map.
     pub(super) progress: Notify,
     last_turn: Cell<Option<Instant>>,
@@ -151,6 +153,7 @@ impl Replication {
             broadcast: Cell::new(0),
             send_directly_before: Cell::new(0),
             flushes: Rc::default(),
+            provisional_sweeps: Rc::default(),
             progress: Notify::new(),
             last_turn: Cell::new(None),
             burst: Cell::new((now(), 0)),

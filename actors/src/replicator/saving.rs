@@ -34,8 +34,9 @@ const MAX_COMPACTION_BACKOFF: Duration = Duration::from_secs(60);
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The maximum number of changes in one record of the journal. The node's thread encodes them in a few milliseconds.
-const MAX_KEYS_PER_RECORD: usize = 8192;
+/// The limits for one record of the journal, which the node's thread encodes in a few milliseconds.
+const MAX_RECORD_KEYS: usize = 8192;
+const MAX_RECORD_BYTES: usize = 2 << 20;
 
 impl Replication {
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
@@ -131,22 +132,18 @@ impl Replication {
         let journal_from = self.replica.options.journal_from;
         let mut changes = self.replica.update(|contents, _| contents.take_unsaved(journal_from));
         if let Some(mut keys) = changes.take_if(|_| may_append) {
+            let mut writes = self.take_record(&mut keys);
             // The file must not claim to be in sync until it has all changes.
-            while keys.len() > MAX_KEYS_PER_RECORD {
-                let writes = self.writes_of(keys.split_off(keys.len() - MAX_KEYS_PER_RECORD));
+            while !keys.is_empty() {
                 append(
                     file,
                     files,
                     journal::changes_record(&MapFile { writes, last_sync, ..contents.clone() }),
                 )
                 .await?;
+                writes = self.take_record(&mut keys);
             }
-            append(
-                file,
-                files,
-                journal::changes_record(&MapFile { writes: self.writes_of(keys), ..contents }),
-            )
-            .await?;
+            append(file, files, journal::changes_record(&MapFile { writes, ..contents })).await?;
             file.is_compaction_due.set(file.is_compaction_due.get() || files.needs_compaction());
         } else {
             let len = changes.as_ref().map_or(0, Vec::len);
@@ -222,10 +219,21 @@ impl Replication {
         })
     }
 
-    fn writes_of(&self, mut keys: Vec<Key>) -> Vec<Write> {
-        keys.sort_unstable();
-        keys.dedup();
-        self.replica.peek(|map| keys.iter().filter_map(|key| map.get(key)).collect())
+    /// Removes some of the `keys`, and returns their writes for one record of the journal.
+    fn take_record(&self, keys: &mut Vec<Key>) -> Vec<Write> {
+        let mut taken = keys.split_off(keys.len().saturating_sub(MAX_RECORD_KEYS));
+        taken.sort_unstable();
+        taken.dedup();
+        let (mut taken, mut writes, mut bytes) = (taken.into_iter(), Vec::new(), 0);
+        self.replica.peek(|map| {
+            while bytes < MAX_RECORD_BYTES
+                && let Some(key) = taken.next()
+            {
+                writes.extend(map.get(&key).inspect(|write| bytes += write.size()));
+            }
+        });
+        keys.extend(taken);
+        writes
     }
 
     /// Collects the entries page by page, so that the node's thread stays responsive. The next save covers the

@@ -1,6 +1,7 @@
 //! Fetches a peer's entries page by page, with limits on the total size and on the time without progress.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
@@ -105,7 +106,7 @@ impl Replication {
                 keys.extend(writes.iter().map(|write| (write.shared_key(), write.time())));
             }
             // A concurrent pull may have dropped the provisional entries, which this peer still has.
-            if self.replica.contents().history.gap != gap {
+            if self.replica.contents().history.gap != gap || Rc::strong_count(&self.provisional_sweeps) > 1 {
                 return Err(PullError::Interrupted);
             }
             let merged = self.replica.merge(writes, transfer.trusts_timestamps);
@@ -137,7 +138,7 @@ impl Replication {
         before: Option<u64>,
         confirmed: BTreeMap<Key, u64>,
     ) {
-        let (mut dropped, mut after) = (0, None);
+        let (mut dropped, mut after, _sweeping) = (0, None, self.provisional_sweeps.clone());
         while let Some(before) = before {
             after = self.replica.update(|contents, _| {
                 let Page { mut writes, next } =

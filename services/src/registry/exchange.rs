@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::entry::Ended;
 use super::inner::Inner;
-use super::replica::{Change, Event as Happened, NodeVersion, Registry, Update};
+use super::replica::{Change, Event as Happened, NodeVersion, Registry, Transition, Update};
 
 mod known;
 mod past_claims;
@@ -44,6 +44,9 @@ const STARTUP_TICKS: u32 = 12;
 /// The number of ticks to wait for a new member to announce its registry entries. After that, this node pulls
 /// the entries itself.
 const ANNOUNCE_TICKS: u32 = 3;
+
+/// A joining member that has been running for longer may come from the other side of a partition.
+const MAX_JOIN_TIME: Duration = Duration::from_secs(5);
 
 /// The timeout for a registry replication request to a peer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -279,7 +282,10 @@ impl Exchange {
                 self.pull(Some(other), ctx);
             }
             // No peer has registered anything.
-            None => inner.behind.store(false, Relaxed),
+            None => {
+                inner.read().report(&Transition::Reconnected);
+                inner.behind.store(false, Relaxed);
+            }
         }
     }
 
@@ -288,7 +294,7 @@ impl Exchange {
     fn complete(&self, is_complete: bool) {
         let Some(inner) = self.inner.upgrade() else { return };
         // A claim that is not visible yet could be taken. A later tick completes the registry.
-        if is_complete && !inner.read().registry.is_settled() {
+        if is_complete && !inner.read().registry.shows_all_members() {
             return;
         }
         if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)
@@ -369,6 +375,7 @@ impl Exchange {
                     (false, _) => {
                         inner.change(|registry, _| registry.has_all_of(from, announced));
                         if std::mem::take(&mut self.catching_up) {
+                            inner.read().report(&Transition::Reconnected);
                             inner.behind.store(false, Relaxed);
                         }
                         if !*inner.complete.borrow() {
@@ -439,6 +446,12 @@ impl Handler<MemberEvent> for Exchange {
             self.away = Some((member.id.clone(), since));
         }
         let was_alone = inner.read().registry.members() <= 1;
+        if let MemberEvent::Joined { member, .. } = &event
+            && let Some((node, started)) = inner.node.upgrade().zip(member.started())
+            && node.now().duration_since(started).is_ok_and(|age| age > MAX_JOIN_TIME)
+        {
+            inner.read().report(&Transition::Reconnected);
+        }
         match event {
             MemberEvent::Snapshot(view) => {
                 inner.change(|registry, events| {

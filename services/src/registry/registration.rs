@@ -66,7 +66,7 @@ impl Registration {
             if let Some(other) = state.holder(&key) {
                 return Err(ServicesError::Taken(other.clone()));
             }
-            if !*inner.complete.borrow() {
+            if !*inner.complete.borrow() || !state.registry.shows_all_members() {
                 return Err(ServicesError::NotReady);
             }
             if needs_majority && !state.reachability.has_majority() {

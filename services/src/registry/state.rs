@@ -12,7 +12,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use super::claims::{ClaimKey, EndedClaim, EndedClaims, Reachability, key_of};
 use super::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, STANDBY};
 use super::extension::Extensions;
-use super::replica::{Change, Event, Registry};
+use super::replica::{Change, Event, Registry, Transition};
 use super::watch::{ServiceEvent, Watchers};
 
 /// The state that a [`Registration`](crate::Registration) and the registry share.
@@ -170,12 +170,15 @@ impl State {
             }
             events = more;
         }
-        for transition in std::mem::take(&mut self.registry.transitions) {
-            let version = self.registry.version(&self.id);
-            self.extensions.iter().for_each(|extension| extension.on_member(&transition, version));
-        }
+        std::mem::take(&mut self.registry.transitions).iter().for_each(|transition| self.report(transition));
         self.free_garbage();
         (result, removed)
+    }
+
+    /// Notifies the extensions of a change to the membership.
+    pub(crate) fn report(&self, transition: &Transition) {
+        let version = self.registry.version(&self.id);
+        self.extensions.iter().for_each(|extension| extension.on_member(transition, version));
     }
 
     fn free_garbage(&mut self) {
@@ -186,7 +189,11 @@ impl State {
     /// Applies membership changes to the next slice of entries. Returns the same as [`change`](Self::change).
     #[must_use]
     pub(crate) fn settle(&mut self) -> Vec<LocalActor> {
+        let showed_all = self.registry.shows_all_members();
         let (entries, removed) = self.change(Registry::settle);
+        if !showed_all && self.registry.shows_all_members() {
+            self.notify_all_claimants();
+        }
         self.report_reachability(entries);
         removed
     }
@@ -237,9 +244,10 @@ impl State {
             }
         }
         (self.unsent, self.announces) = (1, true);
-        let version = self.registry.version(&before);
-        self.extensions.iter().for_each(|extension| extension.on_new_instance(version));
-        self.change(|registry, events| registry.rename(&before, &id, now(), events)).1
+        self.extensions.iter().for_each(|extension| extension.on_new_instance());
+        let ((), removed) = self.change(|registry, events| registry.rename(&before, &id, now(), events));
+        self.report(&Transition::Reconnected);
+        removed
     }
 
     fn notify(&mut self, event: Event) {

@@ -51,6 +51,10 @@ impl<T: Clone> Backlog<T> {
         self.events.len()
     }
 
+    pub(super) fn overtaken(&self) -> usize {
+        self.overtaken
+    }
+
     pub(super) fn has_readers(&self) -> bool {
         !self.readers.is_empty()
     }

@@ -24,11 +24,11 @@ type HubAddress = (NodeId, u64);
 
 /// Brings the topic's hubs up to date. Each hub that may have missed messages is sent the publisher's last
 /// sequence number. For each hub that needs earlier messages replayed, a catch-up task is started. The call is
-/// repeated at the next tick until all hubs are up to date.
-pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
+/// repeated at the next tick until all hubs are up to date. Returns the last notice that was sent.
+pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) -> Option<Sent> {
     let mut state = publisher.lock();
     let number = state.number;
-    let mut tasks = Vec::new();
+    let (mut tasks, mut last_notice) = (Vec::new(), None);
     for i in 0..state.to.len() {
         let to = &mut state.to[i];
         if !to.is_present {
@@ -40,7 +40,9 @@ pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
             }
         } else if to.needs_notice {
             // If the link drops this notice too, it is sent again.
-            let needs_notice = state.send_last(node, i, number).is_err();
+            let notice = state.send_last(node, i, number).ok();
+            let needs_notice = notice.is_none();
+            last_notice = notice.or(last_notice);
             let to = &mut state.to[i];
             (to.needs_notice, to.lost) = (needs_notice, to.lost.filter(|_| needs_notice));
             to.may_have_lost &= needs_notice;
@@ -55,6 +57,7 @@ pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
     for task in tasks {
         let _ = node.spawn(catch_up(task, node.downgrade()));
     }
+    last_notice
 }
 
 /// A handle for the task that replays earlier messages to one hub. If the task ends early, the next call to

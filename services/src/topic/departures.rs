@@ -25,7 +25,8 @@ const FINISHED_VALIDITY: Duration = Duration::from_secs(30);
 const MAX_FINISHED: usize = 4096;
 
 /// Reports that the leaving sender has delivered all messages to the receiver's hubs with registration numbers up to
-/// this number. The sender does not know any later hubs.
+/// this number. The sender does not know any later hubs. Zero revokes an earlier `Finished`, because the sender has
+/// published after it closed its links.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.finished/1")]
@@ -50,7 +51,9 @@ pub(super) struct Departures {
 impl Departures {
     pub(super) fn finish(&mut self, from: NodeId, Finished(last_hub): Finished, now: Instant) {
         self.finished.retain(|_, (_, at)| now < *at + FINISHED_VALIDITY);
-        if self.finished.len() < MAX_FINISHED {
+        if last_hub == 0 && self.doubts.len() < MAX_FINISHED {
+            self.doubts.push_back(Doubt { since: now, publisher: None, last_hub: u64::MAX });
+        } else if self.finished.len() < MAX_FINISHED {
             self.finished.insert(from, (last_hub, now));
         }
     }
@@ -63,7 +66,7 @@ impl Departures {
                 Some(node.clone())
             }
             Transition::Joined if !self.has_lost_member => return,
-            Transition::Joined | Transition::Returned => {
+            Transition::Joined | Transition::Reconnected => {
                 self.has_lost_member = false;
                 None
             }
@@ -113,11 +116,13 @@ mod tests {
     fn first_join_after_a_death_may_end_a_partition() {
         let (mut departures, now) = (Departures::default(), Instant::now());
         let dead = Transition::Gone(NodeId::new("a", 1), Ended::NodeDead);
-        let doubts = [Transition::Joined, dead, Transition::Joined, Transition::Joined, Transition::Returned]
-            .map(|transition| {
-                departures.apply(&transition, 1, now);
-                departures.take_due(now + GRACE).is_some()
-            });
+        let doubts =
+            [Transition::Joined, dead, Transition::Joined, Transition::Joined, Transition::Reconnected].map(
+                |transition| {
+                    departures.apply(&transition, 1, now);
+                    departures.take_due(now + GRACE).is_some()
+                },
+            );
         assert_eq!(doubts, [false, true, true, false, true]);
     }
 }

@@ -14,6 +14,7 @@ use std::iter;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::{self, ThreadId};
+use std::time::Instant;
 
 use actix::Recipient;
 use actix_memberlist::WeakCluster;
@@ -39,7 +40,7 @@ const MAX_BATCH: usize = 64;
 /// The number of deliveries after which a task yields.
 const SLICE: usize = 1024;
 
-/// Up to this many idle subscribers are searched for a subscriber that leaves. A task cleans a longer list.
+/// The maximum number of subscribers that are searched while the lock is held.
 const MAX_SEARCHED: usize = 256;
 
 pub(super) struct FanOut<M: Send + Sync + 'static> {
@@ -56,8 +57,9 @@ pub(super) struct FanOut<M: Send + Sync + 'static> {
 struct State<M: Send + Sync + 'static> {
     backlog: Backlog<Event<M>>,
     groups: Vec<Group<M>>,
-    /// The subscribers that have too many pending messages, by their ID.
-    paused: BTreeMap<u64, (Arc<Subscriber<M>>, Cursor)>,
+    /// The subscribers that have too many pending messages, by their ID. Each has its position, and the time of its
+    /// pause.
+    paused: BTreeMap<u64, (Arc<Subscriber<M>>, Cursor, Instant)>,
     subscribers: usize,
     next_id: u64,
     pacing: Pacing,
@@ -143,9 +145,10 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         if group.idle.len() <= MAX_SEARCHED {
             group.idle.retain(|other| other.id != subscriber.id);
         } else if group.ended > group.len {
+            // A task discards the ended subscriptions of a long list.
             state.wake_idle(subscriber.group);
         }
-        if let Some((_, cursor)) = state.paused.remove(&subscriber.id) {
+        if let Some((_, cursor, _)) = state.paused.remove(&subscriber.id) {
             subscriber.unpause();
             state.backlog.remove_readers(cursor, 1);
         }
@@ -180,7 +183,11 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     /// that are needed.
     fn unlock(self: &Arc<Self>, mut guard: MutexGuard<'_, State<M>>) {
         let state = &mut *guard;
-        let is_paused = state.pacing.update(&state.backlog, state.subscribers);
+        let stuck = || {
+            let paused = state.paused.values().take(MAX_SEARCHED);
+            paused.filter(|(.., since)| now() >= *since + CHECK_INTERVAL).count()
+        };
+        let is_paused = state.pacing.update(&state.backlog, state.subscribers, stuck);
         if is_paused != self.gate.is_closed() {
             self.gate.set_closed(is_paused);
         }
@@ -254,7 +261,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         for (subscriber, cursor) in full {
             if subscriber.pause(max_pending - MAX_BATCH + 1) {
                 state.backlog.add_readers(cursor, 1);
-                state.paused.insert(subscriber.id, (subscriber, cursor));
+                state.paused.insert(subscriber.id, (subscriber, cursor, now()));
             } else {
                 state.put_back(group, cursor, vec![subscriber]);
             }
@@ -270,8 +277,10 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     /// Looks for blocked threads and slow subscribers. Returns whether another check is needed.
     fn check(self: &Arc<Self>) -> bool {
         let mut state = lock(&self.state);
-        state.pacing.check();
-        state.groups.iter_mut().for_each(Group::check);
+        // The subscribers of a blocked thread must get a chance on the node's thread before they count as slow.
+        if state.groups.iter_mut().map(Group::check).filter(|is_blocked| *is_blocked).count() == 0 {
+            state.pacing.check();
+        }
         let is_needed = self.needs_checks(&state);
         state.is_watched = is_needed;
         self.unlock(state);
@@ -282,7 +291,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
 impl<M: Send + Sync + 'static> Source for FanOut<M> {
     fn resume(self: Arc<Self>, id: u64) {
         let mut state = lock(&self.state);
-        let Some((subscriber, cursor)) = state.paused.remove(&id) else { return };
+        let Some((subscriber, cursor, _)) = state.paused.remove(&id) else { return };
         subscriber.unpause();
         state.groups[subscriber.group].push_ready(cursor, vec![subscriber]);
         self.unlock(state);

@@ -144,10 +144,13 @@ impl<M: Send + Sync + 'static> Group<M> {
         }
     }
 
-    /// Checks that the group's own thread has run its task since the last call.
-    pub(super) fn check(&mut self) {
+    /// Checks that the group's own thread has run its task since the last call. Returns whether the thread has only
+    /// now turned out to be blocked.
+    pub(super) fn check(&mut self) -> bool {
+        let was_blocked = self.is_blocked;
         self.is_blocked = self.has_task[Place::Own as usize] && (self.is_blocked || !self.is_responsive);
         self.is_responsive = false;
+        self.is_blocked && !was_blocked
     }
 
     pub(super) fn has_work(&self) -> bool {

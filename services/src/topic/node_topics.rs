@@ -17,6 +17,7 @@ use super::behind::sync_hubs;
 use super::departures::Departures;
 use super::fan_out::FanOut;
 use super::hub::{AnyHub, Hub};
+use super::publisher::Publisher;
 use super::publishers::{HUB_LABEL, Publishers};
 use super::subscriber::TopicEvent;
 use crate::registry::entry::{Ended, RETAINS, Record, Role};
@@ -28,6 +29,9 @@ use crate::registry::replica::{Event, Transition};
 
 /// The minimum time between two warnings about slow subscribers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// If more publishers find a new hub together, the upkeep task paces their notices.
+const MAX_SYNCED_AT_ONCE: usize = 64;
 
 /// Lock order: `hubs`, then a hub, then the registry's state, then `publishers`.
 #[derive(Default)]
@@ -93,10 +97,8 @@ impl Extension for NodeTopics {
         lock(&self.departures).apply(transition, version, now());
     }
 
-    fn on_new_instance(&self, version: u64) {
+    fn on_new_instance(&self) {
         self.publishers().become_instance();
-        // Peers have published nothing to this node while it was not a member.
-        self.on_member(&Transition::Returned, version);
     }
 
     fn forget_unused(&self) {
@@ -105,10 +107,13 @@ impl Extension for NodeTopics {
 
     fn after_change(&self, node: &WeakCluster) {
         let due = std::mem::take(&mut self.publishers().due);
-        if !due.is_empty()
+        if due.len() > MAX_SYNCED_AT_ONCE {
+            due.iter().for_each(Publisher::retry_later);
+            self.has_work.notify_one();
+        } else if !due.is_empty()
             && let Some(node) = node.upgrade()
         {
-            due.iter().for_each(|publisher| sync_hubs(publisher, &node));
+            due.iter().for_each(|publisher| drop(sync_hubs(publisher, &node)));
         }
     }
 

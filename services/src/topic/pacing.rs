@@ -30,8 +30,12 @@ pub(super) struct Pacing {
     is_paused: bool,
     /// Whether the pause has lasted since the last check.
     is_long_pause: bool,
-    /// Whether the subscribers made too little progress during the last pause, and have not been faster since.
-    are_slow: bool,
+    /// Whether publishers were paused at any time since the last check.
+    has_paused: bool,
+    /// The number of subscribers that are behind, including those that were overtaken.
+    behind: usize,
+    /// How many of those subscribers are known to be too slow to wait for.
+    slow: usize,
     progress: usize,
 }
 
@@ -45,17 +49,38 @@ impl Pacing {
 
     /// Call this once per [`CHECK_INTERVAL`].
     pub(super) fn check(&mut self) {
-        self.are_slow =
-            std::mem::take(&mut self.progress) < MIN_PROGRESS && (self.are_slow || self.is_long_pause);
-        self.is_long_pause = self.is_paused;
+        let is_quick = std::mem::take(&mut self.progress) >= MIN_PROGRESS;
+        if self.is_long_pause && !is_quick {
+            self.slow = self.behind;
+        } else if is_quick && !self.has_paused {
+            // The slow subscribers have recovered, for example because their thread has a CPU again.
+            self.slow = 0;
+        }
+        (self.is_long_pause, self.has_paused) = (self.is_paused, self.is_paused);
     }
 
-    /// Returns whether the publishers must pause.
-    pub(super) fn update<T: Clone>(&mut self, backlog: &Backlog<T>, subscribers: usize) -> bool {
-        self.are_slow &= backlog.has_readers();
-        let behind = backlog.count_behind(if self.is_paused { RESUME_BEHIND } else { PAUSE_BEHIND });
-        self.is_paused = !self.are_slow && behind > 0 && behind >= subscribers / BEHIND_DIVISOR;
+    /// Returns whether the publishers must pause. `stuck` returns the number of subscribers that have had a full
+    /// mailbox for a whole [`CHECK_INTERVAL`].
+    pub(super) fn update<T: Clone>(
+        &mut self,
+        backlog: &Backlog<T>,
+        subscribers: usize,
+        stuck: impl FnOnce() -> usize,
+    ) -> bool {
+        let (overtaken, not_resumed) = (backlog.overtaken(), backlog.count_behind(RESUME_BEHIND));
+        self.behind = overtaken + not_resumed;
+        self.slow = self.slow.min(self.behind);
+        let behind = if self.is_paused { not_resumed } else { backlog.count_behind(PAUSE_BEHIND) };
+        // The slow subscribers are probably those that were overtaken.
+        let are_many = |slow: usize| {
+            behind.saturating_sub(slow.saturating_sub(overtaken)) >= (subscribers / BEHIND_DIVISOR).max(1)
+        };
+        if !self.is_paused && are_many(self.slow) {
+            self.slow = self.slow.max(stuck());
+        }
+        self.is_paused = are_many(self.slow);
         self.is_long_pause &= self.is_paused;
+        self.has_paused |= self.is_paused;
         self.is_paused
     }
 

@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::TopicKey;
+use super::departures::Finished;
 use super::destination::{CatchUpState, Destination, SendEncoded};
 use super::merge::Ages;
 use super::publication::{AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, publications};
@@ -320,6 +321,9 @@ impl Publisher {
                         deliveries.push_back((to.node.clone(), delivery));
                     }
                     Err(error) => {
+                        if error == SendError::Leaving && !to.may_have_lost {
+                            node.peer(&to.node).inspect(|peer| drop(peer.cast(&Finished(0))));
+                        }
                         (to.needs_notice, to.may_have_lost) = (true, true);
                         self.retry_later();
                         to.lost.get_or_insert(at.number);

@@ -63,8 +63,9 @@ impl Publishers {
         let hubs = self.hubs.get(&(key.0.clone(), key.1.into()));
         hubs.into_iter().flatten().for_each(|hub| {
             publisher.apply(&Event::Up(hub.clone()), false);
-            publisher.retry_later();
         });
+        // These hubs get the first message, and need a notice only after a loss.
+        publisher.lock().to.iter_mut().for_each(|to| to.needs_notice = false);
         self.all.insert(key, publisher.clone());
         publisher
     }

@@ -5,10 +5,13 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use actix_memberlist::internal::{LinkObserver, lock, now, observe_links, spawn_supervised};
 use actix_memberlist::{Cluster, FromPeer, NodeId, PeerMessage, Stopped, channel};
+use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
+use tokio::time::timeout;
 
 use super::behind::sync_hubs;
 use super::departures::Finished;
@@ -20,6 +23,9 @@ use crate::registry::inner::Inner;
 
 /// The number of topics in one slice.
 const SLICE: usize = 256;
+
+/// How long a slice waits for a peer that does not acknowledge its notices.
+const NOTICE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Starts the background work, which ends with the node.
 pub(crate) fn start(inner: &Arc<Inner>, node: &Cluster) -> Result<(), Stopped> {
@@ -56,14 +62,13 @@ async fn run(inner: Arc<Inner>) {
     loop {
         topics.has_work.notified().await;
         let losses = lock(&topics.losses).len();
-        in_slices(losses, || mark_lost(&inner)).await;
-        let common = topics.publishers().common.clone();
-        in_slices(common.retries(), || {
-            if let Some((publisher, node)) = common.next_retry().zip(inner.node.upgrade()) {
-                sync_hubs(&publisher, &node);
+        for done in 1..=losses {
+            mark_lost(&inner);
+            if done.is_multiple_of(SLICE) {
+                yield_now().await;
             }
-        })
-        .await;
+        }
+        retry(&inner).await;
         let doubted = lock(&topics.departures).take_due(now());
         if let Some(hubs) = doubted {
             report_possible_loss(topics, hubs).await;
@@ -74,11 +79,17 @@ async fn run(inner: Arc<Inner>) {
     }
 }
 
-async fn in_slices(count: usize, mut step: impl FnMut()) {
-    for done in 1..=count {
-        step();
+/// Sends the notices that are due, and starts the replays. Each slice waits for its last notice, so that notices do
+/// not fill the queue that published messages need.
+async fn retry(inner: &Inner) {
+    let (common, mut last_notice) = (NodeTopics::of(inner).publishers().common.clone(), None);
+    for done in 1..=common.retries() {
+        if let Some((publisher, node)) = common.next_retry().zip(inner.node.upgrade()) {
+            last_notice = sync_hubs(&publisher, &node).or(last_notice);
+        }
         if done.is_multiple_of(SLICE) {
             yield_now().await;
+            let _ = timeout(NOTICE_TIMEOUT, OptionFuture::from(last_notice.take())).await;
         }
     }
 }

@@ -106,12 +106,14 @@ impl Rooms {
                 show(line);
                 next = line.number + 1;
             }
-            // After `Missed`, or a line out of order, the actor supplies the missing lines.
+            // Ask the actor again after `Missed`, after a gap, or if a new history begins.
             while let Some((TopicEvent::Message(line), _)) = events.recv().await
-                && line.number == next
+                && (1..=next).contains(&line.number)
             {
-                show(&line);
-                next += 1;
+                if line.number == next {
+                    show(&line);
+                    next += 1;
+                }
             }
         }
     }

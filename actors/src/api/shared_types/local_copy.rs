@@ -53,12 +53,12 @@ impl LocalCopy {
 
     /// Returns the next few writes after the key `after`.
     pub fn page(&self, after: Option<&[u8]>) -> Page {
-        self.0.read(|map| map.page(&Digest::default(), after, PAGE_BYTES))
+        self.0.peek(|map| map.page(&Digest::default(), after, PAGE_BYTES))
     }
 
     /// Returns the memory that the entries use, in bytes.
     pub fn memory(&self) -> usize {
-        self.0.read(|map| map.memory())
+        self.0.peek(|map| map.memory())
     }
 
     /// Returns a counter of the changes that readers can see.
@@ -78,7 +78,7 @@ impl LocalCopy {
 
     /// Returns the time before which all writes have expired.
     pub fn expired_before(&self) -> u64 {
-        self.0.read(|map| map.expired_before())
+        self.0.peek(|map| map.expired_before())
     }
 
     /// Returns the latest time before which the writes on some holder have expired, as far as pulls have shown.
@@ -93,7 +93,7 @@ impl LocalCopy {
 
     /// Returns the time of the write that has `count` older writes.
     pub fn nth_oldest(&self, count: usize) -> Option<u64> {
-        self.0.read(|map| map.nth_oldest(count))
+        self.0.peek(|map| map.nth_oldest(count))
     }
 
     /// Lets the writes before `time` expire early on this node, and counts them as evicted.
@@ -108,7 +108,7 @@ impl LocalCopy {
 
     /// Returns the times before which an evicting map has dropped entries.
     pub fn cutoffs(&self) -> Cutoffs {
-        self.0.read(|map| map.cutoffs())
+        self.0.peek(|map| map.cutoffs())
     }
 
     /// Returns whether another holder of an evicting map may have entries that this copy lacks. With

@@ -107,9 +107,9 @@ impl OutboundMessage {
     }
 
     pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
-        let Self { what, of, bytes, report, .. } = self;
+        let Self { what, of, bytes, report, when_full, .. } = self;
         let outcome = outcome.map_err(|why| Box::new(LostMessage { what, of, why }));
-        EndedMessage { lane, handler: what.handler(), bytes: bytes.len(), report, outcome }
+        EndedMessage { lane, handler: what.handler(), bytes: bytes.len(), when_full, report, outcome }
     }
 }
 
@@ -118,6 +118,7 @@ pub(super) struct EndedMessage {
     pub(super) lane: Lane,
     pub(super) handler: HandlerName<'static>,
     pub(super) bytes: usize,
+    pub(super) when_full: WhenFull,
     pub(super) report: DeliveryReport,
     pub(super) outcome: Result<(), Box<LostMessage>>,
 }

@@ -380,15 +380,20 @@ impl Link {
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();
+        let requests = state.requests.len();
         let result = change(&mut state, &mut ended);
+        let has_room = !ended.is_empty() || state.requests.len() < requests || state.ended.is_some();
         for message in &ended {
-            state.shares.subtract(message.handler, message.bytes);
+            state.shares.subtract(message.handler, message.bytes, message.when_full);
             state.unsent_requests -= usize::from(message.report.is_unsent_request());
         }
         let sent = ended.iter().filter(|message| message.outcome.is_ok()).count() as u64;
         state.status.sent += sent;
         state.status.dropped += ended.len() as u64 - sent;
         drop(state);
+        if has_room {
+            self.room.notify_waiters();
+        }
         if !ended.is_empty() {
             self.report(core, ended);
         }
@@ -397,13 +402,12 @@ impl Link {
 
     /// Reports the messages' outcomes to their senders and updates the counters.
     fn report(&self, core: &Core, ended: EndedMessages) {
-        self.room.notify_waiters();
         let mut lost: SortedMap<(Lane, Cause), (u64, u64)> = SortedMap::new();
         self.budget.release(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
         // Report in reverse order. Most senders wait for the result of their first message. If that result
         // comes last, the other results are already available when the sender wakes.
         for message in ended.into_iter().rev() {
-            let EndedMessage { lane, handler, bytes, report, outcome } = message;
+            let EndedMessage { lane, handler, bytes, report, outcome, .. } = message;
             let counters = &core.counters.lanes[lane as usize];
             match outcome {
                 Ok(()) => {
@@ -419,6 +423,7 @@ impl Link {
                     }
                     if let (MessageKind::Tell(_), 1.., Some(observer)) =
                         (message.what, handler.number, core.link_observer.get())
+                        && cause != Cause::NoHandler
                     {
                         observer.on_lost(&self.peer, handler.kind, handler.number);
                     }

@@ -59,16 +59,23 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    pub(super) fn add(&mut self, handler: HandlerName<'static>, bytes: usize) {
+    pub(super) fn add(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
         for held in self.of(handler) {
             (held.count, held.bytes) = (held.count + 1, held.bytes + bytes);
+            held.waiting += usize::from(when_full == WhenFull::Wait);
         }
     }
 
-    pub(super) fn subtract(&mut self, handler: HandlerName<'static>, bytes: usize) {
+    pub(super) fn subtract(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
         for held in self.of(handler) {
             (held.count, held.bytes) = (held.count - 1, held.bytes - bytes);
+            held.waiting -= usize::from(when_full == WhenFull::Wait);
         }
+    }
+
+    /// Returns whether the queue has a message for `handler` from a sender that waits.
+    pub(super) fn has_waiting_sender(&mut self, handler: HandlerName<'static>) -> bool {
+        self.of(handler)[0].waiting > 0
     }
 
     /// Returns the usage in messages and in bytes, for a queue with the given totals.
@@ -101,6 +108,8 @@ impl Shares {
 struct Held {
     count: usize,
     bytes: usize,
+    /// The number of messages from senders that wait.
+    waiting: usize,
 }
 
 /// A map that keeps its latest entry apart, because consecutive messages usually go to the same handler.
@@ -139,7 +148,7 @@ mod tests {
             let [usage, _] = self.shares.usage(handler, (self.len, 0));
             let fits = when_full.fits(LIMIT, usage, 1);
             if fits {
-                self.shares.add(handler, 0);
+                self.shares.add(handler, 0, when_full);
                 self.len += 1;
             }
             fits
@@ -185,10 +194,10 @@ mod tests {
     fn handlers_without_messages_are_forgotten() {
         let mut shares = Shares::default();
         let handlers = (0..100).map(|number| HandlerName { kind: ["a", "b"][number as usize % 2], number });
-        handlers.clone().for_each(|handler| shares.add(handler, 10));
+        handlers.clone().for_each(|handler| shares.add(handler, 10, WhenFull::Fail));
         let [count, bytes] = shares.usage(HandlerName::of("a"), (100, 1000));
         assert_eq!((count.of_handler, count.of_kind, bytes.of_handler, bytes.of_kind), (1, 50, 10, 500));
-        handlers.for_each(|handler| shares.subtract(handler, 10));
+        handlers.for_each(|handler| shares.subtract(handler, 10, WhenFull::Fail));
         assert!(shares.by_handler.others.is_empty() && shares.by_kind.others.is_empty());
     }
 }

@@ -113,7 +113,10 @@ pub(super) async fn rooms(bench: &Bench, count: usize) -> Result<Duration, Error
         for first in (0..count).step_by(500) {
             let published =
                 (first..count.min(first + 500)).map(|number| room(0, number).publish(&Chat(number)));
-            join_all(published.collect::<Result<Vec<_>, _>>()?).await;
+            let reaches = join_all(published.collect::<Result<Vec<_>, _>>()?).await;
+            if let Some(reach) = reaches.iter().find(|reach| reach.reached.is_empty()) {
+                return Err(format!("a message has not reached its room: {reach:?}").into());
+            }
         }
         until("a message in each room", || done.load(Relaxed) == 1).await?;
         drop(members);

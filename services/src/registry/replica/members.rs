@@ -17,14 +17,14 @@ use crate::registry::entry::{Ended, Entry};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Transition {
     Joined,
-    /// The peer had been declared dead, and is a member again.
-    Returned,
+    /// This node is in contact with a peer that has been running without it, for example after a partition.
+    Reconnected,
     Gone(NodeId, Ended),
 }
 
 /// Divides a node's entries into those with lower registration numbers, which have some property, and the rest.
 /// It can change direction at any time.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Boundary(u64);
 
 impl Boundary {
@@ -71,7 +71,7 @@ impl Registry {
         if !std::mem::replace(&mut copy.present, true) {
             self.size += copy.size;
             let was_dead = copy.ended.take() == Some(Ended::NodeDead);
-            self.transitions.push(if was_dead { Transition::Returned } else { Transition::Joined });
+            self.transitions.push(if was_dead { Transition::Reconnected } else { Transition::Joined });
             self.advance(node, events);
         }
     }
@@ -81,7 +81,6 @@ impl Registry {
         let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.present) else { return };
         (copy.present, copy.absent, copy.ended, copy.is_confirmed) = (false, Some(at), Some(why), false);
         copy.unreachable.store(false, Relaxed);
-        copy.reported_unreachable = Boundary::NONE;
         self.size -= copy.size;
         self.transitions.push(Transition::Gone(node.clone(), why));
         self.advance(node, events);
@@ -104,6 +103,12 @@ impl Registry {
         self.unsettled.is_empty()
     }
 
+    /// Returns whether the entries of all members are visible. Otherwise a name may only appear to be free.
+    pub(crate) fn shows_all_members(&self) -> bool {
+        let mut unsettled = self.unsettled.iter().filter_map(|node| self.nodes.get(node));
+        unsettled.all(|copy| !copy.present || copy.listed == Boundary::ALL)
+    }
+
     /// Applies a change to the membership to the next slice of entries. Returns the same as
     /// [`set_unreachable`](Self::set_unreachable).
     pub(crate) fn settle(&mut self, events: &mut Vec<Event>) -> Vec<Arc<Entry>> {
@@ -118,6 +123,9 @@ impl Registry {
         let Some(copy) = self.nodes.get_mut(node) else { return };
         let (is_present, why) = (copy.present, copy.ended.unwrap_or(Ended::NodeDead));
         let entries = copy.listed.advance(&copy.entries, is_present);
+        if !is_present {
+            copy.reported_unreachable = copy.reported_unreachable.min(copy.listed);
+        }
         if copy.listed != Boundary::target(is_present) {
             self.unsettled.insert(node.clone());
         } else if copy.is_replaced {

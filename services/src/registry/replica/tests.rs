@@ -290,3 +290,26 @@ fn changes_that_left_the_log_are_replaced_by_the_next_number() {
     let (first, last) = registry.own_changes(&own, 2000);
     assert_eq!((first, last), (2000, vec![Change::Down(1999)]));
 }
+
+#[test]
+fn node_with_many_entries_may_return_before_they_are_all_hidden() {
+    let (mut registry, mut events, at) = (Registry::new(1 << 30), Vec::new(), Instant::now());
+    let settle = |registry: &mut Registry, events: &mut Vec<Event>| {
+        std::iter::from_fn(|| (!registry.is_settled()).then(|| registry.settle(events).len())).sum::<usize>()
+    };
+    registry.present(&id(1), at, &mut events);
+    registry.apply(&id(1), 1, vec![up("a", Role::Actor); 3 * SLICE], &mut events);
+    assert_eq!(registry.set_unreachable(&id(1), true).len(), SLICE);
+    assert_eq!(settle(&mut registry, &mut events), 2 * SLICE);
+
+    events.clear();
+    registry.gone(&id(1), Ended::NodeDead, at, &mut events);
+    registry.settle(&mut events);
+    assert_eq!((events.len(), held(&registry).len()), (2 * SLICE, SLICE));
+    registry.present(&id(1), at, &mut events);
+    assert!(!registry.shows_all_members() && !registry.has_reached(&id(1), 1));
+    // Only the entries that never ended were still known as unreachable.
+    assert_eq!(settle(&mut registry, &mut events), SLICE);
+    assert_eq!((events.len(), held(&registry).len()), (4 * SLICE, 3 * SLICE));
+    assert!(registry.shows_all_members());
+}

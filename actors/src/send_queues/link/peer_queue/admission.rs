@@ -24,7 +24,7 @@ impl Link {
         lane: Lane,
         mut outbound: OutboundMessage,
     ) -> Result<(), (SendError, DeliveryReport)> {
-        let (handler, len) = (outbound.what.handler(), outbound.bytes.len());
+        let (handler, len, when_full) = (outbound.what.handler(), outbound.bytes.len(), outbound.when_full);
         let mut state = self.lock();
         let lane = match self.admit(core, &mut state, lane, &outbound) {
             Ok(lane) => lane,
@@ -38,7 +38,7 @@ impl Link {
             state.out.push(lane, outbound, len)
         };
         pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
-        state.shares.add(handler, len);
+        state.shares.add(handler, len, when_full);
         state.user.note(Some(thread::id()), len, Arbiter::try_current);
         let connection = &mut state.connections[lane.carrier() as usize];
         let waker = connection.waker.take();
@@ -63,7 +63,10 @@ impl Link {
         if let Some(cause) = state.ended {
             return Err(if cause == Cause::Stopped { SendError::Stopped } else { SendError::Gone });
         }
-        let (handler, len, when_full) = (outbound.what.handler(), outbound.bytes.len(), outbound.when_full);
+        let (handler, len) = (outbound.what.handler(), outbound.bytes.len());
+        // Senders that do not wait could otherwise keep the queue half full, and starve a sender that waits.
+        let when_full =
+            if state.shares.has_waiting_sender(handler) { outbound.when_full } else { WhenFull::Fail };
         let lane = state.limits.map_or(Ok(lane), |limits| select_lane(lane, len, limits));
         let lane = lane.map_err(|max| SendError::TooLarge { len, max })?;
         let (config, [count, bytes]) = (&core.config, state.shares.usage(handler, state.out.held()));
