@@ -50,7 +50,7 @@ mod window;
 
 pub(crate) use self::deadline::Deadline;
 pub(crate) use self::flow_control::PausedKinds;
-pub use self::gate::Gate;
+pub use self::gate::FlowGate;
 pub(crate) use self::queue::Handled;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;

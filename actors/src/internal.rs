@@ -15,7 +15,7 @@ use crate::actor_messages::ToDelegates;
 pub use crate::api::readiness::{eligibility, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::shared_types::LocalCopy;
-pub use crate::handlers::Gate;
+pub use crate::handlers::FlowGate;
 use crate::metrics::RegistryMetrics;
 pub use crate::metrics::topics::TopicCounters;
 pub use crate::public_types::handler_span::SavedSpan;
@@ -28,7 +28,7 @@ pub use crate::runtime::clock::{is_paused, now};
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 use crate::runtime::trace_hook::SpanLabel;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
-use crate::{Cluster, FromPeer, MapOptions, PeerMessage, Stopped, Subscription};
+use crate::{Cluster, FromPeer, MapOptions, Peer, PeerMessage, Stopped, Subscription};
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
 pub fn max_message_size(node: &Cluster) -> usize {
@@ -66,7 +66,7 @@ pub fn serve_topic<M: PeerMessage<Result = ()>>(
     node: &Cluster,
     number: u64,
     (topic, kind): (Arc<str>, &'static str),
-    gate: Arc<Gate>,
+    gate: Arc<FlowGate>,
     call: impl FnMut(FromPeer<M>, usize) -> bool + Send + 'static,
 ) -> Result<Subscription, Stopped> {
     let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
@@ -76,6 +76,11 @@ pub fn serve_topic<M: PeerMessage<Result = ()>>(
 /// Sets the observer of the node's links, unless the node already has one.
 pub fn observe_links(node: &Cluster, observer: Box<dyn LinkObserver>) {
     let _ = node.node().link_observer.set(observer);
+}
+
+/// Returns whether `peer` is a member that supports version 5 of the wire protocol.
+pub fn has_version_5(peer: &Peer) -> bool {
+    peer.member().is_some_and(|member| peer.node.config.wire.has_version_5(member.versions))
 }
 
 /// Returns the counters of the topics whose messages have this `kind`.

@@ -40,7 +40,7 @@ async fn transfer(peer: Peer, call: Call, chunk: &Chunk) {
     }
 }
 
-/// Sends chunks to three of four peers. Meanwhile, requests go to one of the three and to the fourth.
+/// Sends chunks to three of four peers. Concurrent requests go to one of the three and to the fourth.
 fn assert_unrelated_requests_succeed(call: Call, size: usize, delay: Duration, period: Duration) {
     let config = Config { peer_queue_bytes: 2 << 20, total_queue_bytes: 4 << 20, ..Config::lan() };
     with_cluster(1, config, 5, async |world| {

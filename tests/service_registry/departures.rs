@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix_memberlist::Cluster;
-use actix_memberlist::testing::TestCluster;
+use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
 use actix_memberlist_services::{Services, Topic};
 use memberlist_tests::recorder::Records;
 use memberlist_tests::{ms, secs};
@@ -90,6 +90,30 @@ fn subscriber_is_notified_if_a_publisher_leaves_during_a_partition() {
             cluster.run_for(secs(100)).await;
             assert_eq!(cut_off.take().first(), Some(&Received::Missed(0)), "{duration} s, {cut_off_from:?}");
             assert_eq!(numbers(&beside)[0], Some(1));
+        });
+    }
+}
+
+#[test]
+fn deploy_reports_no_loss_to_subscribers_that_start_with_their_replica() {
+    for (replicas, order) in [1, 2, 3]
+        .into_iter()
+        .flat_map(|count| [DeployOrder::StartFirst, DeployOrder::InPlace].map(|order| (count, order)))
+    {
+        TestCluster::run(1, async |cluster| {
+            let (recorder, received) = subscriber::<Price>();
+            let app = async move |node| {
+                let topic = start(node).await.topic::<Price>("prices");
+                topic.subscribe(recorder.clone()).unwrap().detach();
+                topic.publish(&Price(1)).unwrap().await;
+            };
+            cluster.start(replicas, app.clone()).await;
+            cluster.run_for(secs(60)).await;
+            let mut deploy = Deploy::default();
+            (deploy.order, deploy.ready_delay) = (order, secs(1));
+            cluster.deploy(&deploy, app).await;
+            cluster.run_for(secs(30)).await;
+            assert!(numbers(&received).iter().all(Option::is_some), "{replicas} replicas, {order:?}");
         });
     }
 }

@@ -228,6 +228,7 @@ fn subscriber_that_leaves_and_returns_gets_later_messages() {
         assert_eq!(publish(100).await.reached.len(), 1);
         sleep(PROPAGATION_DELAY).await;
         // Any number of messages may have been published while the node was not a member.
+        received.borrow_mut().dedup();
         assert_eq!(received.take(), [Received::Missed(0), price(0, 100)]);
     });
 }

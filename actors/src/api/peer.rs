@@ -44,7 +44,7 @@ pub struct Peer {
     number: u64,
     datagrams: bool,
     trace: TraceSource,
-    pub(super) node: Arc<HandleNode>,
+    pub(crate) node: Arc<HandleNode>,
 }
 
 /// The source of the trace context that is attached to messages sent to a peer.

@@ -11,7 +11,7 @@ use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
 use crate::handlers::Handled;
-use crate::handlers::{Forward, Gate, HandlerRegistration};
+use crate::handlers::{FlowGate, Forward, HandlerRegistration};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -156,7 +156,7 @@ impl Registration {
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
         at: u64,
         label: SpanLabel,
-        gate: Option<Arc<Gate>>,
+        gate: Option<Arc<FlowGate>>,
         call: Forward<M>,
     ) -> Self {
         peer_message::check::<M>();

@@ -10,14 +10,14 @@ use memberlist_protocol::internal::lock;
 /// While the gate of a handler is closed, each peer that sends it a message is asked to pause. Messages that are
 /// already in flight still arrive.
 #[derive(Debug, Default)]
-pub struct Gate {
+pub struct FlowGate {
     /// Changes only while `waiting` is locked.
     is_closed: AtomicBool,
     /// The tasks of the connections whose peers have paused.
     waiting: Mutex<Vec<Waker>>,
 }
 
-impl Gate {
+impl FlowGate {
     /// Returns whether peers are asked to pause.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Relaxed)

@@ -12,7 +12,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use super::pump::{self, HandlerLabel};
 use super::queue::{Handled, HandlerQueue};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue};
-use super::{Gate, Handlers, UploadRoute};
+use super::{FlowGate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -135,7 +135,7 @@ impl HandlerRegistration {
         number: u64,
         at: u64,
         label: SpanLabel,
-        gate: Option<Arc<Gate>>,
+        gate: Option<Arc<FlowGate>>,
         call: Forward<M>,
     ) -> Self {
         let of = MessageType::of::<M>();

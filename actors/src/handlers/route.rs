@@ -14,7 +14,7 @@ use memberlist_protocol::wire::native as codec;
 
 use super::IncomingMessage;
 use super::PausedKinds;
-use super::gate::Gate;
+use super::gate::FlowGate;
 use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue};
 use super::registration::Wrap;
 use super::window::is_late;
@@ -52,7 +52,7 @@ pub(super) struct Recipients {
     /// The arbiter that registered the function, on which the actors usually run.
     pub(super) thread: Option<(ThreadId, ArbiterHandle)>,
     pub(super) are_behind: AtomicBool,
-    pub(super) gate: Option<Arc<Gate>>,
+    pub(super) gate: Option<Arc<FlowGate>>,
 }
 
 /// Decodes a message and passes it to the handler.
@@ -72,7 +72,7 @@ impl Route {
         }
     }
 
-    pub(super) fn gate(&self) -> Option<&Gate> {
+    pub(super) fn gate(&self) -> Option<&FlowGate> {
         self.recipients.as_ref()?.gate.as_deref()
     }
 
@@ -145,7 +145,7 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
         if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
             return refused(arrived.answer, Receipt::Undecodable);
         }
-        pause_if(route.gate().is_some_and(Gate::is_closed), arrived.paused, route.name);
+        pause_if(route.gate().is_some_and(FlowGate::is_closed), arrived.paused, route.name);
         if let Some(answer) = arrived.answer {
             answer.send(HandlerResult::encode((), core.config.max_message_size));
         }

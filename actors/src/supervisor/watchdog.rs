@@ -29,8 +29,8 @@ pub(crate) struct Heartbeat {
 
 impl Heartbeat {
     /// Creates a heartbeat and registers it with the watchdog. If a handler runs for longer than `limit`,
-    /// `report` is called once, on the watchdog's thread. `on_slow_step` is called after each step that took at
-    /// least a millisecond.
+    /// `report` is called once, on the watchdog's thread. `on_slow_step` is called after each step that took a
+    /// millisecond or more.
     pub(crate) fn watched(limit: Duration, report: StallCallback, on_slow_step: StallCallback) -> Arc<Self> {
         let heartbeat =
             Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report, on_slow_step });

@@ -91,7 +91,7 @@ async fn measure(options: &Options, case: &str, size: usize, finds_stalls: bool)
 /// A cluster of three nodes, each on its own thread.
 struct Bench {
     nodes: Vec<Cluster>,
-    /// The most CPU time that any node's thread has used without running a due timer, in microseconds.
+    /// The maximum CPU time that any node's thread has used without running a due timer, in microseconds.
     longest_stall: Option<Arc<AtomicU64>>,
 }
 

@@ -16,8 +16,8 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Called when the hub of a topic opens or closes on any node. `own` is the ID of this node.
     fn on_hub_event(&self, _event: &Event, _own: &NodeId) {}
 
-    /// Called when a peer joins or is gone. `version` is the latest version of this node's own entries.
-    fn on_member(&self, _transition: &Transition, _version: u64) {}
+    /// Called when a peer joins or is gone.
+    fn on_member(&self, _transition: &Transition) {}
 
     /// Called when this node has left and joined again as a new instance.
     fn on_new_instance(&self) {}

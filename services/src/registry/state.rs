@@ -177,8 +177,7 @@ impl State {
 
     /// Notifies the extensions of a change to the membership.
     pub(crate) fn report(&self, transition: &Transition) {
-        let version = self.registry.version(&self.id);
-        self.extensions.iter().for_each(|extension| extension.on_member(transition, version));
+        self.extensions.iter().for_each(|extension| extension.on_member(transition));
     }
 
     fn free_garbage(&mut self) {

@@ -5,7 +5,6 @@
 //! lost messages. So may a partition, because a publisher on the other side may have left before it healed.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use actix::Message;
@@ -24,42 +23,67 @@ const FINISHED_VALIDITY: Duration = Duration::from_secs(30);
 /// The maximum number of `Finished` messages that are stored. Further messages only cause a needless `Missed`.
 const MAX_FINISHED: usize = 4096;
 
-/// Reports that the leaving sender has delivered all messages to the receiver's hubs with registration numbers up to
-/// this number. The sender does not know any later hubs. Zero revokes an earlier `Finished`, because the sender has
-/// published after it closed its links.
+/// The last message of a leaving node.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.finished/1")]
-pub(super) struct Finished(pub(super) u64);
+pub(super) enum Finished {
+    /// The sender has delivered all messages to the receiver's hubs that it knows.
+    Delivered {
+        /// The sender knows no hub with a higher registration number.
+        last_hub: u64,
+        /// The time since the sender last published to any topic, or `None` if it never has.
+        idle: Option<Duration>,
+    },
+    /// The sender has published again, after it closed its links.
+    Revoked,
+}
 
-/// A reason to doubt that the hubs up to the registration number `last_hub` have got all messages.
-struct Doubt {
-    since: Instant,
-    /// The node whose `Finished` would remove the doubt.
-    publisher: Option<NodeId>,
-    last_hub: u64,
+/// A set of local hubs that may have missed messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Doubted {
+    after_number: u64,
+    opened_by: Instant,
+}
+
+impl Doubted {
+    pub(super) fn includes(self, number: u64, opened: Instant) -> bool {
+        number > self.after_number && opened <= self.opened_by
+    }
+
+    fn union(self, other: Self) -> Self {
+        Self {
+            after_number: self.after_number.min(other.after_number),
+            opened_by: self.opened_by.max(other.opened_by),
+        }
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Departures {
-    finished: BTreeMap<NodeId, (u64, Instant)>,
-    doubts: VecDeque<Doubt>,
+    /// The nodes that have finished, with the time of their report and the hubs that it does not cover.
+    finished: BTreeMap<NodeId, (Instant, Option<Doubted>)>,
+    /// The times of the events that may have lost messages, each with the node whose `Finished` would prove otherwise.
+    doubts: VecDeque<(Instant, Option<NodeId>)>,
     /// Whether a member was declared dead after the last join. The next join may then be the end of a partition.
     has_lost_member: bool,
 }
 
 impl Departures {
-    pub(super) fn finish(&mut self, from: NodeId, Finished(last_hub): Finished, now: Instant) {
-        self.finished.retain(|_, (_, at)| now < *at + FINISHED_VALIDITY);
-        if last_hub == 0 && self.doubts.len() < MAX_FINISHED {
-            self.doubts.push_back(Doubt { since: now, publisher: None, last_hub: u64::MAX });
-        } else if self.finished.len() < MAX_FINISHED {
-            self.finished.insert(from, (last_hub, now));
+    pub(super) fn finish(&mut self, from: NodeId, finished: Finished, now: Instant) {
+        self.finished.retain(|_, (at, _)| now < *at + FINISHED_VALIDITY);
+        match finished {
+            Finished::Delivered { last_hub, idle } if self.finished.len() < MAX_FINISHED => {
+                let last_published = idle.and_then(|idle| now.checked_sub(idle));
+                let unknown = last_published.map(|opened_by| Doubted { after_number: last_hub, opened_by });
+                self.finished.insert(from, (now, unknown));
+            }
+            Finished::Revoked if self.doubts.len() < MAX_FINISHED => self.doubts.push_back((now, None)),
+            _ => {}
         }
     }
 
-    /// Records a change to the membership. `last_hub` is at least the registration number of each local hub.
-    pub(super) fn apply(&mut self, transition: &Transition, last_hub: u64, now: Instant) {
+    pub(super) fn apply(&mut self, transition: &Transition, now: Instant) {
         let publisher = match transition {
             Transition::Gone(node, why) => {
                 self.has_lost_member |= *why == Ended::NodeDead && !self.finished.contains_key(node);
@@ -71,27 +95,24 @@ impl Departures {
                 None
             }
         };
-        self.doubts.push_back(Doubt { since: now, publisher, last_hub });
+        self.doubts.push_back((now, publisher));
     }
 
     pub(super) fn has_doubts(&self) -> bool {
         !self.doubts.is_empty()
     }
 
-    /// Returns the registration numbers of the hubs that must report a possible loss now.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<RangeInclusive<u64>> {
-        let (mut first, mut last) = (u64::MAX, 0);
-        while self.doubts.front().is_some_and(|doubt| now >= doubt.since + GRACE)
-            && let Some(doubt) = self.doubts.pop_front()
-        {
-            let finished = doubt.publisher.and_then(|node| self.finished.remove(&node));
-            let complete =
-                finished.filter(|(_, at)| doubt.since < *at + FINISHED_VALIDITY).map_or(0, |(hub, _)| hub);
-            if complete < doubt.last_hub {
-                (first, last) = (first.min(complete + 1), last.max(doubt.last_hub));
+    /// Returns the hubs that must report a possible loss now.
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<Doubted> {
+        let count = self.doubts.partition_point(|(since, _)| now >= *since + GRACE);
+        let doubted = self.doubts.drain(..count).filter_map(|(since, publisher)| {
+            let finished = publisher.and_then(|node| self.finished.remove(&node));
+            match finished.filter(|(at, _)| since < *at + FINISHED_VALIDITY) {
+                Some((_, unknown)) => unknown,
+                None => Some(Doubted { after_number: 0, opened_by: since }),
             }
-        }
-        (first <= last).then_some(first..=last)
+        });
+        doubted.reduce(Doubted::union)
     }
 }
 
@@ -100,16 +121,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_hubs_that_a_leaving_publisher_did_not_know_are_in_doubt() {
-        let (mut departures, now) = (Departures::default(), Instant::now());
-        for (run, known, expected) in [(1, None, Some(1..=9)), (2, Some(7), Some(8..=9)), (3, Some(9), None)]
-        {
-            let node = NodeId::new("a", run);
-            departures.apply(&Transition::Gone(node.clone(), Ended::NodeLeft), 9, now);
+    fn leave_affects_only_unknown_hubs_that_were_open_at_the_last_message() {
+        let (mut departures, opened, node) = (Departures::default(), Instant::now(), NodeId::new("a", 1));
+        let now = opened + Duration::from_secs(10);
+        let delivered = |last_hub, idle: Option<u64>| {
+            Some(Finished::Delivered { last_hub, idle: idle.map(Duration::from_secs) })
+        };
+        let reports =
+            [None, delivered(6, Some(9)), delivered(7, Some(9)), delivered(6, Some(11)), delivered(6, None)];
+        let is_doubted = reports.map(|finished| {
+            departures.apply(&Transition::Gone(node.clone(), Ended::NodeLeft), now);
             assert_eq!(departures.take_due(now), None);
-            known.into_iter().for_each(|known| departures.finish(node.clone(), Finished(known), now));
-            assert_eq!(departures.take_due(now + GRACE), expected);
-        }
+            finished.into_iter().for_each(|finished| departures.finish(node.clone(), finished, now));
+            departures.take_due(now + GRACE).is_some_and(|doubted| doubted.includes(7, opened))
+        });
+        assert_eq!(is_doubted, [true, true, false, false, false]);
     }
 
     #[test]
@@ -119,7 +145,7 @@ mod tests {
         let doubts =
             [Transition::Joined, dead, Transition::Joined, Transition::Joined, Transition::Reconnected].map(
                 |transition| {
-                    departures.apply(&transition, 1, now);
+                    departures.apply(&transition, now);
                     departures.take_due(now + GRACE).is_some()
                 },
             );

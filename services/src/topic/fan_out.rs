@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use actix::Recipient;
 use actix_memberlist::WeakCluster;
-use actix_memberlist::internal::{Gate, LogLimiter, TopicCounters, lock, now};
+use actix_memberlist::internal::{FlowGate, LogLimiter, TopicCounters, lock, now};
 
 use super::backlog::{Backlog, Batch, Cursor};
 use super::group::{Group, Members, Place};
@@ -45,7 +45,7 @@ const MAX_SEARCHED: usize = 256;
 
 pub(super) struct FanOut<M: Send + Sync + 'static> {
     state: Mutex<State<M>>,
-    pub(super) gate: Arc<Gate>,
+    pub(super) gate: Arc<FlowGate>,
     pub(super) counters: Arc<TopicCounters>,
     node: WeakCluster,
     topic: Arc<str>,
@@ -120,7 +120,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
         let group = groups.iter().position(|group| group.thread == thread).unwrap_or_else(|| {
             let unused = groups.iter().position(Group::is_unused).unwrap_or(groups.len());
             if unused == groups.len() {
-                // Most topics have subscribers on a single thread.
+                // A topic usually has subscribers on a single thread.
                 groups.reserve_exact(1);
                 groups.push(Group::new());
             } else {

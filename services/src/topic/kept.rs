@@ -14,6 +14,9 @@ use tokio::time::Instant;
 use super::publication::Position;
 use super::recent::Recent;
 
+/// The label that a hub puts in its registry entry to announce that it supports the [`KeepsLast`] message.
+pub(super) const RETAINS_LABEL: &str = "keeps";
+
 /// Asks a hub to retain the publisher's last `count` messages. The publisher retains the same number of
 /// messages itself.
 #[derive(Clone, Copy, Message, PeerMessage, Serialize, Deserialize)]

@@ -27,6 +27,7 @@ use crate::services::Services;
 
 mod backlog;
 mod behind;
+mod common;
 mod departures;
 mod destination;
 mod fan_out;

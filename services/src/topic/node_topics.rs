@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use actix::Recipient;
 use actix_memberlist::internal::{LogLimiter, lock, now, serve_topic, topic_counters};
@@ -17,8 +17,9 @@ use super::behind::sync_hubs;
 use super::departures::Departures;
 use super::fan_out::FanOut;
 use super::hub::{AnyHub, Hub};
+use super::kept::RETAINS_LABEL;
 use super::publisher::Publisher;
-use super::publishers::{HUB_LABEL, Publishers};
+use super::publishers::Publishers;
 use super::subscriber::TopicEvent;
 use crate::registry::entry::{Ended, RETAINS, Record, Role};
 use crate::registry::error::ServicesError;
@@ -71,6 +72,7 @@ pub(super) struct OpenHub {
     pub(super) hub: Arc<dyn AnyHub>,
     /// The registration number of the hub's registry entry.
     pub(super) number: u64,
+    pub(super) opened: Instant,
     _keepers: Option<Subscription>,
 }
 
@@ -93,8 +95,8 @@ impl Extension for NodeTopics {
         self.publishers().apply(event, own);
     }
 
-    fn on_member(&self, transition: &Transition, version: u64) {
-        lock(&self.departures).apply(transition, version, now());
+    fn on_member(&self, transition: &Transition) {
+        lock(&self.departures).apply(transition, now());
     }
 
     fn on_new_instance(&self) {
@@ -166,9 +168,13 @@ fn register<M: PeerMessage + Sync>(
     key: &TopicKey,
     hub: &Arc<Hub<M>>,
 ) -> Result<OpenHub, ServicesError> {
-    let record =
-        Record { name: key.0.clone(), kind: M::KIND.into(), label: Some(HUB_LABEL.into()), role: Role::Hub };
-    let (mut keepers, keeper, receiver) = (None, hub.clone(), hub.clone());
+    let record = Record {
+        name: key.0.clone(),
+        kind: M::KIND.into(),
+        label: Some(RETAINS_LABEL.into()),
+        role: Role::Hub,
+    };
+    let (opened, mut keepers, keeper, receiver) = (now(), None, hub.clone(), hub.clone());
     let registration = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
         keepers = Some(node.serve_in_place(number, move |notice| keeper.keep(notice))?);
         let receive = move |publication, bytes| receiver.receive(publication, bytes);
@@ -176,7 +182,7 @@ fn register<M: PeerMessage + Sync>(
     })?;
     let number = registration.number();
     registration.detach();
-    Ok(OpenHub { hub: hub.clone(), number, _keepers: keepers })
+    Ok(OpenHub { hub: hub.clone(), number, opened, _keepers: keepers })
 }
 
 /// Announces that this node retains messages, so that new hubs wait for its replays.

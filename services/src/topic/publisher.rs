@@ -1,19 +1,19 @@
 //! The sending side of a topic. The publisher numbers this node's messages and sends them to the nodes with
 //! subscribers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use actix_memberlist::internal::{LogLimiter, TopicCounters, lock};
+use actix_memberlist::internal::{LogLimiter, TopicCounters, has_version_5, lock};
 use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent, TraceContext};
 use bytes::{Bytes, BytesMut};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::TopicKey;
+use super::common::Common;
 use super::departures::Finished;
 use super::destination::{CatchUpState, Destination, SendEncoded};
 use super::merge::Ages;
@@ -23,62 +23,14 @@ use super::recent::Recent;
 use crate::registry::entry::Ended;
 use crate::registry::replica::Event;
 
-/// The number of hubs of one peer whose age is requested concurrently. A peer may open 100,000 hubs together.
-const MAX_AGE_REQUESTS: usize = 256;
-
 /// The number of messages whose ages are reported in addition to the retained messages. They may have been published
 /// after the hub opened.
 const EXTRA_AGES: u64 = 256;
 
-/// The state that the publishers of a node share.
-pub(super) struct Common {
-    /// The total size of the buffered messages, in bytes.
-    pub(super) bytes: Arc<AtomicUsize>,
-    /// The publishers with a hub that needs a notice or a replay.
-    retries: Mutex<VecDeque<Weak<Publisher>>>,
-    age_requests: Mutex<BTreeMap<NodeId, Weak<Semaphore>>>,
-    /// Limits the warnings about a KIND mismatch.
-    warnings: LogLimiter,
-}
-
-impl Default for Common {
-    fn default() -> Self {
-        let (bytes, retries, age_requests) = Default::default();
-        Self { bytes, retries, age_requests, warnings: LogLimiter::new(1, Duration::from_secs(1)) }
-    }
-}
-
-impl Common {
-    pub(super) fn retries(&self) -> usize {
-        lock(&self.retries).len()
-    }
-
-    pub(super) fn next_retry(&self) -> Option<Arc<Publisher>> {
-        let publisher = lock(&self.retries).pop_front()?.upgrade()?;
-        publisher.is_scheduled.store(false, Relaxed);
-        Some(publisher)
-    }
-
-    pub(super) fn all_retries(&self) -> Vec<Arc<Publisher>> {
-        lock(&self.retries).iter().filter_map(Weak::upgrade).collect()
-    }
-
-    /// Returns the semaphore that limits the requests to `peer` for the age of a hub.
-    pub(super) fn age_requests(&self, peer: &NodeId) -> Arc<Semaphore> {
-        let mut all = lock(&self.age_requests);
-        all.get(peer).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let semaphore = Arc::new(Semaphore::new(MAX_AGE_REQUESTS));
-            all.retain(|_, semaphore| semaphore.strong_count() > 0);
-            all.insert(peer.clone(), Arc::downgrade(&semaphore));
-            semaphore
-        })
-    }
-}
-
 /// The publisher of one topic on this node.
 pub(super) struct Publisher {
     state: Mutex<PublisherState>,
-    pub(super) common: Arc<Common>,
+    pub(super) common: Arc<Common<Self>>,
     counters: Arc<TopicCounters>,
     /// Whether the publisher is among the retries in `common`.
     is_scheduled: AtomicBool,
@@ -173,7 +125,7 @@ impl Publisher {
         topic: TopicKey,
         epoch: u64,
         other_kinds: Vec<(NodeId, Arc<str>)>,
-        common: Arc<Common>,
+        common: Arc<Common<Self>>,
         counters: Arc<TopicCounters>,
     ) -> Self {
         let state = PublisherState {
@@ -199,8 +151,13 @@ impl Publisher {
     /// Schedules a call to [`sync_hubs`](super::behind::sync_hubs) for the next tick.
     pub(super) fn retry_later(self: &Arc<Self>) {
         if !self.is_scheduled.swap(true, Relaxed) {
-            lock(&self.common.retries).push_back(Arc::downgrade(self));
+            self.common.add_retry(self);
         }
+    }
+
+    /// Takes the next publisher from the retries in `common`.
+    pub(super) fn next_retry(common: &Common<Self>) -> Option<Arc<Self>> {
+        common.next_retry().inspect(|publisher| publisher.is_scheduled.store(false, Relaxed))
     }
 
     /// Records that a link has lost a message to a hub. A notice lets the hub detect the loss.
@@ -247,7 +204,7 @@ impl Publisher {
                     Some(to) => (to.is_present, to.needs_notice, to.may_have_lost) = (true, true, true),
                     None => {
                         let behind = (may_be_behind && first > 1).then(CatchUpState::default);
-                        // Most rooms have subscribers on few nodes.
+                        // A room usually has subscribers on few nodes.
                         state.to.reserve_exact(1);
                         state.to.push(Destination::new(entry, first, behind));
                         if !may_be_behind {
@@ -301,6 +258,7 @@ impl Publisher {
             longest = peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min);
         }
         let now = Instant::now();
+        self.common.record_publication(now);
         let pieces = publications(at, message, longest, &mut state.buffer, state.recent.is_busy(now))?;
         let (mut deliveries, mut missed) = (VecDeque::with_capacity(state.to.len()), Vec::new());
         for to in state.to.iter_mut().filter(|to| to.is_present) {
@@ -322,7 +280,9 @@ impl Publisher {
                     }
                     Err(error) => {
                         if error == SendError::Leaving && !to.may_have_lost {
-                            node.peer(&to.node).inspect(|peer| drop(peer.cast(&Finished(0))));
+                            node.peer(&to.node)
+                                .filter(has_version_5)
+                                .inspect(|peer| drop(peer.cast(&Finished::Revoked)));
                         }
                         (to.needs_notice, to.may_have_lost) = (true, true);
                         self.retry_later();

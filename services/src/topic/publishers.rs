@@ -10,14 +10,12 @@ use actix_memberlist::{NodeId, PeerMessage};
 use tokio::time::Instant;
 
 use super::TopicKey;
-use super::publisher::{Common, Publisher};
+use super::common::Common;
+use super::kept::RETAINS_LABEL;
+use super::publisher::Publisher;
 use super::recent::MAX_TOTAL_BYTES;
 use crate::registry::entry::Entry;
 use crate::registry::replica::{Event, Registry};
-
-/// The label of a hub's registry entry. A hub with any label handles [`KeepsLast`](super::kept::KeepsLast), and the
-/// node of a hub with this label also handles [`Finished`](super::departures::Finished).
-pub(super) const HUB_LABEL: &str = "keeps 2";
 
 /// Dropping this many messages takes about as long as visiting a topic.
 const MESSAGES_PER_VISIT: usize = 32;
@@ -34,9 +32,9 @@ pub(super) struct Publishers {
     epoch: u64,
     /// The hubs of all nodes by topic, including topics to which this node has not published.
     hubs: BTreeMap<EntryTopicKey, Vec<Arc<Entry>>>,
-    /// The number of hubs with [`HUB_LABEL`] on each node.
-    hub_counts: BTreeMap<NodeId, usize>,
-    pub(super) common: Arc<Common>,
+    /// The number of entries in `hubs` that belong to topics. The remaining entries are marks of the library.
+    topic_hubs: usize,
+    pub(super) common: Arc<Common<Publisher>>,
     /// The publishers that need a call to `sync_hubs`, because a hub of their topic has opened or reappeared.
     pub(super) due: Vec<Arc<Publisher>>,
 }
@@ -76,13 +74,9 @@ impl Publishers {
         of_name.filter(|(key, _)| key.1 == kind).map(|(_, publisher)| publisher).next()
     }
 
-    pub(super) fn has_published(&self) -> bool {
-        self.epoch > 0
-    }
-
-    /// Returns the nodes that have a hub with [`HUB_LABEL`].
-    pub(super) fn nodes_with_hubs(&self) -> Vec<NodeId> {
-        self.hub_counts.keys().cloned().collect()
+    /// Returns whether this node has a publisher, or knows of a subscriber on any node.
+    pub(super) fn are_topics_used(&self) -> bool {
+        self.epoch > 0 || self.topic_hubs > 0
     }
 
     /// Returns the nodes whose subscribers to the topic `name` expect a message KIND other than `kind`. Each
@@ -120,10 +114,9 @@ impl Publishers {
     /// Handles the opening or closing of a hub. `own` is the ID of this node.
     pub(super) fn apply(&mut self, event: &Event, own: &NodeId) {
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
-        if entry.label() == HUB_LABEL {
-            let count = self.hub_counts.remove(&entry.node).unwrap_or(0);
-            let count = if let Event::Up(_) = event { count + 1 } else { count.saturating_sub(1) };
-            self.hub_counts.extend((count > 0).then(|| (entry.node.clone(), count)));
+        if entry.label() == RETAINS_LABEL {
+            self.topic_hubs =
+                self.topic_hubs.saturating_add_signed(if let Event::Up(_) = event { 1 } else { -1 });
         }
         let key = (entry.record.name.clone(), entry.record.kind.clone());
         let hubs = self.hubs.entry(key.clone()).or_default();

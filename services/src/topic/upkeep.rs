@@ -2,23 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LinkObserver, lock, now, observe_links, spawn_supervised};
-use actix_memberlist::{Cluster, FromPeer, NodeId, PeerMessage, Stopped, channel};
+use actix_memberlist::internal::{LinkObserver, has_version_5, lock, now, observe_links, spawn_supervised};
+use actix_memberlist::{Cluster, FromPeer, NodeId, Peer, PeerMessage, Stopped, channel};
 use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::behind::sync_hubs;
-use super::departures::Finished;
+use super::departures::{Doubted, Finished};
 use super::kept::KeepsLast;
 use super::merge::{GetAges, wall_clock};
 use super::node_topics::NodeTopics;
 use super::publication::{AnyMessage, Publication};
+use super::publisher::Publisher;
 use crate::registry::inner::Inner;
 
 /// The number of topics in one slice.
@@ -84,7 +84,7 @@ async fn run(inner: Arc<Inner>) {
 async fn retry(inner: &Inner) {
     let (common, mut last_notice) = (NodeTopics::of(inner).publishers().common.clone(), None);
     for done in 1..=common.retries() {
-        if let Some((publisher, node)) = common.next_retry().zip(inner.node.upgrade()) {
+        if let Some((publisher, node)) = Publisher::next_retry(&common).zip(inner.node.upgrade()) {
             last_notice = sync_hubs(&publisher, &node).or(last_notice);
         }
         if done.is_multiple_of(SLICE) {
@@ -103,17 +103,20 @@ fn mark_lost(inner: &Inner) {
     publisher.inspect(|publisher| publisher.mark_lost(&node, number));
 }
 
-/// Notifies the subscribers of the local hubs with the given registration numbers.
-async fn report_possible_loss(topics: &NodeTopics, numbers: RangeInclusive<u64>) {
+/// Notifies the subscribers of the `doubted` hubs.
+async fn report_possible_loss(topics: &NodeTopics, doubted: Doubted) {
     let mut start = Unbounded;
     loop {
         let slice: Vec<_> = {
             let hubs = topics.hubs();
             let slice = hubs.open.range((start, Unbounded)).take(SLICE);
-            slice.map(|(topic, open)| (topic.clone(), open.number, open.hub.clone())).collect()
+            slice
+                .map(|(topic, open)| {
+                    (topic.clone(), doubted.includes(open.number, open.opened).then(|| open.hub.clone()))
+                })
+                .collect()
         };
-        let doubted = slice.iter().filter(|(_, number, _)| numbers.contains(number));
-        doubted.for_each(|(.., hub)| hub.report_possible_loss());
+        slice.iter().filter_map(|(_, hub)| hub.as_ref()).for_each(|hub| hub.report_possible_loss());
         let Some((last, ..)) = slice.get(SLICE - 1) else { return };
         start = Excluded(last.clone());
         yield_now().await;
@@ -168,10 +171,10 @@ impl LinkObserver for Observer {
             return;
         };
         let topics = NodeTopics::of(&inner);
-        let (common, receivers, has_published) = {
-            let publishers = topics.publishers();
-            (publishers.common.clone(), publishers.nodes_with_hubs(), publishers.has_published())
-        };
+        if !topics.publishers().are_topics_used() {
+            return;
+        }
+        let common = topics.publishers().common.clone();
         let losses = lock(&topics.losses);
         // Without `Finished`, the peers assume that messages were lost.
         if losses.len() + common.retries() > 16 * SLICE {
@@ -181,11 +184,10 @@ impl LinkObserver for Observer {
         drop(losses);
         common.all_retries().iter().for_each(|publisher| incomplete.extend(publisher.incomplete_nodes()));
         incomplete.sort_unstable();
-        for peer in
-            receivers.iter().filter(|id| incomplete.binary_search(id).is_err()).filter_map(|id| node.peer(id))
-        {
-            let last_hub = if has_published { inner.read().registry.version(peer.id()) } else { u64::MAX };
-            let _ = peer.cast(&Finished(last_hub));
+        let is_complete = |peer: &&Peer| has_version_5(peer) && incomplete.binary_search(peer.id()).is_err();
+        for peer in node.peers().iter().filter(is_complete) {
+            let last_hub = inner.read().registry.version(peer.id());
+            let _ = peer.cast(&Finished::Delivered { last_hub, idle: common.idle() });
         }
     }
 }

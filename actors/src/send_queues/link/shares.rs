@@ -15,7 +15,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 /// A handler gets capacity from the reserve until it holds this fraction of the free capacity.
 const SHARE_DIVISOR: usize = 8;
 
-/// What a sender does if the queue is full.
+/// The behaviour of a sender if the queue is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WhenFull {
     Fail,
@@ -54,8 +54,8 @@ impl WhenFull {
 /// The messages in one queue, by handler and by KIND.
 #[derive(Default)]
 pub(super) struct Shares {
-    by_handler: Tally<(u64, &'static str)>,
-    by_kind: Tally<&'static str>,
+    by_handler: HeldByKey<(u64, &'static str)>,
+    by_kind: HeldByKey<&'static str>,
 }
 
 impl Shares {
@@ -114,13 +114,13 @@ struct Held {
 
 /// A map that keeps its latest entry apart, because consecutive messages usually go to the same handler.
 #[derive(Default)]
-struct Tally<K> {
+struct HeldByKey<K> {
     key: K,
     held: Held,
     others: SortedMap<K, Held>,
 }
 
-impl<K: Ord> Tally<K> {
+impl<K: Ord> HeldByKey<K> {
     fn select(&mut self, key: K) {
         let held = std::mem::replace(&mut self.held, self.others.remove(&key).unwrap_or_default());
         let previous = std::mem::replace(&mut self.key, key);
