@@ -309,6 +309,8 @@ fn metrics_have_values_of_their_kind_with_their_labels() {
         (job.last_success, job.next_occurrence) = (Some(UNIX_EPOCH), Some(UNIX_EPOCH));
         (job.failures, job.skipped) = ([("error", 1)].into(), [("overrun", 1)].into());
         metrics.maps.entry("sessions".into()).or_default();
+        metrics.topics.entry("chat".into()).or_default();
+        metrics.registry.get_or_insert_default();
         let samples = metrics.samples();
         for Sample { name, labels, value, .. } in &samples {
             let metric = TABLE.iter().find(|m| m.name == *name).unwrap_or_else(|| panic!("{name}?"));
