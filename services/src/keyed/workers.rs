@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use actix::Arbiter;
+use actix::{Arbiter, System};
 use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, catch};
@@ -80,12 +80,28 @@ impl Workers {
 impl Worker {
     fn spawn(setup: Setup) -> Self {
         let (commands, received) = mpsc::unbounded_channel();
-        Arbiter::new().spawn_fn(move || {
+        let application = System::current();
+        independent_arbiter().spawn_fn(move || {
+            // Actors still reach the application's system services, and can still stop its system.
+            System::set_current(application);
             #[expect(clippy::disallowed_methods, reason = "the host replaces a worker that has stopped")]
             actix::spawn(work(setup, received));
         });
         Self { commands, ping: None }
     }
+}
+
+/// Starts an arbiter that the application's system does not stop.
+///
+/// actix-web stops its system as soon as the server has shut down, which is before the node leaves. The
+/// actors must outlive that moment to hand over their state.
+fn independent_arbiter() -> Arbiter {
+    // An arbiter registers with the system of the thread that creates it.
+    let creator = std::thread::spawn(|| {
+        let _system = System::new();
+        Arbiter::new()
+    });
+    creator.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 async fn work(setup: Setup, mut commands: mpsc::UnboundedReceiver<Command>) {

@@ -174,6 +174,25 @@ fn stopped_thread_is_replaced_and_its_states_are_reported_as_lost() {
 }
 
 #[test]
+fn actors_outlive_a_stop_of_the_application_system() {
+    real(async {
+        let (node, shared) = (started(local("host")).await, shared());
+        let keyed = host(&node, 2, &shared).await;
+        for key in 0..4 {
+            assert_eq!(increment(&keyed, key, Increment::Plain).await, Ok(1));
+        }
+        // actix-web does this at the end of a shutdown that `shutdown_signal` began.
+        let witness = Arbiter::new();
+        System::current().stop();
+        wait_until("the stop of the application's arbiters", || !witness.spawn(async {})).await;
+        for key in 0..4 {
+            assert_eq!(increment(&keyed, key, Increment::Plain).await, Ok(2));
+        }
+        assert_eq!(keyed.stats().unwrap().dropped_states, 0);
+    });
+}
+
+#[test]
 fn hung_thread_takes_its_host_out_of_service_until_it_recovers() {
     real(async {
         let (node, shared, register) = (started(local("host")).await, shared(), MemoryLeaseStore::default());
