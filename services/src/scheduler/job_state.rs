@@ -55,6 +55,7 @@ impl Job {
             is_holder: Cell::new(false),
             settings,
         };
+        job.monitor.announce(&job.settings.schedule, wall_clock(node));
         // The job must become overdue even if its record can never be read.
         job.show(&Record::new(job.schedule_text.clone(), wall_clock(node)));
         job

@@ -81,6 +81,15 @@ impl Monitor {
         lock(&self.metrics)
     }
 
+    /// Logs when the job is due next, so that a misread expression shows at the first start.
+    pub(super) fn announce(&self, schedule: &Schedule, now: Millis) {
+        let next = schedule.describe_next(now);
+        log!(self, info, %schedule, next, "job is scheduled");
+        if let Some(meaning) = schedule.ambiguity() {
+            log!(self, warn, meaning, next, "the job's cron expression is easy to misread");
+        }
+    }
+
     /// Updates the job's metric gauges from its progress record and its schedule.
     pub(super) fn show(&self, record: &Record, schedule: &Schedule) {
         let success = record.last_success;

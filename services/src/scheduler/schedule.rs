@@ -1,6 +1,7 @@
 //! When a scheduled job is due: a cron expression or a fixed interval.
 
 mod calendar;
+mod dialects;
 mod error;
 mod field;
 mod input;
@@ -14,6 +15,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::calendar::Calendar;
@@ -74,6 +77,9 @@ impl Schedule {
     /// The two day fields combine as in a crontab. If neither starts with `*`, a day must match at least one
     /// of them. Otherwise, a day must match both.
     ///
+    /// The `cron` crate numbers the days of the week from 1 for Sunday, and always requires both day fields
+    /// to match. A job logs a warning if its expression has six fields and would mean something else there.
+    ///
     /// # Errors
     ///
     /// Fails if the expression is malformed, names an unknown time zone, or never occurs (`0 0 30 2 *`).
@@ -89,8 +95,10 @@ impl Schedule {
             (Some(interval), None) => Ok(Self(Kind::Every(Interval::parse(&interval)?))),
             (None, zone) => {
                 let zone = zone.map(Zone::find).transpose()?;
-                let fields = field::canonical_fields(&input.fields()?)?;
-                Ok(Self(Kind::Cron(Arc::new(Calendar::new(fields, zone)?))))
+                let written = input.fields()?;
+                let fields = field::canonical_fields(&written)?;
+                let ambiguity = dialects::ambiguity(&written, &fields);
+                Ok(Self(Kind::Cron(Arc::new(Calendar::new(fields, zone, ambiguity)?))))
             }
         }
     }
@@ -151,6 +159,24 @@ impl Schedule {
             Kind::Cron(_) => Ok(()),
             Kind::Every(interval) => interval.check().map_err(|problem| self.error(problem)),
         }
+    }
+
+    /// Returns an explanation of the expression, if its author may have meant other days.
+    pub(crate) fn ambiguity(&self) -> Option<&str> {
+        match &self.0 {
+            Kind::Cron(calendar) => calendar.ambiguity.as_deref(),
+            Kind::Every(_) => None,
+        }
+    }
+
+    /// Formats the first occurrence after `time` for people: with its weekday, in the schedule's time zone.
+    pub(crate) fn describe_next(&self, time: u64) -> Option<String> {
+        let zone = match &self.0 {
+            Kind::Cron(calendar) => calendar.rules(),
+            Kind::Every(_) => TimeZone::UTC,
+        };
+        let next = Timestamp::from_millisecond(self.after(time)?.try_into().ok()?).ok()?;
+        Some(next.to_zoned_datetime(zone).strftime("%A %Y-%m-%d %H:%M:%S %Z").to_string())
     }
 
     /// Returns the first occurrence strictly after `time`. All `u64` times are milliseconds since 1970.

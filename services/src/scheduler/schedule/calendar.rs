@@ -23,10 +23,16 @@ pub(super) struct Calendar {
     cron: Cron,
     has_fixed_times: bool,
     zone: Option<Zone>,
+    /// Depends on how the expression was written, so comparisons ignore it.
+    pub(super) ambiguity: Option<String>,
 }
 
 impl Calendar {
-    pub(super) fn new(fields: String, zone: Option<Zone>) -> Result<Self, Problem> {
+    pub(super) fn new(
+        fields: String,
+        zone: Option<Zone>,
+        ambiguity: Option<String>,
+    ) -> Result<Self, Problem> {
         // In a crontab, a day must match both day fields if either starts with `*`. croner applies this rule
         // to `*`, but not to `*/2`.
         let mut day_fields = fields.rsplit(' ').step_by(2).take(2);
@@ -37,7 +43,7 @@ impl Calendar {
             .parse(&fields)
             .map_err(|error| Problem::Unsupported(error.to_string()))?;
         let has_fixed_times = cron.determine_job_type() == JobType::FixedTime;
-        let calendar = Self { fields, cron, has_fixed_times, zone };
+        let calendar = Self { fields, cron, has_fixed_times, zone, ambiguity };
         // Check that the expression occurs at all. Start near the end of the calendar, because a search that
         // finds nothing scans all the way to the end.
         calendar.after(END_OF_CALENDAR - CALENDAR_CYCLE_MILLIS).ok_or(Problem::NeverOccurs)?;
@@ -48,7 +54,11 @@ impl Calendar {
         if self.zone.as_ref().is_some_and(|current| current.name != zone.name) {
             return Err(Problem::ConflictingZone(zone.name));
         }
-        Self::new(self.fields.clone(), Some(zone))
+        Self::new(self.fields.clone(), Some(zone), self.ambiguity.clone())
+    }
+
+    pub(super) fn rules(&self) -> TimeZone {
+        self.zone.as_ref().map_or(TimeZone::UTC, |zone| zone.rules.clone())
     }
 
     pub(super) fn after(&self, time: u64) -> Option<u64> {

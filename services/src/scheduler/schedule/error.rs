@@ -32,9 +32,14 @@ pub(super) enum Problem {
     TooLong { len: usize, max: usize },
     #[error(
         "expected 5 fields (minute, hour, day of month, month, day of week), or 6 with the second first, but \
-         found {0}; separate fields with spaces, as in `0 3 * * *`, and omit the year"
+         found {0}; separate fields with spaces, as in `0 3 * * *`"
     )]
     FieldCount(usize),
+    #[error(
+        "expected 5 or 6 fields, but found 7; omit the year, and write days of the week as names such as \
+         `MON`, because 1 is Monday here, but Sunday in Quartz and in the `cron` crate"
+    )]
+    YearField,
     #[error(
         "the input contains text that is not part of a schedule (omitted here because it may be secret); \
          remove the command, user name and variables of a crontab line, or correct the day of week if it is \
@@ -67,13 +72,8 @@ pub(super) enum Problem {
         field.max_step()
     )]
     Step { field: &'static Field, step: String },
-    #[error(
-        "the {} field has a range that runs backwards; split it in two, as in `{start}-{},{}-{end}`",
-        field.name,
-        field.max,
-        field.min
-    )]
-    Backwards { field: &'static Field, start: u8, end: u8 },
+    #[error("the {} field has a range that runs backwards; replace it with `{replacement}`", field.name)]
+    Backwards { field: &'static Field, replacement: String },
     #[error("the expression is not supported: {0}")]
     Unsupported(String),
     #[error(

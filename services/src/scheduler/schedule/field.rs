@@ -70,6 +70,7 @@ pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
         [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => return Err(Problem::AwsStyle),
         [_, _, _, "?", _, weekdays] if has_weekday_number(weekdays) => return Err(Problem::QuartzWeekday),
         [_, _, _, _, _, _] => &[&SECOND, &MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
+        [_, _, _, _, _, _, _] => return Err(Problem::YearField),
         _ => return Err(Problem::FieldCount(words.len())),
     };
     let lists = fields.iter().zip(words).map(|(field, word)| field.list(word));
@@ -85,7 +86,7 @@ pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
 }
 
 /// Returns whether a field gives a weekday as a number. Digits after `#` or `/` are not weekdays.
-fn has_weekday_number(field: &str) -> bool {
+pub(super) fn has_weekday_number(field: &str) -> bool {
     field.split([',', '-']).any(|item| item.starts_with(|c: char| c.is_ascii_digit()))
 }
 
@@ -142,9 +143,16 @@ impl Field {
             range => range,
         };
         if start > end {
-            return Err(Problem::Backwards { field: self, start, end });
+            return Err(Problem::Backwards { field: self, replacement: self.wrap_around(start, end, step) });
         }
         Ok(format!("{start}-{end}{suffix}"))
+    }
+
+    /// Writes a range that passes the field's highest value as a list.
+    fn wrap_around(&self, start: u8, end: u8, step: Option<u8>) -> String {
+        let Some(step @ 2..) = step else { return format!("{start}-{},{}-{end}", self.max, self.min) };
+        let values = (start..=self.max).chain(self.min..=end).step_by(step.into());
+        values.map(|value| value.to_string()).collect::<Vec<_>>().join(",")
     }
 
     /// Parses a cron item that selects a different date in each month: `L`, `LW`, `15W`, `FRI#2` or `FRIL`.

@@ -1,7 +1,6 @@
 use std::collections::BTreeSet;
 use std::iter;
 
-use jiff::Timestamp;
 use jiff::tz::TimeZoneDatabase;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -97,7 +96,7 @@ fn errors_name_the_problem_and_the_remedy() {
         ("\"\" # nothing", "is empty"),
         ("CRON_TZ=UTC", "is empty"),
         ("* * * *", "found 4"),
-        ("0 0 12 * * ? 2030", "found 7"),
+        ("0 0 12 * * ? 2030", "found 7; omit the year, and write days of the week as names"),
         ("0 12 * * ? *", "AWS"),
         ("0 0 12 ? * 2", "Quartz"),
         ("0 15 10 ? * 6L", "Quartz"),
@@ -113,6 +112,8 @@ fn errors_name_the_problem_and_the_remedy() {
         ("0 0 * * 8", "day of week field"),
         ("0 0 0 * * 1#6", "day of week field"),
         ("0 22-2 * * *", "`22-23,0-2`"),
+        ("0 23-3/2 * * *", "`23,1,3`"),
+        ("0 0 1 NOV-MAR/2 *", "`11,1,3`"),
         ("0 0 * * FRI-MON", "`5-6,0-1`"),
         ("0 0 30 2 *", "never occurs"),
         ("TZ=Europe/Berlin * 2 * 3 SUNL", "never occurs"),
@@ -127,6 +128,33 @@ fn errors_name_the_problem_and_the_remedy() {
     ] {
         assert!(message(input).contains(expected), "{}", message(input));
     }
+}
+
+#[test]
+fn six_fields_that_differ_in_the_cron_crate_are_explained() {
+    for (expression, meaning) in [
+        ("0 0 9 * * 2", "`2` means Tuesday, because"),
+        ("0 0 9 * * 2-6", "means Tuesday, Wednesday, Thursday, Friday, Saturday, because"),
+        ("30 0 9 * * 1-7/3", "means Monday, Thursday, Sunday, because"),
+        ("0 0 9 * * 5#2,6L", "means the second Friday, the last Saturday, because"),
+        ("0 0 3 1-7 * Mon", "on the days 1-7 of the month, and also on Monday."),
+    ] {
+        let schedule = cron(expression).in_zone("Asia/Tokyo").unwrap();
+        assert!(schedule.ambiguity().unwrap().contains(meaning), "{:?}", schedule.ambiguity());
+        assert_eq!(schedule, cron(&schedule.to_string()));
+    }
+    for clear in
+        ["0 9 * * 2", "0 3 1-7 * MON", "0 0 9 * * TUE", "0 0 9 * * FRI#2", "0 0 9 1 * */2", "@weekly"]
+    {
+        assert_eq!(cron(clear).ambiguity(), None, "{clear}");
+    }
+}
+
+#[test]
+fn next_occurrence_is_described_with_its_weekday_in_the_zone() {
+    let next = |expression| cron(expression).describe_next(at("2027-01-01T12:00Z")).unwrap();
+    assert_eq!(next("TZ=Asia/Tokyo 0 0 3 * * 2"), "Tuesday 2027-01-05 03:00:00 JST");
+    assert_eq!(next("@every 1h"), "Friday 2027-01-01 13:00:00 UTC");
 }
 
 #[test]
