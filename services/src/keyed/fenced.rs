@@ -52,10 +52,7 @@ impl Services {
     /// the same lease store, and no other cluster may use that name in the lease store.
     #[doc(alias = "fencing", alias = "numbered")]
     pub fn fenced(&self, lease_store: impl LeaseStore) -> Fenced {
-        Fenced {
-            inner: self.inner.clone(),
-            fencing: Fencing { lease_store: Rc::new(lease_store), lease: DEFAULT_LEASE },
-        }
+        Fenced { inner: self.inner.clone(), fencing: Fencing::new(lease_store, DEFAULT_LEASE) }
     }
 }
 

@@ -1,21 +1,23 @@
 //! Reads and writes the lease store entry that stores the placement of a job or of a group of keyed actors.
 
+use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::now;
 use futures_util::future::LocalBoxFuture;
 
 use super::hosts::Hosting;
 use super::key::FencingToken;
 use super::messages::{decode, encode};
 use super::placement::Placement;
-use crate::lease_store::{LeaseStore, LeaseStoreError};
+use crate::lease_store::{LeaseStore, LeaseStoreError, Throttled};
 
 /// The version of the placement encoding. It is stored as the first byte of each value in the lease store.
 const FORMAT: u8 = 1;
 
 /// An object-safe version of [`LeaseStore`].
-pub(crate) trait DynLeaseStore {
+trait DynLeaseStore {
     fn read<'a>(&'a self, name: &'a str) -> LeaseStoreFuture<'a, (u64, Vec<u8>)>;
     fn compare_and_swap<'a>(
         &'a self,
@@ -45,8 +47,49 @@ impl<R: LeaseStore> DynLeaseStore for R {
 /// The settings for fenced placement.
 #[derive(Clone)]
 pub(crate) struct Fencing {
-    pub(crate) lease_store: Rc<dyn DynLeaseStore>,
+    lease_store: Rc<dyn DynLeaseStore>,
     pub(crate) lease: Duration,
+    /// The latest response that asked for a pause, and its time.
+    throttled: Rc<RefCell<Option<(Instant, Throttled)>>>,
+}
+
+impl Fencing {
+    pub(super) fn new(lease_store: impl LeaseStore, lease: Duration) -> Self {
+        Self { lease_store: Rc::new(lease_store), lease, throttled: Rc::default() }
+    }
+
+    pub(crate) async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
+        self.call(|| self.lease_store.read(name)).await
+    }
+
+    pub(crate) async fn compare_and_swap(
+        &self,
+        name: &str,
+        number: u64,
+        value: Vec<u8>,
+    ) -> Result<bool, LeaseStoreError> {
+        self.call(|| self.lease_store.compare_and_swap(name, number, value)).await
+    }
+
+    /// Makes a call, or repeats the latest error during the pause that the server has asked for.
+    ///
+    /// A host begins to renew its lease while two thirds remain, so pauses of a quarter leave time for two
+    /// more attempts.
+    async fn call<'a, T>(
+        &self,
+        call: impl FnOnce() -> LeaseStoreFuture<'a, T>,
+    ) -> Result<T, LeaseStoreError> {
+        if let Some((since, error)) = &*self.throttled.borrow()
+            && now() - *since < error.retry_after.min(self.lease / 4)
+        {
+            return Err(error.clone().into());
+        }
+        call().await.inspect_err(|error| {
+            if let Some(error) = error.downcast_ref::<Throttled>() {
+                self.throttled.replace(Some((now(), error.clone())));
+            }
+        })
+    }
 }
 
 /// The result of a lease store call. On success, it holds the lease store version and the placement that was
@@ -56,22 +99,22 @@ pub(super) type LeaseStoreResponse = Result<Option<(u64, Placement)>, String>;
 /// The lease store entry that stores the placement of one group of keyed actors or one job.
 #[derive(Clone)]
 pub(super) struct PlacementRow {
-    lease_store: Rc<dyn DynLeaseStore>,
+    fencing: Fencing,
     name: Rc<str>,
 }
 
 impl PlacementRow {
-    pub(super) fn new(lease_store: Rc<dyn DynLeaseStore>, hosting: Hosting, name: &str) -> Self {
+    pub(super) fn new(fencing: Fencing, hosting: Hosting, name: &str) -> Self {
         Self {
-            lease_store,
+            fencing,
             name: format!("{}/{name}", if hosting == Hosting::Job { "job" } else { "keyed" }).into(),
         }
     }
 
     pub(super) fn read(&self) -> LocalBoxFuture<'static, LeaseStoreResponse> {
-        let Self { lease_store, name } = self.clone();
+        let Self { fencing, name } = self.clone();
         Box::pin(async move {
-            let (number, value) = lease_store.read(&name).await.map_err(|error| error.to_string())?;
+            let (number, value) = fencing.read(&name).await.map_err(|error| error.to_string())?;
             let placement = match &value[..] {
                 _ if number >= FencingToken::MAX_NUMBER => Err(format!("the version number {number} in the lease store is too high")),
                 [] => Ok(Placement::default()),
@@ -97,11 +140,43 @@ impl PlacementRow {
         number: u64,
         placement: Placement,
     ) -> LocalBoxFuture<'static, LeaseStoreResponse> {
-        let Self { lease_store, name } = self.clone();
+        let Self { fencing, name } = self.clone();
         Box::pin(async move {
             let value = [&[FORMAT][..], &encode(placement.clone())?].concat();
-            let is_written = lease_store.compare_and_swap(&name, number, value).await;
+            let is_written = fencing.compare_and_swap(&name, number, value).await;
             Ok(is_written.map_err(|error| error.to_string())?.then_some((number + 1, placement)))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A lease store that answers every read with a request for a pause.
+    struct Overloaded(Duration);
+
+    impl LeaseStore for Overloaded {
+        async fn read(&self, _: &str) -> Result<(u64, Vec<u8>), LeaseStoreError> {
+            Err(Throttled { message: "429".into(), retry_after: self.0 }.into())
+        }
+
+        async fn compare_and_swap(&self, _: &str, _: u64, _: Vec<u8>) -> Result<bool, LeaseStoreError> {
+            Ok(true)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_pause_as_requested_for_at_most_a_quarter_of_the_lease() {
+        for (requested, paused) in [(0, 0), (2, 2), (u64::MAX, 5)] {
+            let fencing = Fencing::new(Overloaded(Duration::from_secs(requested)), Duration::from_secs(20));
+            fencing.read("a").await.unwrap_err();
+            for _ in 0..paused {
+                let error = fencing.clone().compare_and_swap("a", 0, vec![]).await.unwrap_err();
+                assert_eq!(error.to_string(), "429");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            assert!(fencing.compare_and_swap("a", 0, vec![]).await.unwrap());
+        }
     }
 }

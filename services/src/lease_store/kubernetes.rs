@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use self::client::{Client, Response};
 use self::lease::{Lease, MIN_WRITE_INTERVAL};
 use self::server::Server;
-use super::{LeaseStore, LeaseStoreError};
+use super::{LeaseStore, LeaseStoreError, Throttled};
 
 /// The directory in which Kubernetes mounts the credentials of a pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -126,20 +126,21 @@ impl KubernetesLeaseStore {
     }
 
     /// A request without a `resourceVersion` is a quorum read, which the server's cache cannot make stale.
-    async fn get(&self, lease: &str) -> Result<Lease, String> {
+    async fn get(&self, lease: &str) -> Result<Lease, Failure> {
         let response = self.client.send(Method::GET, &format!("{}/{lease}", self.leases()), None).await?;
         Lease::parse(&self.check(response, "get", lease)?)
-            .map_err(|why| format!("the Lease {}/{lease} cannot be used: {why}", self.namespace))
+            .map_err(|why| format!("the Lease {}/{lease} cannot be used: {why}", self.namespace).into())
     }
 
     /// Returns the body of a successful response, or an error that tells the operator what to do.
-    fn check(&self, Response { status, body }: Response, verb: &str, lease: &str) -> Result<Value, String> {
+    fn check(&self, response: Response, verb: &str, lease: &str) -> Result<Value, Failure> {
+        let Response { status, body, retry_after } = response;
         if status.is_success() {
             return Ok(body);
         }
         let namespace = &self.namespace;
         let message: String = body["message"].as_str().unwrap_or_default().chars().take(400).collect();
-        Err(match status {
+        let why = match status {
             StatusCode::NOT_FOUND if verb != "create" => format!(
                 "the Lease {namespace}/{lease} does not exist. If it was deleted, wait for one lease duration, so \
                  that all of its actors have stopped. Then create it with: echo '{}' | kubectl create \
@@ -156,7 +157,8 @@ impl KubernetesLeaseStore {
                 self.client.server.token_file().display()
             ),
             _ => format!("failed to {verb} the Lease {namespace}/{lease}: {status}: {message:?}"),
-        })
+        };
+        Err(Failure { why, retry_after })
     }
 }
 
@@ -188,7 +190,7 @@ impl LeaseStore for KubernetesLeaseStore {
                     return self.check(response, "patch", &lease).map(|_| true);
                 }
             }
-            Err(format!("another program keeps changing the Lease {}/{lease}", self.namespace))
+            Err(format!("another program keeps changing the Lease {}/{lease}", self.namespace).into())
         })
         .await
     }
@@ -203,11 +205,29 @@ impl fmt::Debug for KubernetesLeaseStore {
     }
 }
 
-async fn call<T>(requests: impl Future<Output = Result<T, String>>) -> Result<T, LeaseStoreError> {
+/// A failed request, and the pause that the server has asked for.
+struct Failure {
+    why: String,
+    retry_after: Option<Duration>,
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self { why, retry_after: None }
+    }
+}
+
+async fn call<T>(requests: impl Future<Output = Result<T, Failure>>) -> Result<T, LeaseStoreError> {
     let result = timeout(CALL_TIMEOUT, requests).await;
     let result =
-        result.unwrap_or_else(|_| Err(format!("no response from the API server in {CALL_TIMEOUT:?}")));
-    result.map_err(|why| format!("Kubernetes: {why}").into())
+        result.unwrap_or_else(|_| Err(format!("no response from the API server in {CALL_TIMEOUT:?}").into()));
+    result.map_err(|Failure { why, retry_after }| {
+        let message = format!("Kubernetes: {why}");
+        match retry_after {
+            Some(retry_after) => Throttled { message, retry_after }.into(),
+            None => message.into(),
+        }
+    })
 }
 
 fn invalid(why: String) -> io::Error {

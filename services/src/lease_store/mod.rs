@@ -1,6 +1,7 @@
 //! The lease store: a linearizable compare-and-swap store that is independent of gossip.
 
 use std::error::Error;
+use std::time::Duration;
 
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
@@ -17,6 +18,14 @@ pub use self::postgres::PostgresLeaseStore;
 /// The error returned by a [`LeaseStore`] call. It is logged and sent to peers, so it must not contain
 /// secrets.
 pub type LeaseStoreError = Box<dyn Error + Send + Sync>;
+
+/// The error of a lease store whose server has asked for a pause.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Throttled {
+    pub(crate) message: String,
+    pub(crate) retry_after: Duration,
+}
 
 /// A compare-and-swap store for [fencing](crate::Services::fenced). It records which nodes run each group of
 /// keyed actors and each job, and the progress of fenced scheduled jobs.

@@ -62,10 +62,10 @@ impl PostgresLeaseStore {
     /// server. Certificate files are read again for each new connection.
     ///
     /// # Errors
-    /// Returns an error if the connection string is invalid, names no host, has an unsupported option, or
+    /// Returns an error if the connection string is empty or invalid, has an unsupported option, or
     /// names a certificate file that cannot be used. The error never contains the password.
     pub fn new(connection_string: &str) -> io::Result<Self> {
-        let options = Options::parse(connection_string).map_err(invalid)?;
+        let options = read_options(connection_string)?;
         options.tls.check().map_err(invalid)?;
         let tls = Arc::new(options.tls.clone());
         Ok(Self::from_connector(Connector::new(options, move |config| tls.clone().connect(config).boxed())))
@@ -83,7 +83,7 @@ impl PostgresLeaseStore {
         T: MakeTlsConnect<Socket, Stream: Send, TlsConnect: Send> + Clone + Send + Sync + 'static,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
-        let options = Options::parse(connection_string).map_err(invalid)?;
+        let options = read_options(connection_string)?;
         if let Some(option) = options.tls.connector_option() {
             return Err(invalid(format!(
                 "`with_tls` cannot apply `{option}` to your connector; remove the option, or use `new`"
@@ -223,6 +223,27 @@ fn literal(text: &str) -> Result<String, String> {
         return Err(format!("the name {text:?} contains a NUL character, which a text column cannot store"));
     }
     Ok(format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''")))
+}
+
+fn read_options(connection_string: &str) -> io::Result<Options> {
+    let options = Options::parse(connection_string).map_err(invalid)?;
+    let is_set = |variable: &&str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
+    // The local server would not be the one that the application's other clients use.
+    if options.has_default_host
+        && let Some(variable) = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE"].into_iter().find(is_set)
+    {
+        return Err(invalid(format!(
+            "it names no host, and the lease store does not read {variable}; set `host`"
+        )));
+    }
+    // The order cannot change, because the replicas of two releases must use the same server.
+    if options.repeats_host {
+        tracing::warn!(
+            "the PostgreSQL connection string sets the host twice; the lease store tries the first host \
+             first, but libpq and psql use only the last one; remove one of the hosts"
+        );
+    }
+    Ok(options)
 }
 
 fn invalid(why: String) -> io::Error {

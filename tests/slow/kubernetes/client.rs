@@ -145,6 +145,13 @@ async fn unusable_responses_are_errors() {
 }
 
 #[actix_rt::test]
+async fn pause_that_the_server_asks_for_reaches_the_host() {
+    let mock = Mock::start("throttled", response("429 Too Many Requests\r\nretry-after: 8", "{}")).await;
+    let error = mock.lease_store.read("a").await.unwrap_err();
+    assert!(format!("{error:?}").contains("retry_after: 8s"), "{error:?}");
+}
+
+#[actix_rt::test]
 #[ignore = "takes 10 s"]
 async fn calls_to_an_unresponsive_server_time_out_and_use_few_connections() {
     let mock = Mock::start("unresponsive", None).await;

@@ -52,7 +52,7 @@ impl ByLease {
     pub(super) fn new(fencing: Fencing, hosting: Hosting, name: &str, now: Instant) -> Self {
         Self {
             lease: Lease::new(fencing.lease, hosting.rule(), now),
-            row: PlacementRow::new(fencing.lease_store, hosting, name),
+            row: PlacementRow::new(fencing, hosting, name),
             next_read: now,
             peers_number: 0,
             is_proposing: false,

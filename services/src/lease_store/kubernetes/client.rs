@@ -8,7 +8,7 @@ use actix_memberlist::internal::lock;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, USER_AGENT};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -40,6 +40,8 @@ pub(super) struct Response {
     pub(super) status: StatusCode,
     /// `Null` if the body is not JSON, as in the error page of a proxy.
     pub(super) body: Value,
+    /// The pause that an overloaded server asks for.
+    pub(super) retry_after: Option<Duration>,
 }
 
 struct Connection {
@@ -134,7 +136,13 @@ impl Client {
                 .get(CONNECTION)
                 .is_none_or(|value| !value.as_bytes().eq_ignore_ascii_case(b"close"));
             let body = Limited::new(body, MAX_RESPONSE).collect().await?.to_bytes();
-            Ok(Response { status: head.status, body: serde_json::from_slice(&body).unwrap_or_default() })
+            // The API server always gives seconds, not a date.
+            let seconds = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+            Ok(Response {
+                status: head.status,
+                body: serde_json::from_slice(&body).unwrap_or_default(),
+                retry_after: seconds.map(Duration::from_secs),
+            })
         };
         let result: Result<_, Box<dyn Error + Send + Sync>> = tokio::select! {
             result = respond => result,

@@ -15,11 +15,24 @@ pub(super) struct Pair {
     pub(super) value: Vec<u8>,
     /// Whether the key could be a fragment of a password that was not escaped.
     pub(super) may_be_secret: bool,
+    /// Whether this host follows a comma.
+    pub(super) continues_list: bool,
 }
 
 impl Pair {
     fn new(key: &str, value: impl Into<Vec<u8>>) -> Self {
-        Self { key: key.into(), value: value.into(), may_be_secret: false }
+        Self { key: key.into(), value: value.into(), may_be_secret: false, continues_list: false }
+    }
+
+    /// Returns the options for `key=value`. `decode` is applied after a list of hosts has been split.
+    fn all(key: &str, value: &str, may_be_secret: bool, decode: fn(&str) -> Vec<u8>) -> Vec<Self> {
+        let values = if key == "host" { value.split(',').collect() } else { vec![value] };
+        let pair = |(index, value)| Self {
+            may_be_secret,
+            continues_list: index > 0,
+            ..Self::new(key, decode(value))
+        };
+        values.into_iter().enumerate().map(pair).collect()
     }
 }
 
@@ -28,12 +41,29 @@ pub(super) fn split(text: &str) -> Result<Vec<Pair>, String> {
     let mut pairs = match ["postgres://", "postgresql://"].iter().find_map(|scheme| text.strip_prefix(scheme))
     {
         Some(url) => split_url(url)?,
-        None => split_keywords(text)?,
+        None => reject_semicolons(split_keywords(text)?)?,
     };
     for pair in pairs.iter_mut().skip_while(|pair| pair.key != "password" || !pair.may_be_secret) {
         pair.may_be_secret = true;
     }
     Ok(pairs)
+}
+
+/// Rejects the format of ADO.NET and ODBC, whose first option would swallow the rest, including the
+/// password.
+fn reject_semicolons(pairs: Vec<Pair>) -> Result<Vec<Pair>, String> {
+    let has_host = pairs.iter().any(|pair| matches!(&*pair.key, "host" | "hostaddr"));
+    let has_swallowed = |Pair { key, value, .. }: &Pair| match &**key {
+        _ if !value.contains(&b';') => false,
+        "host" => !value.starts_with(b"/") || value.contains(&b'='),
+        "hostaddr" | "port" => true,
+        "password" => false,
+        _ => !has_host,
+    };
+    if !pairs.iter().any(has_swallowed) {
+        return Ok(pairs);
+    }
+    Err(format!("its options are separated by semicolons, as in ADO.NET and ODBC; {FORMATS}"))
 }
 
 /// Removes what consoles and environment files put around a connection string.
@@ -59,7 +89,7 @@ fn split_url(url: &str) -> Result<Vec<Pair>, String> {
     }
     let (location, query) = split_optional(rest, '?');
     let (hosts, database) = split_optional(location, '/');
-    for host in hosts.split(',').filter(|_| !hosts.is_empty()) {
+    for (index, host) in hosts.split(',').filter(|_| !hosts.is_empty()).enumerate() {
         let (host, port) = match host.strip_prefix('[') {
             None => split_optional(host, ':'),
             Some(bracketed) => match bracketed.split_once(']') {
@@ -68,7 +98,8 @@ fn split_url(url: &str) -> Result<Vec<Pair>, String> {
                 _ => return Err("invalid value for option `host`".into()),
             },
         };
-        pairs.extend([Pair::new("host", decode(host)), Pair::new("port", decode(port.unwrap_or_default()))]);
+        pairs.push(Pair { continues_list: index > 0, ..Pair::new("host", decode(host)) });
+        pairs.push(Pair::new("port", decode(port.unwrap_or_default())));
     }
     pairs.extend(database.filter(|name| !name.is_empty()).map(|name| Pair::new("dbname", decode(name))));
 
@@ -80,9 +111,7 @@ fn split_url(url: &str) -> Result<Vec<Pair>, String> {
         let key = percent_decode_str(key).decode_utf8_lossy();
         // An `@` in the query may be the real end of the password.
         let may_be_secret = key == "password" || query.contains('@');
-        let values = if key == "host" { value.split(',').collect() } else { vec![value] };
-        pairs
-            .extend(values.into_iter().map(|value| Pair { may_be_secret, ..Pair::new(&key, decode(value)) }));
+        pairs.extend(Pair::all(&key, value, may_be_secret, decode));
     }
     Ok(pairs)
 }
@@ -120,9 +149,7 @@ fn split_keywords(mut text: &str) -> Result<Vec<Pair>, String> {
         }
         let rest = rest.trim_start().strip_prefix('=').ok_or(FORMATS)?;
         let (value, rest) = take_value(rest.trim_start()).ok_or(FORMATS)?;
-        let values = if key == "host" { value.split(',').collect() } else { vec![value.as_str()] };
-        let may_be_secret = key == "password";
-        pairs.extend(values.into_iter().map(|value| Pair { may_be_secret, ..Pair::new(key, value) }));
+        pairs.extend(Pair::all(key, &value, key == "password", |value| value.into()));
         text = rest;
     }
 }

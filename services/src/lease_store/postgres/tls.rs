@@ -33,7 +33,7 @@ pub(super) enum Mode {
 
 impl Mode {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        Some(match text {
+        Some(match text.to_ascii_lowercase().as_str() {
             "disable" => Self::Disable,
             "allow" => Self::Allow,
             "prefer" => Self::Prefer,

@@ -23,7 +23,7 @@ impl RowStore {
     }
 
     pub(super) async fn load(&self) -> Result<(Version, Option<Record>), String> {
-        let (number, value) = self.call(self.fencing.lease_store.read(&self.name)).await?;
+        let (number, value) = self.call(self.fencing.read(&self.name)).await?;
         let record = (!value.is_empty()).then(|| serde_json::from_slice(&value)).transpose();
         let record = record.map_err(|error| {
             format!("the row {:?} is not a job's record ({error}): delete the row to start again", self.name)
@@ -32,12 +32,11 @@ impl RowStore {
     }
 
     pub(super) async fn save(&self, Version(number): Version, record: &Record) -> Result<bool, String> {
-        let lease_store = &self.fencing.lease_store;
         let value = serde_json::to_vec(record).map_err(|error| error.to_string())?;
         // An earlier call may have written the value although it returned an error. The fencing token makes
         // the value unique.
-        Ok(self.call(lease_store.compare_and_swap(&self.name, number, value.clone())).await?
-            || self.call(lease_store.read(&self.name)).await?.1 == value)
+        Ok(self.call(self.fencing.compare_and_swap(&self.name, number, value.clone())).await?
+            || self.call(self.fencing.read(&self.name)).await?.1 == value)
     }
 
     async fn call<T>(&self, call: impl Future<Output = Result<T, LeaseStoreError>>) -> Result<T, String> {
