@@ -18,6 +18,7 @@ pub(crate) mod slices;
 pub mod store;
 pub(crate) mod subscribers;
 pub(crate) mod tasks;
+pub(crate) mod text_file;
 pub(crate) mod thread;
 pub(crate) mod timers;
 pub(crate) mod trace_hook;

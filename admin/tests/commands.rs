@@ -8,6 +8,7 @@ mod leaks;
 mod rollouts;
 mod signals;
 mod startup;
+mod written_values;
 
 /// Runs a command on `node`, and returns the exit status and the combined output.
 fn run(dir: &TestDir, node: &str, args: &[&str]) -> (i32, String) {

@@ -1,9 +1,10 @@
 //! Configures a builder from the environment variables that `memberlist agent` also reads.
 
+pub(crate) mod mistakes;
+
 use std::ffi::OsString;
 use std::fmt::{self, Display};
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use memberlist_protocol::config::address::{BindAddr, Seed};
@@ -15,7 +16,9 @@ use memberlist_protocol::util::secrets::without_secrets;
 use memberlist_protocol::util::text::Shown;
 use zeroize::Zeroizing;
 
+use self::mistakes::{PREFIX, WrittenKey, is_unknown_variable, stray_character};
 use crate::assembly::builder::ClusterBuilder;
+use crate::runtime::text_file::read_text_file;
 
 const NAME: &str = "MEMBERLIST_NAME";
 const BIND: &str = "MEMBERLIST_BIND";
@@ -33,17 +36,6 @@ const BOOTSTRAP: &str = "MEMBERLIST_BOOTSTRAP";
 /// The environment variable that provides the default node name. Container runtimes set it to a value that is
 /// unique among the replicas.
 const HOSTNAME: &str = "HOSTNAME";
-
-const PREFIX: &str = "MEMBERLIST_";
-
-/// The `MEMBERLIST_` environment variables that are read outside this module, listed without their prefix.
-/// The variables hold the settings of the admin server and the CLI, and the random seed for tests. They cause no "unknown
-/// variable" warning.
-const OTHER_SUFFIXES: [&str; 7] = ["HTTP", "NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
-
-/// Maximum number of bytes to read from a key file. A key is shorter than 100 bytes. The limit matters if the
-/// configured path points to a device or to a large unrelated file.
-const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 const MAX_SHOWN_PATH_CHARS: usize = 300;
 
@@ -69,6 +61,7 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
     /// | `MEMBERLIST_REJOIN_FILE` | a [rejoin file](Self::rejoin_file) | none |
     ///
+    /// An empty variable counts as unset, except that an empty key or key file is an error.
     /// A name, label or path is rejected if it is enclosed in quotes, or has leading or trailing whitespace.
     /// Unknown variables that start with `MEMBERLIST_` are logged as warnings. That includes the agent's
     /// variables for its settings file and log level, which do not apply to an application.
@@ -145,7 +138,11 @@ struct Variables {
 impl Variables {
     fn new(all: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
         let all = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-        let unread = all.filter(|(name, _)| name.starts_with(PREFIX) || name == HOSTNAME).collect();
+        let own = all.filter(|(name, _)| name.starts_with(PREFIX) || name == HOSTNAME);
+        // Compose and Helm pass a variable without a value as an empty string. An empty key must not turn
+        // encryption off.
+        let unread =
+            own.filter(|(name, value)| name == KEY || name == KEY_FILE || !value.is_empty()).collect();
         Self { unread, problems: Vec::new() }
     }
 
@@ -169,8 +166,9 @@ impl Variables {
         if let Some(label) = self.parse(LABEL, |label| check_ends(label).map(|()| label.to_owned())) {
             builder = builder.label(label);
         }
-        if let Some(key) = self.key() {
-            builder = builder.key(key);
+        if let Some(written) = self.key() {
+            written.warn_if_phrase();
+            builder = builder.key(written.key);
         }
         if let Some(path) = self.path(KEYRING_FILE) {
             builder = builder.keyring_file(path);
@@ -209,7 +207,7 @@ impl Variables {
         builder
     }
 
-    fn key(&mut self) -> Option<Key> {
+    fn key(&mut self) -> Option<WrittenKey> {
         if !self.unread.contains_key(KEY_FILE) {
             return self.parse(KEY, str::parse);
         }
@@ -252,24 +250,15 @@ impl Variables {
 
     /// Returns the names of unrecognized `MEMBERLIST_` variables, which are probably configuration mistakes.
     fn unknown(&self) -> impl Iterator<Item = &str> {
-        self.unread.keys().map(String::as_str).filter(|name| {
-            // Kubernetes adds variables for each Service, whose name may also start with "memberlist".
-            let is_service_link = name.contains("_PORT") || name.ends_with("_SERVICE_HOST");
-            !is_service_link && name.strip_prefix(PREFIX).is_some_and(|rest| !OTHER_SUFFIXES.contains(&rest))
-        })
+        self.unread.iter().filter(|(name, value)| is_unknown_variable(name, value)).map(|(name, _)| &**name)
     }
 }
 
-/// Rejects a value that is enclosed in quotes, or that has leading or trailing whitespace. Names, labels and
-/// paths are used literally. A stray character from an env file could therefore split the cluster, or create
-/// a file with the wrong name.
 fn check_ends(value: &str) -> Result<(), &'static str> {
-    if value.trim() != value {
-        Err("begins or ends with a space or a line break; remove it")
-    } else if ['"', '\''].into_iter().any(|quote| value.starts_with(quote) && value.ends_with(quote)) {
-        Err("is enclosed in quotes, which would become part of the value; remove them")
-    } else {
-        Ok(())
+    match stray_character(value) {
+        None => Ok(()),
+        Some('"' | '\'') => Err("is enclosed in quotes, which would become part of the value; remove them"),
+        Some(_) => Err("begins or ends with a space or a line break; remove it"),
     }
 }
 
@@ -284,10 +273,8 @@ fn check_path(path: &str) -> Result<(), &'static str> {
     }
 }
 
-fn read_key(path: &Path) -> io::Result<Key> {
-    let mut text = Zeroizing::new(String::new());
-    File::open(path)?.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)?;
-    text.parse().map_err(io::Error::other)
+fn read_key(path: &Path) -> io::Result<WrittenKey> {
+    read_text_file(path)?.parse().map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use std::env::{VarError, var};
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+use actix_memberlist::internal::read_text_file;
 
 use super::AdminServerError;
 use crate::access::{Access, Token};
@@ -14,9 +14,6 @@ pub(super) const HTTP: &str = "MEMBERLIST_HTTP";
 const SOCKET: &str = "MEMBERLIST_SOCKET";
 const TOKEN: &str = "MEMBERLIST_TOKEN";
 const TOKEN_FILE: &str = "MEMBERLIST_TOKEN_FILE";
-
-/// The limit matters if the path points to a device or to a large unrelated file.
-const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 
 pub(super) struct Settings {
     #[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has the socket"))]
@@ -63,9 +60,7 @@ impl Settings {
 
 /// The error omits the path, because the variable may hold the token itself by mistake.
 fn read_token(path: &str) -> Result<Token, String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
-    read.map_err(|error| format!("cannot read the file: {error}"))?;
+    let text = read_text_file(path.as_ref()).map_err(|error| format!("cannot read the file: {error}"))?;
     text.parse::<Token>().map_err(|error| error.to_string())
 }
 

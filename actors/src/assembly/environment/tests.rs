@@ -45,16 +45,25 @@ fn name_defaults_to_the_hostname_and_is_otherwise_required() {
 }
 
 #[test]
+fn empty_variables_are_unset() {
+    let names = [NAME, BIND, ADVERTISE, KEYRING_FILE, REJOIN_FILE, PRESET, TCP_ONLY, BOOTSTRAP];
+    let plan = builder(&[&names.map(|name| (name, ""))[..], &[(HOSTNAME, "pod-1")]].concat()).unwrap().plan;
+    assert_eq!((&*plan.name, &*plan.bind.to_string()), ("pod-1", "127.0.0.1:7946"));
+    assert!(plan.advertise.is_none() && plan.keyring_file.is_none() && plan.store.is_none());
+    assert!(builder(&[(NAME, "a"), (KEY_FILE, "")]).unwrap_err().to_string().contains("empty"));
+}
+
+#[test]
 fn all_wrong_variables_are_reported_together() {
     let all = [
         (NAME, "web-1\r"),
         (PRESET, "fast"),
         (BIND, "http://0.0.0.0:7946"),
-        (ADVERTISE, ""),
+        (ADVERTISE, "10.0.0.1:99999"),
         (JOIN, "10.0.0.0/8"),
         (KEY, ""),
-        (KEYRING_FILE, ""),
-        (REJOIN_FILE, ""),
+        (KEYRING_FILE, "keys "),
+        (REJOIN_FILE, "'members'"),
     ];
     let error = builder(&all).unwrap_err();
     assert_eq!(error.variables().collect::<Vec<_>>(), all.map(|(name, _)| name));
@@ -118,15 +127,19 @@ async fn errors_of_the_start_name_the_variable() {
 
 #[test]
 fn only_likely_mistakes_count_as_unknown() {
-    let names = [
-        "MEMBERLIST_SEEDS",
-        "MEMBERLIST_CONFIG",
-        "MEMBERLIST_TOKEN",
-        "MEMBERLIST_SERVICE_HOST",
-        "MEMBERLIST_PORT_7946_UDP",
-        HOSTNAME,
-        "PATH",
-    ];
-    let all = variables(&names.map(|name| (name, "")));
-    assert_eq!(all.unknown().collect::<Vec<_>>(), ["MEMBERLIST_CONFIG", "MEMBERLIST_SEEDS"]);
+    let all = variables(&[
+        ("MEMBERLIST_SEEDS", "10.0.0.1"),
+        ("MEMBERLIST_CONFIG", "memberlist.toml"),
+        ("MEMBERLIST_PORT", "7000"),
+        ("MEMBERLIST_BIND_PORT", "7000"),
+        ("MEMBERLIST_TOKEN", SECRET),
+        ("MEMBERLIST_SERVICE_HOST", "10.0.0.1"),
+        ("MEMBERLIST_SERVICE_PORT_GOSSIP", "7946"),
+        ("MEMBERLIST_ADMIN_PORT", "tcp://10.0.0.1:7947"),
+        ("MEMBERLIST_PORT_7946_UDP_PROTO", "udp"),
+        (HOSTNAME, "a"),
+        ("PATH", "/bin"),
+    ]);
+    let unknown = ["MEMBERLIST_BIND_PORT", "MEMBERLIST_CONFIG", "MEMBERLIST_PORT", "MEMBERLIST_SEEDS"];
+    assert_eq!(all.unknown().collect::<Vec<_>>(), unknown);
 }

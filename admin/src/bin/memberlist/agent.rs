@@ -21,7 +21,7 @@ use crate::client::Target;
 use crate::output::{Failure, print_object};
 use crate::reload::Reload;
 use crate::settings::{Options, Settings};
-use crate::startup;
+use crate::{startup, variables};
 
 /// Maximum time to spend notifying peers that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +47,10 @@ pub(crate) async fn run(options: Options, target: Target, json: bool) -> Result<
     let mut signals = Signals::new(user)?;
     let mut reload = Reload::new(options, target, &settings, log);
     let (socket, access) = (settings.socket.clone(), settings.access.clone());
+    variables::warn_about_mistakes();
+    if let Some(key) = &settings.key {
+        key.warn_if_phrase();
+    }
     if let Some(file) = settings.readable_key_file() {
         tracing::warn!(file = %file.display(), "the key file is readable by other users");
     }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::read_text_file;
 use actix_memberlist_admin::internal::sockets;
 use clap::Args;
 use http_body_util::{BodyExt, Full, Limited};
@@ -273,10 +274,10 @@ fn http(url: &str) -> Result<Transport, Failure> {
 fn token(target: &Target) -> Result<Option<String>, Failure> {
     let token = match &target.token_file {
         Some(path) => {
-            let read = std::fs::read_to_string(path);
+            let read = read_text_file(path).map(|text| text.as_str().to_owned());
             Some(read.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?)
         }
-        None => std::env::var("MEMBERLIST_TOKEN").ok(),
+        None => std::env::var("MEMBERLIST_TOKEN").ok().filter(|token| !token.is_empty()),
     };
     Ok(token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned()))
 }

@@ -17,6 +17,7 @@ mod seeds;
 mod settings;
 mod startup;
 mod tags;
+mod variables;
 
 use client::Target;
 
@@ -72,7 +73,9 @@ const TARGET_OPTIONS: [&str; 4] = ["node", "socket", "url", "token_file"];
 
 /// Builds the command-line parser. The help of each command lists only the options that apply to it.
 fn command_line() -> clap::Command {
-    let line = Cli::command();
+    let line = Cli::command()
+        .mut_args(variables::ignore_if_empty)
+        .mut_subcommands(|command| command.mut_args(variables::ignore_if_empty));
     let shared: Vec<_> =
         line.get_arguments().filter(|arg| TARGET_OPTIONS.contains(&arg.get_id().as_str())).cloned().collect();
     let own = |command: &str, arg: Arg| match (command, arg.get_id().as_str()) {

@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use actix_memberlist::config::{ConfigError, Preset};
+use actix_memberlist::internal::read_text_file;
 use actix_memberlist::{Config, RestartPolicy, VersionRange, without_secrets};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -22,7 +23,7 @@ const MAX_PROBLEMS: usize = 50;
 /// Reads a settings file. Returns the valid settings, the raw TOML table, and a list of the problems with the
 /// invalid settings.
 pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Problems), Failure> {
-    let text = std::fs::read_to_string(path)
+    let text = read_text_file(path)
         .map_err(|error| startup::io_failure(&error, format!("{}: {error}", path.display())))?;
     let text = text.trim_start_matches('\u{feff}');
     let (mut table, errors) = DeTable::parse_recoverable(text);

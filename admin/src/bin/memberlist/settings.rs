@@ -9,8 +9,9 @@ use std::str::FromStr;
 
 use actix_memberlist::config::address::Host;
 use actix_memberlist::config::{Preset, parse};
+use actix_memberlist::internal::{WrittenKey, read_text_file};
 use actix_memberlist::tls::TlsError;
-use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, DEFAULT_PORT, Key, Seed};
+use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, DEFAULT_PORT, Seed};
 use actix_memberlist_admin::internal::sockets;
 use actix_memberlist_admin::{Access, Token};
 use clap::Args;
@@ -23,6 +24,7 @@ use crate::output::Failure;
 use crate::problems::{self, Problems};
 use crate::seeds::CurrentSeeds;
 use crate::tags::{PersistedTags, Tags};
+use crate::variables;
 
 /// The default log filter. It shows joins, leaves, deaths and warnings, but only warnings from the web
 /// server.
@@ -133,7 +135,7 @@ pub(crate) struct Settings {
     pub(crate) seeds: CurrentSeeds,
     pub(crate) tls: Option<Certificates>,
     pub(crate) tags: Tags,
-    pub(crate) key: Option<Key>,
+    pub(crate) key: Option<WrittenKey>,
     pub(crate) leaves: bool,
     pub(crate) log: Targets,
     pub(crate) socket: PathBuf,
@@ -175,8 +177,9 @@ impl Settings {
             join = file.join;
         }
         let file_of_key = ("key_file", file.key_file.as_deref());
-        let key = secret::<Key>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut problems)
-            .flatten();
+        let key =
+            secret::<WrittenKey>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut problems)
+                .flatten();
         let key_file = options.key_file.or(file.key_file);
         let (http, access) = http(options.http, file.http, target, &mut problems);
 
@@ -188,8 +191,8 @@ impl Settings {
         if let Some(advertise) = addresses.advertise.clone() {
             builder = builder.advertise_addr(advertise);
         }
-        if let Some(key) = &key {
-            builder = builder.key(key.clone());
+        if let Some(written) = &key {
+            builder = builder.key(written.key.clone());
         }
         if let Some(path) = options.keyring_file.or(file.keyring_file) {
             builder = builder.keyring_file(path);
@@ -273,11 +276,12 @@ fn secret<T>(
 where
     T: FromStr<Err: Display>,
 {
-    let (setting, from, text) = match (flag, std::env::var(variable), file) {
-        (Some(path), ..) => ("", path.display().to_string(), std::fs::read_to_string(path)),
-        (None, Ok(secret), _) => ("", variable.to_owned(), Ok(secret)),
-        (None, Err(_), Some(path)) => (setting, path.display().to_string(), std::fs::read_to_string(path)),
-        (None, Err(_), None) => return None,
+    let value = std::env::var(variable).ok().filter(|_| !variables::counts_as_unset(variable.as_ref()));
+    let (setting, from, text) = match (flag, value, file) {
+        (Some(path), ..) => ("", path.display().to_string(), read_text_file(path)),
+        (None, Some(secret), _) => ("", variable.to_owned(), Ok(secret.into())),
+        (None, None, Some(path)) => (setting, path.display().to_string(), read_text_file(path)),
+        (None, None, None) => return None,
     };
     let text = text.map_err(|error| problems.add_io(setting, &error, format!("{from}: {error}"))).ok();
     Some(

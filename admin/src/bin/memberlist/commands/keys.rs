@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use actix_memberlist::internal::read_text_file;
 use clap::Subcommand;
 use rand::TryRng;
 use serde_json::{Value, json};
@@ -142,7 +143,9 @@ fn key_id(text: &str) -> Result<String, Failure> {
 }
 
 fn read_key(path: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+    read_text_file(path)
+        .map(|text| text.as_str().to_owned())
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
 /// Returns 32 random bytes in hexadecimal.

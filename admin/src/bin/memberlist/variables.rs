@@ -1,0 +1,51 @@
+//! Handles environment variables that are empty, unknown, or copied with stray characters.
+
+use std::env::{var, var_os, vars_os};
+use std::ffi::OsStr;
+
+use actix_memberlist::internal::{is_unknown_variable, stray_character};
+use clap::Arg;
+
+/// The variables that an application does not read.
+const AGENT_ONLY: [&str; 2] = ["MEMBERLIST_CONFIG", "MEMBERLIST_LOG"];
+
+/// An empty label is valid, and an empty key must not turn encryption off.
+const MEANINGFUL_IF_EMPTY: [&str; 3] = ["MEMBERLIST_LABEL", "MEMBERLIST_KEY", "MEMBERLIST_KEY_FILE"];
+
+/// The variables whose values are used literally, and may name something that does not exist yet.
+const LITERAL: [&str; 5] = [
+    "MEMBERLIST_NAME",
+    "MEMBERLIST_LABEL",
+    "MEMBERLIST_KEYRING_FILE",
+    "MEMBERLIST_REJOIN_FILE",
+    "MEMBERLIST_SOCKET",
+];
+
+/// Compose and Helm pass a variable without a value as an empty string.
+pub(crate) fn counts_as_unset(variable: &OsStr) -> bool {
+    var_os(variable).is_some_and(|value| value.is_empty())
+        && !MEANINGFUL_IF_EMPTY.iter().any(|name| *name == variable)
+}
+
+/// Detaches an option from its variable if the variable counts as unset.
+pub(crate) fn ignore_if_empty(option: Arg) -> Arg {
+    if option.get_env().is_some_and(counts_as_unset) { option.env(None) } else { option }
+}
+
+/// Logs the likely mistakes. They are not errors, because earlier releases started with them.
+pub(crate) fn warn_about_mistakes() {
+    for (name, value) in vars_os() {
+        let variable = &*name.to_string_lossy();
+        if is_unknown_variable(variable, &value) && !AGENT_ONLY.contains(&variable) {
+            tracing::warn!(
+                variable,
+                "unknown environment variable is ignored; see `memberlist agent --help`"
+            );
+        }
+    }
+    for variable in LITERAL {
+        if let Some(character) = var(variable).ok().as_deref().and_then(stray_character) {
+            tracing::warn!(variable, ?character, "the value has a quote or whitespace at one end; remove it");
+        }
+    }
+}

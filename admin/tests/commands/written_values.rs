@@ -1,0 +1,64 @@
+//! Variables and files as people write them.
+
+use std::fs::File;
+use std::process::Stdio;
+
+use memberlist_tests::process::Process;
+
+use crate::agents::{TestDir, first_line};
+
+/// Starts an agent with the given variables, and returns its warnings.
+fn warnings(test: &str, variables: &[(&str, &str)]) -> Vec<String> {
+    let dir = TestDir::new(test);
+    let mut program = dir.program();
+    program
+        .args(["--json", "agent", "--name", "n1", "--bind", "127.0.0.1:0"])
+        .envs(variables.iter().copied());
+    let log = File::create(dir.file("n1.log")).unwrap();
+    let mut agent = Process::spawn(program.stdout(Stdio::piped()).stderr(log));
+    assert_eq!(first_line(&mut agent)["event"], "started");
+    dir.log("n1").lines().filter(|line| line.contains("WARN")).map(str::to_owned).collect()
+}
+
+#[test]
+fn agent_treats_empty_variables_as_unset() {
+    let empty = "CONFIG ADVERTISE KEYRING_FILE REJOIN_FILE PRESET TCP_ONLY BOOTSTRAP HTTP TOKEN TOKEN_FILE";
+    let names: Vec<_> = empty.split(' ').map(|suffix| format!("MEMBERLIST_{suffix}")).collect();
+    let mut variables: Vec<_> = names.iter().map(|name| (&**name, "")).collect();
+    variables.extend([("MEMBERLIST_PORT", "tcp://10.0.0.1:7946"), ("MEMBERLIST_LOG", "info")]);
+    assert_eq!(warnings("empty-variables", &variables), [""; 0]);
+
+    let output = TestDir::new("empty-key").program().arg("agent").env("MEMBERLIST_KEY", "").output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+}
+
+#[test]
+fn agent_warns_about_likely_mistakes() {
+    for (variable, value, expected) in [
+        ("MEMBERLIST_PORT", "7000", "unknown environment variable"),
+        ("MEMBERLIST_LABEL", "\"shop\"", r#"variable="MEMBERLIST_LABEL" character='"'"#),
+        ("MEMBERLIST_LABEL", "shop\r", r"character='\r'"),
+        ("MEMBERLIST_KEY", "CHANGE_ME_TO_A_RANDOM_SECRET_KEY", "looks like a phrase"),
+    ] {
+        let lines = warnings("mistakes", &[(variable, value)]);
+        assert!(
+            matches!(&lines[..], [line] if line.contains(expected) && !line.contains("CHANGE")),
+            "{lines:?}"
+        );
+    }
+}
+
+#[test]
+fn settings_and_key_files_may_be_in_utf16() {
+    let dir = TestDir::new("utf16");
+    let save = |name: &str, text: &str| {
+        let bytes: Vec<_> = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(dir.file(name), bytes).unwrap();
+    };
+    let key = std::fs::read_to_string(dir.file("key")).unwrap();
+    save("key", key.trim());
+    save("settings.toml", &format!("key_file = {:?}", dir.file("key")));
+    let output = dir.ask(&["check", &dir.file("settings.toml")]);
+    let id = key.parse::<actix_memberlist::Key>().unwrap().id();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(&format!("use the key {id}")), "{output:?}");
+}
