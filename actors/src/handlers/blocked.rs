@@ -1,8 +1,8 @@
 //! A watchdog that detects when a handler's thread is blocked. It applies only to handlers that do not run on
 //! the node's thread.
 //!
-//! A blocked thread stalls all of its actors. The watchdog starts after the handler's first request, because
-//! the handler's thread is unknown until then.
+//! A blocked thread stalls all of its actors. The watchdog starts after the first response for which the node
+//! has to wait, because the handler's thread is unknown until then.
 
 use std::sync::Arc;
 use std::time::Duration;

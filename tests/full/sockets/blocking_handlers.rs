@@ -142,8 +142,9 @@ fn blocking_handler_logs_a_warning_but_a_slow_handler_does_not() {
         node.serve::<Work<true>>(apart().recipient()).expect("the node should be running").detach();
         node.serve::<Work<false>>(apart().recipient()).expect("the node should be running").detach();
         let peer = node.loopback();
-        // The node learns a handler's thread from its first response.
-        for takes in [0, 8] {
+        // The node learns a handler's thread from the first response that it has to wait for. An immediate
+        // response can arrive before the node waits.
+        for takes in [1, 10] {
             let (blocks, long) = (Work::<true>(takes), Work::<false>(takes));
             let asked = tokio::join!(peer.ask(&blocks, secs(20)), peer.ask(&long, secs(20)));
             assert_eq!(asked, (Ok(()), Ok(())));
