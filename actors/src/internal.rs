@@ -4,6 +4,7 @@
 //! Write a new hook as a function in this module, not as a hidden method of a public type.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
@@ -28,7 +29,10 @@ use crate::runtime::Restarts;
 pub use crate::runtime::clock::{is_paused, now};
 pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::read_text_file;
+pub use crate::runtime::thread::start_system;
 use crate::runtime::trace_hook::SpanLabel;
+pub use crate::runtime::waits::Wait;
+pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
 use crate::{Cluster, FromPeer, MapOptions, Peer, PeerMessage, Stopped, Subscription};
 
@@ -48,6 +52,33 @@ pub fn spawn_supervised(
 ) -> Result<(), Stopped> {
     let task = Restarts::new(&node.node().core, name).run_send_task(start);
     node.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
+}
+
+/// Returns a future that completes when the node has stopped.
+pub fn stopped(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+    let mut done = node.node().done.follow();
+    async move { _ = done.until(|done| *done).await }
+}
+
+/// Returns whether a graceful shutdown has begun. A plain [`Cluster::leave`] does not count.
+pub fn is_shutting_down(node: &Cluster) -> bool {
+    node.node().readiness.lost_before_shutdown().is_some()
+}
+
+/// Returns whether Ctrl-C has stopped a node without seeds and peers. The node then waits for no successor, and logs
+/// all unsaved state in one line.
+pub fn stops_alone(node: &Cluster) -> bool {
+    node.node().waits.stops_alone.load(Relaxed)
+}
+
+/// Adds `description` to the log line that lists what a slow leave waits for.
+pub fn begin_wait(node: &Cluster, description: String) -> Wait {
+    node.node().waits.begin(description)
+}
+
+/// Returns the same future as [`GracefulShutdown::close_stream`](crate::GracefulShutdown::close_stream).
+pub fn close_stream(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+    node.node().client_streams.closing()
 }
 
 /// Starts a supervisor on the node's thread. The node measures the stalls of its actors.

@@ -5,6 +5,7 @@ pub(crate) mod absent;
 pub(crate) mod advertise;
 pub(crate) mod attempts;
 pub mod discover;
+pub(crate) mod gone_seeds;
 pub(crate) mod join;
 pub(crate) mod lookup;
 mod peer_file;

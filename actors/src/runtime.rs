@@ -23,6 +23,7 @@ pub(crate) mod thread;
 pub(crate) mod timers;
 pub(crate) mod trace_hook;
 pub(crate) mod user_thread;
+pub(crate) mod waits;
 
 pub(crate) use self::clock::{after, now};
 pub(crate) use self::inbox::{Inbox, InboxRefusal, Reply, Timer, Wakeup, Wakeups};
@@ -54,6 +55,7 @@ use crate::runtime::refused_peers::RefusedPeers;
 use crate::runtime::rewritten_sources::RewrittenSources;
 use crate::runtime::subscribers::Publisher;
 use crate::runtime::timers::Timers;
+use crate::runtime::waits::Waits;
 use crate::test_hooks::fail_points::Hooks;
 
 /// The state and services that all parts of one node share.
@@ -81,6 +83,7 @@ pub(crate) struct Core {
     pub(crate) pings: Publisher<Pinged>,
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
+    pub(crate) waits: Waits,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
@@ -116,6 +119,7 @@ impl Core {
             link_events: Publisher::default(),
             pings: Publisher::default(),
             is_established: AtomicBool::new(false),
+            waits: Waits::default(),
             closing: Latest::new(false),
             stopped: Arc::default(),
             numbers: 1.into(),

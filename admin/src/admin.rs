@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
 
-use actix_memberlist::internal::lock;
+use actix::System;
+use actix_memberlist::internal::{lock, start_system, stopped};
 use actix_memberlist::{Cluster, Stopped};
 use actix_web::body::BoxBody;
 use actix_web::dev::{HttpServiceFactory, ServiceRequest, ServiceResponse};
@@ -54,13 +55,21 @@ impl fmt::Debug for Admin {
 impl Admin {
     /// Creates the admin routes for a node. The node also starts to answer the admin queries of its peers.
     ///
-    /// Call this inside an actix system that runs for as long as the routes are used, such as the system of
-    /// `#[actix_web::main]`.
+    /// In an actix system, the queries are answered on the current arbiter, which must run for as long as the routes
+    /// are used. In any other runtime, they are answered on a new thread.
     ///
     /// # Errors
-    /// Returns [`Stopped`] if the node has stopped.
+    /// Returns [`Stopped`] if the node has stopped. The same error is returned if the thread cannot be started, and
+    /// the log then has the cause.
     pub fn new(node: &Cluster) -> Result<Self, Stopped> {
-        Self::create(node, false)
+        if System::is_registered() {
+            return Self::create(node, false);
+        }
+        let node = node.clone();
+        start_system("admin", move || (Self::create(&node, false), stopped(&node))).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot start the thread of the admin routes");
+            Err(Stopped)
+        })
     }
 
     pub(crate) fn create(node: &Cluster, awaits_startup: bool) -> Result<Self, Stopped> {

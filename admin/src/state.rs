@@ -16,6 +16,9 @@ use crate::logs::LogLines;
 /// A function that persists a node's current tags.
 pub(crate) type SaveTags = Arc<dyn Fn(&Cluster) -> io::Result<()> + Send + Sync>;
 
+/// Marks the requests of a server that serves only the admin routes.
+pub(crate) struct OwnServer;
+
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     /// Whether `/readyz` waits for the end of the application's startup. Routes on the application's own server

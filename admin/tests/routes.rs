@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, Config, Key, Replay, Until};
+use actix_memberlist::{Cluster, Config, GracefulShutdown, Key, Replay, Until};
 use actix_memberlist_admin::{Access, Admin, LogLines};
 use actix_web::body::MessageBody;
 use actix_web::dev::{Service, ServiceResponse};
@@ -12,6 +12,7 @@ use actix_web::http::header::{ACCEPT_LANGUAGE, AUTHORIZATION, CONTENT_TYPE, HOST
 use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use actix_web::{App, Error};
 use futures_util::StreamExt;
+use memberlist_tests::loopback::WAIT_LIMIT;
 use serde_json::{Value, json};
 
 const TOKEN: &str = "0123456789abcdef0123";
@@ -423,5 +424,40 @@ fn event_streams_are_limited_and_release_their_permits() {
         assert!(open().await.status().is_success());
         drop(streams);
         node.shutdown().await;
+    });
+}
+
+#[test]
+fn routes_are_created_on_plain_tokio_and_answer_their_peers() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let (a, b) = (node("a").await, node("b").await);
+        let (admin, _peer) = (Admin::new(&a).unwrap(), Admin::new(&b).unwrap());
+        a.join(&[&b.view().local().addr.to_string()]).await.unwrap();
+        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        let app = served(&admin, Access::Anybody).await;
+        let (status, times) = ask(&app, TestRequest::with_uri("/cluster/v1/members/a/rtt?from=b")).await;
+        assert_eq!(status, 200, "{times}");
+    });
+}
+
+#[test]
+fn shutdown_ends_the_event_stream_and_gives_probes_its_reason() {
+    run(async {
+        let node = node("a").await;
+        let admin = Admin::new(&node).unwrap();
+        let app = served(&admin, token()).await;
+        let request = TestRequest::with_uri("/cluster/v1/events")
+            .insert_header((AUTHORIZATION, format!("Bearer {TOKEN}")));
+        let stream = call_service(&app, request.to_request()).await;
+        let shutdown = GracefulShutdown::manual(&node).drain_delay(Duration::ZERO);
+        shutdown.begin();
+        let probe = ask(&app, TestRequest::with_uri("/cluster/readyz")).await;
+        assert_eq!(probe, (503, "not ready: shutting down\n".into()));
+        let server = async {
+            tokio::join!(read_body(stream), shutdown.stop_serving());
+            Ok(())
+        };
+        assert!(!shutdown.run(server).await.unwrap().requests_abandoned);
     });
 }

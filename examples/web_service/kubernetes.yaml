@@ -22,7 +22,7 @@ spec:
         config.linkerd.io/skip-inbound-ports: "7946"
         config.linkerd.io/skip-outbound-ports: "7946"
     spec:
-      # Five seconds more than the shutdown deadline in settings.rs. The service drains by itself, so it needs no preStop hook.
+      # Five seconds more than MEMBERLIST_SHUTDOWN_DEADLINE. The service drains by itself, so it needs no preStop hook.
       terminationGracePeriodSeconds: 20
       # The replicas hold the only copies of the sessions, so one failed host should not take all of them.
       topologySpreadConstraints:
@@ -45,6 +45,7 @@ spec:
             - { name: MEMBERLIST_BIND, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - { name: MEMBERLIST_JOIN, value: "web-service-peers:7946" }
             - { name: MEMBERLIST_KEY, valueFrom: { secretKeyRef: { name: web-service, key: key } } }
+            - { name: MEMBERLIST_SHUTDOWN_DEADLINE, value: 15s }
             # In a cluster with only IPv6, use "[::]:8080".
             - { name: HTTP_ADDR, value: "0.0.0.0:8080" }
             - { name: DATA_DIR, value: /data }

@@ -1,9 +1,10 @@
-//! A web service with sessions, a rate limit, feature flags, carts and a scheduled job. Its replicas need no Redis,
-//! and lose nothing in a rolling deploy. `README.md` in this directory shows how to run it.
+//! A web service with sessions, a rate limit, feature flags, carts, WebSockets and a scheduled job. Its replicas need
+//! no Redis, and lose nothing in a rolling deploy. `README.md` in this directory shows how to run it.
 
 mod carts;
 mod flags;
 mod job;
+mod presence;
 mod rate_limit;
 mod sessions;
 mod settings;
@@ -15,9 +16,10 @@ use std::error::Error;
 
 use actix_memberlist::{ClusterBuilder, GracefulShutdown};
 use actix_memberlist_admin::{AdminServer, drain_connections};
+use actix_web::web::Data;
 use actix_web::{App, HttpServer};
 
-use crate::settings::{SHUTDOWN_DEADLINE, Settings};
+use crate::settings::Settings;
 use crate::shop::Shop;
 
 #[actix_web::main]
@@ -25,7 +27,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let settings = Settings::from_env()?;
     let node = ClusterBuilder::from_env()?.start().await?;
-    let shutdown = GracefulShutdown::on_signal(&node)?.deadline(SHUTDOWN_DEADLINE);
+    let shutdown = GracefulShutdown::on_signal(&node)?;
     let admin_server = AdminServer::start(&node)?;
 
     let shop = Shop::start(&node, &settings).await?;
@@ -33,6 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let (shutdown, admin) = (shutdown.clone(), admin_server.admin().clone());
         move || {
             App::new()
+                .app_data(Data::new(shutdown.clone()))
                 .wrap(drain_connections(&shutdown))
                 .service(admin.probes_and_metrics())
                 .service(shop.routes())

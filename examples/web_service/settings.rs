@@ -4,9 +4,6 @@ use std::env::{self, VarError};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Five seconds less than `terminationGracePeriodSeconds` in `kubernetes.yaml`.
-pub(crate) const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(15);
-
 pub(crate) struct Settings {
     pub(crate) http_addr: String,
     /// Without a directory, the sessions and the flags do not survive a stop of all replicas.

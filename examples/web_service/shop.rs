@@ -12,6 +12,7 @@ use actix_web::web::{self, Data};
 
 use crate::carts::{self, Carts};
 use crate::flags::{self, Flags};
+use crate::presence::{self, Lobby};
 use crate::rate_limit::{self, RateLimit};
 use crate::settings::Settings;
 use crate::{job, sessions};
@@ -25,6 +26,7 @@ pub(crate) struct Shop {
     flags: Data<Flags>,
     rate_limit: Data<RateLimit>,
     carts: Data<Carts>,
+    lobby: Data<Lobby>,
 }
 
 impl Shop {
@@ -40,6 +42,7 @@ impl Shop {
             flags: Data::new(flags),
             rate_limit: Data::new(RateLimit::start(node, &services)?),
             carts: Data::new(Carts::start(node, &services)?),
+            lobby: Data::new(Lobby::new(&services)),
         })
     }
 
@@ -49,6 +52,7 @@ impl Shop {
             .app_data(self.flags.clone())
             .app_data(self.rate_limit.clone())
             .app_data(self.carts.clone())
+            .app_data(self.lobby.clone())
             .service((
                 sessions::log_in,
                 sessions::current_user,
@@ -58,6 +62,7 @@ impl Shop {
             .service((flags::set, flags::get))
             .service(rate_limit::limited)
             .service((carts::add, carts::list))
+            .service((presence::connect, presence::list, presence::announce))
             .wrap(sessions::middleware(&self.sessions))
     }
 }

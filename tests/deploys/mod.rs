@@ -23,6 +23,8 @@ mod service;
 mod shop;
 #[cfg(feature = "full")]
 mod shutdown;
+#[cfg(feature = "full")]
+mod stop_of_all;
 mod types;
 mod value_ledger;
 mod values;

@@ -41,7 +41,7 @@ pub struct Add(u64, Work);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(u64, Vec<u64>)")]
-struct Look;
+pub struct Look;
 
 /// Stops the cart for good, and returns its number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

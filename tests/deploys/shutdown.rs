@@ -11,6 +11,9 @@ use actix_memberlist::{
     Cluster, Config, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError, cluster_test,
 };
 use actix_memberlist_services::{Schedule, Services};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use memberlist_tests::log::Log;
 use memberlist_tests::{World, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
@@ -69,9 +72,7 @@ async fn deadline_holds_with_a_hung_server_a_hung_actor_and_too_long_a_drain(clu
     shop.fill(&cluster, 20).await;
     let (carts, began) = (cluster.app(1), Instant::now());
     let hung_requests = (0..20).map(|key| shop.add(&carts, key, Work::Slow(secs(3600))));
-    cluster
-        .replica(1)
-        .spawn(futures_util::FutureExt::map(futures_util::future::join_all(hung_requests), drop));
+    cluster.replica(1).spawn(join_all(hung_requests).map(drop));
 
     let shutdown = GracefulShutdown::manual(&cluster.node(0)).deadline(secs(10)).drain_delay(secs(60));
     shutdown.begin();
@@ -153,5 +154,53 @@ fn startup_that_waits_for_a_missing_seed_does_not_outlast_the_deadline() {
         assert!(!banner.sync_state().is_synced());
         shutdown.run(server(&shutdown, Duration::ZERO)).await.unwrap();
         assert!(started.elapsed() <= secs(1 + 3), "{:?}", started.elapsed());
+    });
+}
+
+#[cluster_test]
+async fn streams_are_closed_evenly_during_the_drain_delay(cluster: TestCluster) {
+    cluster.start(2, banner).await;
+    let shutdown = GracefulShutdown::manual(&cluster.node(0)).drain_delay(secs(4));
+    let signal = Instant::now() + secs(60);
+    let close_time = async || {
+        shutdown.close_stream().await;
+        signal.elapsed()
+    };
+    let late_stream = async {
+        sleep(secs(60)).await;
+        shutdown.begin();
+        sleep(secs(1)).await;
+        close_time().await
+    };
+    let serve =
+        async { server(&shutdown, Duration::ZERO).await.inspect(|()| assert!(signal.elapsed() > secs(4))) };
+    let (times, late, begun, report) = tokio::join!(
+        join_all((0..1000).map(|_| close_time())),
+        late_stream,
+        shutdown.begun().map(|()| Instant::now()),
+        shutdown.run(serve),
+    );
+    assert_eq!((begun, late, report.unwrap().requests_abandoned), (signal, secs(4), false));
+    for second in 0..4 {
+        let closed = times.iter().filter(|time| time.as_secs() == second).count();
+        assert!((200..300).contains(&closed), "{closed} streams in second {second}");
+    }
+}
+
+#[test]
+fn each_wait_of_a_shutdown_is_logged_once() {
+    Log::during(|log| {
+        TestCluster::run(1, async |cluster| {
+            let shop = Shop::new(false);
+            cluster.start(1, shop.app(Release::Plain)).await;
+            shop.fill(&cluster, 5).await;
+            let shutdown = GracefulShutdown::manual(&cluster.node(0));
+            shutdown.begin();
+            shutdown.run(server(&shutdown, secs(5))).await.unwrap();
+        });
+        let lines = log.with("waiting before it leaves");
+        let expected = ["the drain delay of 3s", "open requests", "a replica to take over the keyed actors"];
+        assert_eq!(lines.len(), expected.len(), "{lines:?}");
+        assert!(lines.iter().zip(expected).all(|(line, words)| line.fields.contains(words)), "{lines:?}");
     });
 }

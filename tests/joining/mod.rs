@@ -9,6 +9,7 @@ mod cluster_isolation;
 mod dead_members;
 mod join;
 mod join_state;
+mod last_replica;
 mod resolver;
 #[cfg(feature = "full")]
 mod restart;

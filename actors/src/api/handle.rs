@@ -9,6 +9,7 @@ use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
+use crate::api::client_streams::ClientStreams;
 use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
 use crate::joining::JoiningNode;
@@ -43,7 +44,8 @@ pub(crate) struct HandleNode {
     pub(super) endpoint: Weak<dyn Endpoint>,
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
-    pub(super) readiness: ReadinessState,
+    pub(crate) readiness: ReadinessState,
+    pub(crate) client_streams: ClientStreams,
     /// Set if the node belongs to a `TestCluster`.
     #[cfg(feature = "testing")]
     pub(crate) simulated_signals: std::sync::OnceLock<super::shutdown::simulated::SimulatedSignals>,
@@ -83,6 +85,7 @@ impl HandleNode {
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             readiness: ReadinessState::default(),
+            client_streams: ClientStreams::new(),
             #[cfg(feature = "testing")]
             simulated_signals: std::sync::OnceLock::new(),
             own_thread,

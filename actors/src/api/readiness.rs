@@ -11,6 +11,8 @@ use tokio::time::sleep;
 
 use crate::api::cluster::{Cluster, WeakCluster};
 use crate::api::handle::HandleNode;
+use crate::joining::attempts::SLOW_START_THRESHOLD;
+use crate::public_types::JoinState;
 use crate::public_types::readiness::{DRAIN_TAG, Eligibility, Readiness, ReadinessCheck};
 use crate::runtime::{clock, thread};
 
@@ -30,6 +32,10 @@ pub(crate) struct ReadinessState {
     /// Whether the application has a `GracefulShutdown`, which reveals when the startup is over.
     reports_startup: AtomicBool,
     is_startup_over: AtomicBool,
+    /// Whether `GracefulShutdown::run` has begun. The readiness is then polled for the log.
+    is_serving: AtomicBool,
+    has_logged_ready: AtomicBool,
+    has_logged_wait: AtomicBool,
     /// Set when the shutdown begins, to the number of actor states that the node had lost until then.
     lost_before_shutdown: OnceLock<u64>,
     /// The number of leave operations in progress. Completed leaves are not counted, because the node may
@@ -84,7 +90,7 @@ impl ReadinessState {
         self.reports_startup.load(Relaxed) && !self.is_startup_over.load(Relaxed)
     }
 
-    pub(super) fn lost_before_shutdown(&self) -> Option<u64> {
+    pub(crate) fn lost_before_shutdown(&self) -> Option<u64> {
         self.lost_before_shutdown.get().copied()
     }
 
@@ -117,8 +123,30 @@ pub fn readiness(node: &Cluster, awaits_startup: bool) -> Readiness {
         Readiness::NotJoined(join_state)
     } else {
         let awaited = state.awaited(awaits_startup);
+        log_progress(node, &awaited);
         if awaited.is_empty() { Readiness::Ready } else { Readiness::Waiting(awaited) }
     }
+}
+
+/// Logs once that the replica is ready, and once what it waits for if its start is slow.
+fn log_progress(node: &Cluster, awaited: &[String]) {
+    let (state, after) = (&node.node().readiness, Duration::from_millis(node.node().clock.read()));
+    if awaited.is_empty() {
+        if !state.is_starting() && !state.has_logged_ready.swap(true, Relaxed) {
+            tracing::info!(node = node.view().local().name(), ?after, "this replica is ready");
+        }
+    } else if after >= SLOW_START_THRESHOLD && !state.has_logged_wait.swap(true, Relaxed) {
+        let waiting_for = awaited.join(", ");
+        tracing::info!(node = node.view().local().name(), waiting_for, "this replica is not ready yet");
+    }
+}
+
+/// Ends the application's startup, and logs when the replica has become ready.
+pub(super) fn begin_serving(node: &Cluster) {
+    let state = &node.node().readiness;
+    state.end_startup();
+    state.is_serving.store(true, Relaxed);
+    start_polling(node);
 }
 
 /// Returns whether the node should get keys and jobs. This runs no application code, so any thread may call
@@ -181,8 +209,15 @@ impl Poller {
     /// Runs the checks once. Returns the delay until the next poll, or `None` if no further poll is needed.
     fn poll(&self) -> Option<Duration> {
         let node = self.node.upgrade().filter(Cluster::is_running)?;
-        match catch_unwind(AssertUnwindSafe(|| node.node().readiness.run_checks(false))) {
-            Ok(failed) => (!failed.is_empty()).then_some(POLL_INTERVAL),
+        let state = &node.node().readiness;
+        let is_pending = || {
+            if !state.is_serving.load(Relaxed) || state.is_ending() {
+                return !state.run_checks(false).is_empty();
+            }
+            !matches!(readiness(&node, true), Readiness::Ready | Readiness::NotJoined(JoinState::Left))
+        };
+        match catch_unwind(AssertUnwindSafe(is_pending)) {
+            Ok(is_pending) => is_pending.then_some(POLL_INTERVAL),
             Err(panic) => {
                 let error = panic_error(panic);
                 tracing::error!(node = node.view().local().name(), error, "a readiness check panicked");

@@ -184,7 +184,7 @@ impl HandleNode {
 
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
         let _not_ready = self.readiness.begin_leave();
-        let node = self.clone();
+        let (node, logger) = (self.clone(), self.clone());
         let leave = async move {
             let end = after(within);
             // In a shutdown, the handoff has begun before the leave.
@@ -237,12 +237,23 @@ impl HandleNode {
                 tracing::warn!(%node, states, "leaving without handing off keyed actor states because their thread is blocked");
             }
             let lost_states = lost - lost_before + held;
+            if node.waits.stops_alone.load(Relaxed) && (lost_states > 0 || !lost_maps.is_empty()) {
+                let (node, keyed_states, shared_values) = (node.logs.node(), lost_states, &lost_maps);
+                tracing::warn!(%node, keyed_states, ?shared_values, "state without a file ends with the only replica");
+            }
             LeaveReport {
                 drained,
                 discarded,
                 lost_states,
                 lost_maps,
                 ..LeaveReport::new(sent.is_some_and(|m| m > 0 || !others))
+            }
+        };
+        let leave = async move {
+            tokio::select! {
+                biased;
+                report = leave => report,
+                never = logger.log_waits() => match never {},
             }
         };
         Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))

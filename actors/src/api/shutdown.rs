@@ -2,6 +2,7 @@
 
 use std::future::IntoFuture;
 use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -9,7 +10,9 @@ use std::{fmt, io};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
 
+use self::system_stop::DeferredStop;
 use crate::api::cluster::{Cluster, WeakCluster};
+use crate::api::readiness;
 use crate::api::requests::LeaveReport;
 use crate::api::signals::{Signal, Signals};
 use crate::public_types::Stopped;
@@ -17,6 +20,8 @@ use crate::runtime::{Latest, now, thread};
 
 #[cfg(feature = "testing")]
 pub(crate) mod simulated;
+mod system_stop;
+mod variables;
 
 /// The default time limit for a graceful shutdown. Kubernetes and most other platforms kill a process 30 s
 /// after SIGTERM, so this default leaves a margin of 5 s.
@@ -31,9 +36,12 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The timeout for leaving the cluster if the user presses Ctrl-C during a graceful shutdown.
 const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The minimum time that a graceful shutdown waits for the application's server to stop. This time is enough
-/// for an idle server. The minimum applies even after Ctrl-C or after the shutdown deadline has passed.
-const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
+/// The minimum time that a graceful shutdown waits for the application's server to stop. An idle actix-web
+/// server needs 300 ms. The minimum applies even after Ctrl-C or after the shutdown deadline has passed.
+const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The time after which the log reports that the server has not stopped yet.
+const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Shuts a service down without failing client requests or losing state during a rolling deploy. It works
 /// with any server that accepts a future as its shutdown signal, such as actix-web and axum.
@@ -41,7 +49,7 @@ const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 /// 1. [`Cluster::readiness`] reports "shutting down". Keyed actors and jobs begin to move to the replicas
 ///    that stay.
 /// 2. The server keeps serving for the [drain delay](Self::drain_delay), so that the load balancer can remove
-///    the replica.
+///    the replica. WebSockets and event streams [are closed](Self::close_stream).
 /// 3. The server stops. Open requests get up to half of the remaining time.
 /// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and shared maps
 ///    and any remaining keyed actors are handed off.
@@ -102,6 +110,15 @@ pub enum ShutdownError {
     /// The signal handlers could not be installed.
     #[error("cannot listen for signals: {0}")]
     Signals(#[source] io::Error),
+    /// An environment variable has an invalid value.
+    #[error("{variable}: {why}")]
+    #[non_exhaustive]
+    Variable {
+        /// The name of the variable.
+        variable: &'static str,
+        /// The reason why the value is invalid.
+        why: String,
+    },
     /// The application's server returned an error. The node left the cluster regardless.
     #[error("the server failed: {0}")]
     Server(#[source] io::Error),
@@ -131,8 +148,15 @@ impl GracefulShutdown {
     /// a second. A repeated SIGTERM has no effect, because some process managers send it twice. For the same
     /// reason, Ctrl-C is ignored within one second of the signal that began the shutdown.
     ///
+    /// If the node has no seeds and no peers, as on a developer's machine, the first Ctrl-C skips the drain delay
+    /// and the wait for a successor.
+    ///
+    /// The variables `MEMBERLIST_DRAIN_DELAY` and `MEMBERLIST_SHUTDOWN_DEADLINE`, with values such as `6s`, replace
+    /// the defaults of [`drain_delay`](Self::drain_delay) and [`deadline`](Self::deadline).
+    ///
     /// # Errors
-    /// Returns [`ShutdownError::Signals`] if the signal handlers cannot be installed.
+    /// - [`ShutdownError::Signals`] if the signal handlers cannot be installed.
+    /// - [`ShutdownError::Variable`] if a variable is not a duration.
     pub fn on_signal(node: &Cluster) -> Result<Self, ShutdownError> {
         let shutdown = Self::manual(node);
         #[cfg(feature = "testing")]
@@ -140,6 +164,12 @@ impl GracefulShutdown {
             signals.listen(&shutdown.progress);
             return Ok(shutdown);
         }
+        let read =
+            |variable| variables::duration(variable).map_err(|why| ShutdownError::Variable { variable, why });
+        let shutdown = shutdown
+            .drain_delay(read(variables::DRAIN_DELAY)?.unwrap_or(DEFAULT_DRAIN_DELAY))
+            .deadline(read(variables::DEADLINE)?.unwrap_or(DEFAULT_DEADLINE));
+        node.node().waits.can_skip.store(true, Relaxed);
         let (node, progress) = (node.downgrade(), shutdown.progress.clone());
         let ((report, listening), (keep_running, dropped)) = (mpsc::channel(), oneshot::channel());
         // A dedicated thread receives signals even while the application blocks or has no runtime.
@@ -198,6 +228,32 @@ impl GracefulShutdown {
         self.progress.borrow().began.is_some()
     }
 
+    /// Returns a future that completes when the shutdown begins, or once this `GracefulShutdown` and all its clones
+    /// have been dropped. Use it to stop taking new work, such as messages from a queue.
+    pub fn begun(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        self.until(|progress| progress.began.is_some())
+    }
+
+    /// Returns a future that completes when a WebSocket or an event stream should be closed. Call this once for each
+    /// stream, when the stream opens. A stream that stays open keeps the server from stopping, and is then cut.
+    ///
+    /// The futures complete at times that are spread over the drain delay, so that the clients do not all reconnect
+    /// at the same moment. A stream that is opened during the delay is closed at its end. Close a WebSocket with the
+    /// code 1012, which means "service restart". The future requires tokio's timers.
+    ///
+    /// ```
+    /// # use actix_memberlist::GracefulShutdown;
+    /// use futures_util::{Stream, StreamExt};
+    ///
+    /// fn until_shutdown<S: Stream>(events: S, shutdown: &GracefulShutdown) -> impl Stream<Item = S::Item> + use<S> {
+    ///     events.take_until(shutdown.close_stream())
+    /// }
+    /// ```
+    #[doc(alias = "WebSocket", alias = "server-sent events")]
+    pub fn close_stream(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        self.node.node().client_streams.closing()
+    }
+
     /// Returns a future to pass to the server as its shutdown signal. The future completes when the server
     /// must stop accepting connections. It also completes once this `GracefulShutdown` and all its clones
     /// have been dropped.
@@ -208,6 +264,9 @@ impl GracefulShutdown {
     /// Runs the server until the shutdown begins, performs all shutdown steps, and stops the node. If the
     /// server exits first, the node leaves immediately. The future requires tokio's timers.
     ///
+    /// Pass the result of actix-web's `HttpServer::run` directly, not wrapped in another future. actix-web then stops
+    /// the application's arbiters only after the node has left.
+    ///
     /// Any lost state or abandoned requests are logged, and listed in the report.
     ///
     /// # Errors
@@ -217,13 +276,16 @@ impl GracefulShutdown {
         &self,
         server: impl IntoFuture<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
-        self.node.node().readiness.end_startup();
+        readiness::begin_serving(&self.node);
         #[cfg(feature = "testing")]
         self.progress.modify(|progress| progress.run = simulated::Run::InProgress);
-        let served = self.serve(pin!(server.into_future())).await;
+        let mut system_stop = None;
+        let served = self.serve(pin!(server.into_future()), &mut system_stop).await;
+        self.node.node().client_streams.close_all();
         let requests_abandoned = served.is_none();
         let report = self.leave().await.map(|report| LeaveReport { requests_abandoned, ..report });
         self.node.shutdown().await;
+        drop(system_stop);
         #[cfg(feature = "testing")]
         self.progress.modify(|progress| progress.run = simulated::Run::Ended(report.clone().ok()));
         served.transpose().map_err(ShutdownError::Server)?;
@@ -232,47 +294,79 @@ impl GracefulShutdown {
 
     /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
     /// result, or `None` if the server's open requests did not finish in time.
-    async fn serve(
+    async fn serve<S: Future<Output = io::Result<()>>>(
         &self,
-        mut server: Pin<&mut impl Future<Output = io::Result<()>>>,
+        mut server: Pin<&mut S>,
+        system_stop: &mut Option<DeferredStop>,
     ) -> Option<io::Result<()>> {
         let mut closing = self.node.node().closing.follow();
         tokio::select! {
             biased;
-            () = self.until(|progress| progress.began.is_some()) => {}
+            () = self.begun() => {}
             _ = closing.until(|closing| *closing) => {}
             result = &mut server => return Some(result),
         }
         let began = begin(&self.node, &self.progress);
-        let drain_delay = self.drain_delay.min(self.deadline / 2);
-        if drain_delay < self.drain_delay {
-            tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
-        }
         tokio::select! {
             biased;
             result = &mut server => {
                 tracing::warn!("the server exited during the drain delay; pass it GracefulShutdown::stop_serving");
                 return Some(result);
             }
-            () = self.until(|progress| progress.is_hurried) => {}
-            _ = closing.until(|closing| *closing) => {}
-            () = sleep_until((began + drain_delay).into()) => {}
+            () = self.drain(began) => {}
         }
+        *system_stop = DeferredStop::for_server::<S>();
         self.progress.modify(|progress| progress.should_stop_serving = true);
-        // If the signal arrived during startup, the drain delay may have ended long ago.
-        let requests_timeout = (began + self.deadline).saturating_duration_since(now()) / 2;
-        let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
-        let timed_out = async {
-            let _ = timeout(requests_timeout, self.until(|progress| progress.is_hurried)).await;
-            minimum.await;
+        let stopped = async {
+            match system_stop {
+                Some(system_stop) => system_stop.finish(server).await,
+                None => server.await,
+            }
         };
         tokio::select! {
             biased;
-            result = &mut server => return Some(result),
-            () = timed_out => {}
+            result = stopped => return Some(result),
+            () = self.requests_timeout(began) => {}
         }
         tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
         None
+    }
+
+    /// Waits for the drain delay, and closes the application's streams.
+    async fn drain(&self, began: Instant) {
+        let node = self.node.node();
+        let drain_delay = self.drain_delay.min(self.deadline / 2);
+        if drain_delay < self.drain_delay {
+            tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
+        }
+        if !node.waits.stops_alone.load(Relaxed) {
+            node.log_wait(&format!("the drain delay of {drain_delay:?}"));
+            node.client_streams.spread_until(began + drain_delay);
+            let mut closing = node.closing.follow();
+            tokio::select! {
+                biased;
+                () = self.until(|progress| progress.is_hurried) => {}
+                _ = closing.until(|closing| *closing) => {}
+                () = sleep_until((began + drain_delay).into()) => {}
+            }
+        }
+        node.client_streams.close_all_and_wait().await;
+    }
+
+    /// Waits until the server has had its time to finish the open requests.
+    async fn requests_timeout(&self, began: Instant) {
+        // If the signal arrived during startup, the drain delay may have ended long ago.
+        let limit = (began + self.deadline).saturating_duration_since(now()) / 2;
+        let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
+        let hurried = async {
+            let mut hurried = pin!(self.until(|progress| progress.is_hurried));
+            if timeout(SLOW_SERVER_THRESHOLD, &mut hurried).await.is_err() {
+                self.node.node().log_wait("the server's open requests and streams");
+                hurried.await;
+            }
+        };
+        let _ = timeout(limit, hurried).await;
+        minimum.await;
     }
 
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
@@ -315,6 +409,7 @@ async fn follow_signals(mut signals: Signals, node: &WeakCluster, progress: &Lat
         let signal = signals.next().await;
         if progress.borrow().began.is_none() {
             let Some(node) = node.upgrade() else { return };
+            signal.note_if_alone(&node);
             begin(&node, progress);
             drop(node);
             signals.skip_duplicates().await;

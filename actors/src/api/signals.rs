@@ -1,8 +1,10 @@
 //! Termination signals, and a simple shutdown for applications without a load balancer.
 
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use memberlist_protocol::membership::MemberState;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -24,6 +26,17 @@ pub(super) enum Signal {
     #[cfg(unix)]
     Terminate,
     Interrupt,
+}
+
+impl Signal {
+    /// Lets the node stop immediately if this is Ctrl-C, and the node has neither seeds nor peers that may return.
+    /// Any other node may be part of a deploy, because Fly.io and some process managers send SIGINT.
+    pub(super) fn note_if_alone(self, node: &Cluster) {
+        let view = node.view();
+        let has_peers = view.alive_count() > 1 || view.count(MemberState::Dead) > 0;
+        let is_alone = self == Self::Interrupt && !has_peers && !node.node().attempts.has_seeds();
+        node.node().waits.stops_alone.store(is_alone, Relaxed);
+    }
 }
 
 /// Listens for SIGTERM and SIGINT, or for Ctrl-C on Windows.
@@ -79,7 +92,7 @@ impl Signals {
 /// grace period to finish, and `requests` is the length of that period. Drops the `end` sender when the grace
 /// period expires or a second signal arrives.
 async fn watch(
-    mut signal: oneshot::Sender<io::Result<()>>,
+    mut signal: oneshot::Sender<io::Result<Signal>>,
     mut end: oneshot::Sender<()>,
     requests: Duration,
 ) {
@@ -87,11 +100,11 @@ async fn watch(
         Ok(signals) => signals,
         Err(error) => return drop(signal.send(Err(error))),
     };
-    tokio::select! {
-        _ = signals.next() => {}
+    let first = tokio::select! {
+        first = signals.next() => first,
         () = signal.closed() => return,
-    }
-    drop(signal.send(Ok(())));
+    };
+    drop(signal.send(Ok(first)));
     let second_signal = async {
         signals.skip_duplicates().await;
         signals.next().await
@@ -145,10 +158,11 @@ impl Cluster {
         let mut closing = self.node().closing.follow();
         tokio::select! {
             biased;
-            signalled = signalled => signalled.map_err(io::Error::other)??,
+            signalled = signalled => signalled.map_err(io::Error::other)??.note_if_alone(self),
             _ = closing.until(|closing| *closing) => return Err(io::Error::other(Stopped)),
         }
         self.node().begin_shutdown();
+        self.node().client_streams.close_all();
         let deadline = after(within);
         let requests_abandoned = tokio::select! {
             biased;

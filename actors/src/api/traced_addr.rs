@@ -20,6 +20,7 @@ use crate::api::channel::{CAPACITY, NoContext, poll_envelope};
 use crate::api::traced_response::instrument_response;
 use crate::handlers::Deadline;
 use crate::public_types::handler_span::HandlerSpan;
+use crate::supervisor::spawn::can_run_actors;
 
 /// The number of messages to handle before yielding to other tasks, as in actix's mailbox.
 const MAX_MESSAGES_PER_POLL: usize = 256;
@@ -53,10 +54,18 @@ pub struct TracedAddr<A: Actor<Context = Context<A>>>(Addr<Proxy<A>>);
 impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
     /// Starts an actor on the current arbiter, as `Actor::start` does.
     ///
-    /// # Panics
-    /// Panics if called outside an actix system.
+    /// Outside an actix system, this logs an error, and returns the address of a stopped actor. Use
+    /// [`handler_fn`](crate::handler_fn) there.
     pub fn start(actor: A) -> Self {
         let (addr, mailbox) = Self::with_mailbox(CAPACITY);
+        if !can_run_actors() {
+            let actor = std::any::type_name::<A>();
+            tracing::error!(
+                actor,
+                "cannot start an actor outside an actix system; use #[actix::main] or `handler_fn`"
+            );
+            return addr;
+        }
         A::create(|ctx| {
             mailbox.attach(ctx);
             actor

@@ -48,7 +48,7 @@ impl ClusterBuilder {
     ///
     /// | variable | value | default |
     /// |---|---|---|
-    /// | `MEMBERLIST_NAME` | a name that is unique in the cluster | `HOSTNAME`, which container runtimes set |
+    /// | `MEMBERLIST_NAME` | a name that is unique in the cluster | `HOSTNAME`, or else the host's name |
     /// | `MEMBERLIST_BIND` | the [address](Self::bind_addr) for UDP and TCP | `127.0.0.1:7946` |
     /// | `MEMBERLIST_ADVERTISE` | the [address](Self::advertise_addr) at which peers reach the node | derived from the bind address |
     /// | `MEMBERLIST_JOIN` | [seeds](Self::seeds), separated by commas or spaces | none |
@@ -183,13 +183,17 @@ impl Variables {
     }
 
     fn name(&mut self) -> Option<String> {
-        let Some(variable) = [NAME, HOSTNAME].into_iter().find(|name| self.unread.contains_key(*name)) else {
-            return self.reject(NAME, "not set; give each replica a name that is unique in the cluster");
-        };
-        self.parse(variable, |name| {
+        let checked = |name: &str| {
             check_ends(name)?;
             check_name(name).map(|()| name.to_owned()).map_err(|error| error.to_string())
-        })
+        };
+        if let Some(variable) = [NAME, HOSTNAME].into_iter().find(|name| self.unread.contains_key(*name)) {
+            return self.parse(variable, checked);
+        }
+        // Shells set `HOSTNAME`, but do not export it.
+        checked(&gethostname::gethostname().to_string_lossy())
+            .ok()
+            .or_else(|| self.reject(NAME, "not set; give each replica a name that is unique in the cluster"))
     }
 
     fn address(

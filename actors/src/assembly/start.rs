@@ -36,7 +36,7 @@ use crate::node_context::{NodeLocal, NodeShared};
 use crate::node_state::MembershipState;
 use crate::public_types::StartError;
 use crate::runtime::timers::Timers;
-use crate::runtime::{Core, now, store};
+use crate::runtime::{Core, logs, now, store};
 use crate::security::{Credentials, Keyring, keyring};
 
 /// A guard for a newly started node. It stops the node if it is dropped before `take` is called.
@@ -123,6 +123,7 @@ pub(crate) async fn start(
     let searches: Vec<_> =
         sources.into_iter().map(|source| (source, Xoshiro256PlusPlus::from_rng(&mut shared_rng))).collect();
     let snapshot_rng = restored.is_some().then(|| Xoshiro256PlusPlus::from_rng(&mut shared_rng));
+    log_start(&plan, endpoint.local_addr(), addr);
     let (codec, credentials) = encryption(&mut plan, restored.as_ref(), &mut rng)?;
     let timers = Timers::new().map_err(StartError::Thread)?;
     let network = plan.network.clone();
@@ -221,6 +222,12 @@ fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
         tracing::warn!(%addr, "some peers may be unable to reach the advertised address: {warning}");
     }
     addr
+}
+
+fn log_start(plan: &StartPlan, bound: SocketAddr, advertised: SocketAddr) {
+    let is_encrypted = plan.keyring.is_some() && plan.config.sealing() != EncryptionMode::Off;
+    let encryption = if is_encrypted { "on" } else { "off" };
+    tracing::info!(node = %logs::name(&plan.name), %bound, %advertised, encryption, "the node has started");
 }
 
 /// Creates this node's own member record. If the node has restored its saved state, the record's incarnation

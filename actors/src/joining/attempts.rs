@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Accusation, MemberState, View};
 
+use crate::joining::discover::MAX_SOURCES;
 use crate::joining::discover::pace::pause_alone;
+use crate::joining::gone_seeds::are_all_gone;
 use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, logs, now};
 
@@ -20,6 +22,13 @@ const REJOIN_SEARCH_PERIOD: Duration = Duration::from_secs(15);
 /// delay allows for a seed source that was outdated when the node started.
 const FIRST_NODE_PERIOD: Duration = Duration::from_secs(15);
 
+/// How long all other seeds must have been gone before a node continues alone. Replicas that restart together find
+/// each other in that time.
+const GONE_SEEDS_PERIOD: Duration = Duration::from_secs(15);
+
+/// The time after which a replica that is not ready logs the reason.
+pub(crate) const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
     /// The application requested the join. The node tries every seed address. If the node had left the
@@ -31,6 +40,10 @@ pub(crate) enum JoinRequester {
     /// A dynamic seed source, whose seeds may change, requested the join. The node does not remember these
     /// seeds, because it can query the source again.
     Changing(usize),
+}
+
+impl JoinRequester {
+    pub(crate) const REJOIN_FILE: Self = Self::Source(MAX_SOURCES);
 }
 
 #[derive(Default)]
@@ -54,8 +67,11 @@ struct AttemptsState {
     is_bootstrapped: bool,
     /// Since when the node has been ready because it has no seed other than itself.
     only_seed_since: Option<Instant>,
-    /// Whether the node was the only seed for `FIRST_NODE_PERIOD`.
+    /// Since when every attempt of a node that has never joined has proved that its seeds are not running.
+    seeds_gone_since: Option<Instant>,
+    /// Whether the node was the only seed for `FIRST_NODE_PERIOD`, or its seeds were gone for `GONE_SEEDS_PERIOD`.
     is_first_node: bool,
+    has_logged_slow_start: bool,
     was_joined: bool,
     /// Whether the node is alone because all of its peers have left. No peer can then have declared it dead.
     have_all_left: bool,
@@ -126,7 +142,11 @@ impl Attempts {
         inner.failed.insert(requester, failed);
         inner.is_first_node |= inner.only_seed_since.is_some_and(|since| since + FIRST_NODE_PERIOD <= now());
         let (refusal, view) = (inner.blocking_refusal().cloned(), core.view());
+        let notice = inner.follow_gone_seeds(core, &view);
         drop(inner);
+        if let Some(notice) = notice {
+            notice.log(core, &self.state(&view));
+        }
         if let Some((seed, error)) = refusal.filter(|_| view.alive_count() > 1) {
             let (seed, error) = (logs::name(&seed), logs::text(error));
             log!(
@@ -136,6 +156,12 @@ impl Attempts {
             );
         }
         self.publish(core, &view);
+    }
+
+    /// Shortens the pause before a search, so that a node whose seeds are gone continues alone on time.
+    pub(crate) fn shorten_pause(&self, pause: Duration) -> Duration {
+        let end = lock(&self.0).seeds_gone_since.map(|since| since + GONE_SEEDS_PERIOD);
+        end.filter(|end| now() < *end).map_or(pause, |end| pause.min(end.saturating_duration_since(now())))
     }
 
     pub(crate) fn state(&self, view: &View) -> JoinState {
@@ -193,9 +219,18 @@ impl Attempts {
         let is_left_alone =
             matches!(state, JoinState::Alone { .. }) && inner.reported == Some(JoinState::Joined);
         inner.have_all_left |= is_left_alone && view.count(MemberState::Dead) == 0;
-        let searches = inner.searches;
+        let (searches, has_joined) = (inner.searches, state == JoinState::Joined);
         inner.reported = Some(state);
         drop(inner);
+        if has_joined {
+            log!(
+                core,
+                LogLine::Joined,
+                info,
+                members = view.alive_count(),
+                "the node has joined its cluster"
+            );
+        }
         if is_left_alone {
             let [dead, left] = [MemberState::Dead, MemberState::Left].map(|state| view.count(state));
             let retries = describe_retries(core, dead > 0, searches);
@@ -219,7 +254,67 @@ impl Attempts {
     }
 }
 
+/// A log line about a node that has reached none of its seeds since it started.
+#[derive(Clone, Copy)]
+enum Notice {
+    SeedsNotRunning,
+    MayBeCutOff,
+    ContinuesAlone,
+}
+
+impl Notice {
+    fn log(self, core: &Core, state: &JoinState) {
+        let (node, state) = (core.logs.node(), logs::text(state));
+        match self {
+            Self::SeedsNotRunning => tracing::info!(
+                %node, %state,
+                "not ready yet because no seed is running; continuing alone {GONE_SEEDS_PERIOD:?} after the start"
+            ),
+            Self::MayBeCutOff => tracing::warn!(
+                %node, %state,
+                "not ready because no seed responds, so this node may be cut off; if it is the last replica, run \
+                    `memberlist bootstrap` or start it with MEMBERLIST_BOOTSTRAP=true"
+            ),
+            Self::ContinuesAlone => {
+                tracing::info!(%node, "no seed is running; continuing as the only replica")
+            }
+        }
+    }
+}
+
 impl AttemptsState {
+    /// Lets a node that has never joined continue alone once its seeds have been gone for long enough.
+    fn follow_gone_seeds(&mut self, core: &Core, view: &View) -> Option<Notice> {
+        let is_alone =
+            !self.was_joined && !self.is_first_node && view.alive_count() == 1 && self.untried.is_empty();
+        let are_gone = is_alone && self.are_seeds_gone(core.config.count_refusals);
+        self.seeds_gone_since = are_gone.then(|| self.seeds_gone_since.unwrap_or_else(now));
+        if self.seeds_gone_since.is_some_and(|since| since + GONE_SEEDS_PERIOD <= now()) {
+            (self.is_first_node, self.found) = (true, true);
+            return Some(Notice::ContinuesAlone);
+        }
+        let is_slow = Duration::from_millis(core.clock.read()) >= SLOW_START_THRESHOLD;
+        let is_waiting =
+            is_alone && self.searches && self.blocking_refusal().is_none() && !self.state(view).is_ready();
+        let is_due = is_slow && is_waiting && !std::mem::replace(&mut self.has_logged_slow_start, true);
+        is_due.then_some(if are_gone { Notice::SeedsNotRunning } else { Notice::MayBeCutOff })
+    }
+
+    fn are_seeds_gone(&self, count_refusals: bool) -> bool {
+        let (mut of_seeds, mut of_file) = (Vec::new(), Vec::new());
+        for (requester, failed) in
+            self.failed.iter().filter(|(requester, _)| **requester != JoinRequester::Program)
+        {
+            let errors = if *requester == JoinRequester::REJOIN_FILE { &mut of_file } else { &mut of_seeds };
+            errors.extend(failed.iter().map(|(_, error)| error));
+        }
+        if of_seeds.is_empty() {
+            return are_all_gone(&of_file, false, count_refusals);
+        }
+        // The addresses of former containers do not respond at all, so the rejoin file need not prove anything.
+        are_all_gone(&of_seeds, self.found, count_refusals) && of_file.into_iter().all(is_no_response)
+    }
+
     fn is_searching(&self) -> bool {
         self.searches && !self.found && !self.was_joined() || self.blocking_refusal().is_some()
     }
@@ -247,16 +342,6 @@ impl AttemptsState {
     /// - The node has searched for its former peers for `REJOIN_SEARCH_PERIOD`.
     /// - No peer has rejected this node. A rejection shows that another node is still running.
     fn was_joined(&self) -> bool {
-        let is_no_response = |error: &JoinError| {
-            matches!(
-                error,
-                JoinError::Unreachable(..)
-                    | JoinError::Timeout
-                    | JoinError::Resolve(_)
-                    | JoinError::Source(_)
-                    | JoinError::Refused(Refusal::NotMe)
-            )
-        };
         let is_last = |start| {
             now().saturating_duration_since(start) >= REJOIN_SEARCH_PERIOD
                 && self.failed.values().flatten().all(|(_, error)| is_no_response(error))
@@ -278,6 +363,17 @@ impl AttemptsState {
             JoinState::Alone { failed, was_joined }
         }
     }
+}
+
+fn is_no_response(error: &JoinError) -> bool {
+    matches!(
+        error,
+        JoinError::Unreachable(..)
+            | JoinError::Timeout
+            | JoinError::Resolve(_)
+            | JoinError::Source(_)
+            | JoinError::Refused(Refusal::NotMe)
+    )
 }
 
 /// Returns whether `error` proves that a node runs at the seed's address, and does not admit this node. A

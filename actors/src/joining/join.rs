@@ -19,6 +19,7 @@ use crate::actor_messages::{PushPull, ToState, ToTransport};
 use crate::joining::JoiningNode;
 use crate::joining::advertise::route;
 use crate::joining::attempts::{JoinRequester, is_refusal};
+use crate::joining::gone_seeds::is_closed_port;
 use crate::joining::lookup::look_up;
 use crate::joining::seed::{Seed, names_no_port, parse};
 use crate::metrics::DropReason;
@@ -396,12 +397,14 @@ async fn any_reached(
     if !reached.is_empty() {
         return Ok(reached);
     }
-    // A refusal is more informative than an unreachable address.
+    // A refusal is more informative than an unreachable address. A closed port stands for the whole seed only if
+    // all of its ports are closed.
     let mut errors: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
     sort_by_key(&mut errors, |error| match error {
         JoinError::Refused(_) => 0,
         JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => 1,
-        JoinError::Oneself => 3,
+        JoinError::Oneself => 4,
+        error if is_closed_port(error) => 3,
         _ => 2,
     });
     Err(errors.into_iter().next().unwrap_or(JoinError::NoSeeds))

@@ -1,6 +1,7 @@
 //! Resolves seeds that are given as host names. Names are resolved during a join, and again later in case a
 //! host has moved.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use memberlist_protocol::internal::{SortedSet, lock};
@@ -10,6 +11,7 @@ use rand::seq::IndexedRandom;
 use tokio::time::timeout;
 
 use crate::joining::JoiningNode;
+use crate::joining::resolve::NO_ADDRESS;
 use crate::joining::seed::MAX_QUOTED_CHARS;
 use crate::public_types::JoinError;
 use crate::supervisor::CatchPanic;
@@ -29,7 +31,9 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
     let found = found
         .map_err(|_| failed(&format_args!("timed out after {limit:?}")))?
         .map_err(|panic| failed(&format_args!("the resolver panicked: {panic}")))?
-        .map_err(|error| failed(&error))?;
+        .map_err(
+            |error| if error.kind() == ErrorKind::NotFound { failed(&NO_ADDRESS) } else { failed(&error) },
+        )?;
     let mut addrs: Vec<_> = found.into_iter().map(canonical).filter(|addr| addr.port() != 0).collect();
     addrs.sort_unstable();
     addrs.dedup();

@@ -36,8 +36,10 @@ pub trait Resolver: Send + Sync + 'static {
     fn resolve(&self, name: &str, port: u16) -> Resolving;
 }
 
+pub(super) const NO_ADDRESS: &str = "name not found, or it has no address";
+
 fn no_address() -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, "name not found, or it has no address")
+    io::Error::new(io::ErrorKind::NotFound, NO_ADDRESS)
 }
 
 #[cfg(feature = "dns")]

@@ -276,7 +276,7 @@ impl RestoredSnapshot {
             let _ = joining.last_run.set(names(&self.peers));
             joining.attempts.look_for_last_run();
             let source = discover::RunningSource::from_snapshot(self.peers, node.config.join_timeout);
-            let requester = JoinRequester::Source(discover::MAX_SOURCES);
+            let requester = JoinRequester::REJOIN_FILE;
             joining.attempts.add_source(requester);
             discover::spawn_search(node, joining.clone(), source, requester, rng);
         }

@@ -29,8 +29,8 @@ pub enum JoinState {
         ///
         /// With a [rejoin file](crate::ClusterBuilder::rejoin_file), this flag survives a restart, unless
         /// running peers reject the node. The flag is also set after a
-        /// [bootstrap](crate::Cluster::bootstrap), and if seeds fail that appeared long after the node had
-        /// started as the only seed.
+        /// [bootstrap](crate::Cluster::bootstrap), if no other seed has been running in the node's first 15 s, and
+        /// if seeds fail that appeared long after the node had started as the only seed.
         was_joined: bool,
     },
     /// The node sees other members, but they repeatedly declare it dead because they cannot reach it. The

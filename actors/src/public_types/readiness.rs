@@ -91,7 +91,7 @@ impl ReadinessCheck {
     /// "waiting for", as in "waiting for the database".
     ///
     /// Each probe calls `condition` until it returns true, so the closure must not block. If the replica has
-    /// keyed actors or jobs, a background thread also calls it ten times a second. The node owns the check,
+    /// keyed actors, jobs or a `GracefulShutdown`, a background thread also calls it ten times a second. The node owns the check,
     /// so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { description: description.into().into(), condition: Arc::new(condition), needs_work: false }

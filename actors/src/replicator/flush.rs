@@ -1,6 +1,7 @@
 //! Waits until other members have received this node's writes to a shared map. An explicit flush uses this
 //! module. So does the handoff that precedes closing the map or leaving the cluster.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -107,6 +108,8 @@ impl Replication {
     /// Returns the flush report and a flag. The flag is true if dropping this node's copy would lose entries.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
         let (deadline, flushing) = (after(within), self.flushes.clone());
+        let _wait =
+            self.node.waits.begin(format!("the handoff of the shared value {:?}", &*self.replica.name));
         self.retry_now();
         let has_writes = self.replica.peek(|map| map.size() > 0);
         let is_taken =
@@ -123,7 +126,17 @@ impl Replication {
         if is_lost && ending == Ending::Leave {
             self.node.counters.drop(DropReason::LostMap);
             let (name, line) = (&*self.replica.name, LogLine::NotHandedOver.of(self.subject()));
-            log!(self.node, line, warn, name, entries, "no member confirmed the handoff of a shared value");
+            // A node that stops alone logs all of its losses in one line.
+            if !self.node.waits.stops_alone.load(Relaxed) {
+                log!(
+                    self.node,
+                    line,
+                    warn,
+                    name,
+                    entries,
+                    "no member confirmed the handoff of a shared value"
+                );
+            }
         }
         if has_writes && !is_taken {
             // These holders have refused a part of this node's copy, even if they have its own writes.

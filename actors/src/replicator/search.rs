@@ -65,6 +65,10 @@ const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 
+/// Replaces `MAX_SEARCH_BACKOFF` while the node has no peers. A search then sends nothing, and only checks whether the
+/// node has become a cluster of its own.
+const MAX_BACKOFF_ALONE: Duration = Duration::from_secs(1);
+
 /// The combined results of one search for members that have the map open.
 #[derive(Default)]
 struct Findings {
@@ -87,7 +91,9 @@ impl Replication {
             }
         }
         if !(self.replica.is_open() && self.replica.sync_state().is_synced()) {
-            if let Some(attempt) = search.job.try_start(turn, MAX_SEARCH_BACKOFF) {
+            let is_alone = self.node.view.borrow().alive_count() == 1;
+            let max_backoff = if is_alone { MAX_BACKOFF_ALONE } else { MAX_SEARCH_BACKOFF };
+            if let Some(attempt) = search.job.try_start(turn, max_backoff) {
                 self.spawn(attempt, Self::open);
             }
         } else if !search.unasked.is_empty()

@@ -29,3 +29,24 @@ where
         .name(name.to_owned())
         .spawn(move || System::with_tokio_rt(move || runtime).block_on(async move { main().await }))
 }
+
+/// Calls `setup` on a new thread with its own actix system, and returns the first of its results. The thread runs
+/// until the second result, a future, completes. A panic in `setup` is passed on to the caller.
+///
+/// # Errors
+/// Fails if the thread or its runtime cannot be created.
+pub fn start_system<T: Send + 'static, F: Future<Output = ()> + 'static>(
+    name: &str,
+    setup: impl FnOnce() -> (T, F) + Send + 'static,
+) -> io::Result<T> {
+    let (report, result) = std::sync::mpsc::channel();
+    let thread = start(name, async move || {
+        let (result, end) = setup();
+        drop(report.send(result));
+        end.await;
+    })?;
+    result.recv().or_else(|error| match thread.join() {
+        Ok(()) => Err(io::Error::other(error)),
+        Err(panic) => std::panic::resume_unwind(panic),
+    })
+}

@@ -67,11 +67,13 @@ use memberlist_protocol::restart::{PanicHistory, RestartDecision, RestartEscalat
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use self::spawn::spawn;
 use crate::test_hooks::process::Process;
 
 mod orders;
 mod panic;
 mod shell;
+pub(crate) mod spawn;
 pub(crate) mod watchdog;
 
 pub(crate) use panic::catch;
@@ -168,6 +170,8 @@ impl Supervisor {
     /// Starts a supervisor on the current arbiter.
     ///
     /// `observer` is called on that arbiter for each event. If `observer` panics, all children are stopped.
+    ///
+    /// Outside an actix system, this logs an error, and the supervisor ends with [`Ended::ArbiterGone`].
     pub fn start(policy: RestartPolicy, observer: impl FnMut(Event) + 'static) -> Self {
         Self::with_pulse(policy, observer, None)
     }
@@ -319,7 +323,11 @@ impl SupervisorTask {
                 biased;
                 command = self.commands.recv() => match command.map(|command| *command) {
                     Some(Command::Add(slot)) => self.children.push(slot),
-                    Some(Command::Stop) | None => {
+                    stop @ (Some(Command::Stop) | None) => {
+                        if stop.is_none() && !self.children.is_empty() {
+                            let children: Vec<_> = self.children.iter().map(|child| child.name).collect();
+                            tracing::warn!(?children, "the last handle of a supervisor was dropped; stopping its children");
+                        }
                         self.stop_all().await;
                         return Ended::Stopped;
                     }
@@ -445,13 +453,6 @@ impl<F: Future + Unpin> Future for CatchPanic<F> {
             Err(panic) => Poll::Ready(Err(panic)),
         }
     }
-}
-
-/// Spawns a task as part of `process`. The task must catch its own panics. The supervisor spawns all of its
-/// tasks through this function.
-#[expect(clippy::disallowed_methods, reason = "the one place where supervised tasks are spawned")]
-fn spawn(process: &Process, task: impl Future<Output = ()> + 'static) {
-    drop(actix_rt::spawn(process.run(task)));
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@
 //! A push/pull that exchanges only the [`differences`] between two membership tables takes two round trips on
 //! one stream.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ use self::admission::{admit, is_of_former_cluster, member};
 pub(crate) use self::serving::{Joiner, serve};
 use crate::actor_messages::{PushPull, ToDelegates, ToState};
 use crate::joining::advertise::route;
+use crate::joining::gone_seeds::closed_port;
 use crate::metrics::{DropReason, up};
 use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::public_types::JoinError;
@@ -232,6 +234,7 @@ fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) 
             count(node, &failure);
             tls_error(addr, fault)
         }
+        StreamError::Broken(error) if error.kind() == ErrorKind::ConnectionRefused => closed_port(addr),
         failure => JoinError::Unreachable(addr, failure.to_string()),
     }
 }

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
+use actix_memberlist::internal::close_stream;
 use actix_memberlist::{MemberEvent, Name, Replay};
 use actix_web::http::StatusCode;
 use actix_web::web::{Bytes, Data, Query};
 use actix_web::{HttpRequest, HttpResponse};
+use futures_util::future::Either;
 use futures_util::{Stream, StreamExt, stream};
 use serde::Deserialize;
 use serde_json::json;
@@ -22,7 +25,7 @@ use crate::doctor;
 use crate::history;
 use crate::logs::LogLine;
 use crate::refused::Refused;
-use crate::state::AdminState;
+use crate::state::{AdminState, OwnServer};
 
 /// The idle time after which the server sends a keep-alive comment. The comment shows clients and proxies
 /// that the stream is still open. The live page reports lost contact after missing a few keep-alives.
@@ -39,7 +42,7 @@ pub(super) struct Past {
 pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: HttpRequest) -> Answer {
     let since = past.since.as_deref().map(humantime::parse_duration).transpose();
     let since = since.map_err(|error| Refused(StatusCode::BAD_REQUEST, format!("since: {error}")))?;
-    let permit = acquire_permit(&admin, &request)?;
+    let (permit, closing) = (acquire_permit(&admin, &request)?, closing(&admin, &request));
     let (events, reported) = (Box::pin(admin.node.events(Replay::Snapshot)), None);
     // The permit is released when the stream ends or the client disconnects.
     let all = stream::unfold(
@@ -57,7 +60,7 @@ pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: 
             Some((Ok::<_, Infallible>(piece), (admin, events, reported, permit)))
         },
     );
-    Ok(event_stream(all))
+    Ok(event_stream(all.take_until(closing)))
 }
 
 /// Returns an event for a member that flap damping has put on probation. Members that are already in
@@ -83,6 +86,15 @@ fn acquire_permit(admin: &AdminState, request: &HttpRequest) -> Result<OwnedSema
         .clone()
         .try_acquire_owned()
         .map_err(|_| Refused::busy("event streams"))
+}
+
+/// Returns a future that completes when a stream must end, so that the application's server can stop. The admin
+/// server runs longer, and its streams also show the leave.
+fn closing(admin: &AdminState, request: &HttpRequest) -> impl Future<Output = ()> + use<> {
+    match request.app_data::<OwnServer>() {
+        Some(OwnServer) => Either::Left(pending()),
+        None => Either::Right(close_stream(&admin.node)),
+    }
 }
 
 fn event_stream(all: impl Stream<Item = Result<Bytes, Infallible>> + 'static) -> HttpResponse {
@@ -123,6 +135,7 @@ pub(super) async fn logs(admin: Data<AdminState>, wanted: Query<Wanted>, request
     if !wanted.follow {
         return Ok(event_stream(stream::iter(kept)));
     }
+    let closing = closing(&admin, &request);
     let new = stream::unfold((admin, reader, permit), async |(admin, mut reader, permit)| {
         // End the stream when the node stops.
         if !admin.node.is_running() {
@@ -138,7 +151,7 @@ pub(super) async fn logs(admin: Data<AdminState>, wanted: Query<Wanted>, request
         };
         Some((Ok::<_, Infallible>(piece), (admin, reader, permit)))
     });
-    Ok(event_stream(stream::iter(kept).chain(new)))
+    Ok(event_stream(stream::iter(kept).chain(new.take_until(closing))))
 }
 
 async fn format_event(admin: &AdminState, event: &MemberEvent, since: Option<Duration>) -> Bytes {

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use actix_memberlist::internal::{DRAIN_TAG, readiness};
+use actix_memberlist::{JoinState, Readiness};
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use serde_json::json;
@@ -34,11 +35,24 @@ pub(super) async fn readyz(
     // The details name seeds and keys, so only authorized clients receive them.
     response.body(match (access.check(&request, &admin).is_ok(), is_drained) {
         (false, _) if is_ready => "ready\n".to_owned(),
-        (false, _) => "not ready\n".to_owned(),
+        (false, true) => "not ready: drained\n".to_owned(),
+        (false, false) => format!("not ready{}\n", public_reason(&readiness)),
         (true, true) => "drained\n".to_owned(),
         (true, false) if is_ready => format!("{}\n", admin.node.join_state()),
         (true, false) => format!("{readiness}\n"),
     })
+}
+
+/// Returns why the replica is not ready, without any name or address.
+fn public_reason(readiness: &Readiness) -> &'static str {
+    match readiness {
+        Readiness::NotJoined(JoinState::Joining) => ": joining",
+        Readiness::NotJoined(JoinState::Alone { .. }) => ": no seed could be joined; see the log",
+        Readiness::NotJoined(JoinState::Unreachable { .. }) => ": peers cannot reach this node",
+        Readiness::Waiting(_) => ": starting",
+        Readiness::ShuttingDown => ": shutting down",
+        _ => "",
+    }
 }
 
 pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {

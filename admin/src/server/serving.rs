@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::sockets::{self, SocketFile};
 use crate::access::{Access, trust_socket};
 use crate::admin::Admin;
+use crate::state::OwnServer;
 
 /// Maximum number of open connections per server.
 const MAX_CONNECTIONS: usize = 256;
@@ -53,7 +54,8 @@ pub fn listen_http(mut addr: SocketAddr) -> io::Result<TcpListener> {
 impl Serving {
     fn start(&self, listener: Listener) -> io::Result<Server> {
         let (admin, access) = (self.admin.clone(), self.access.clone());
-        let server = HttpServer::new(move || App::new().service(admin.scope("", access.clone())));
+        let server =
+            HttpServer::new(move || App::new().app_data(OwnServer).service(admin.scope("", access.clone())));
         let server = server.workers(1).max_connections(MAX_CONNECTIONS).disable_signals();
         let server = server.shutdown_timeout(SHUTDOWN_TIMEOUT_SECS).on_connect(trust_socket);
         match listener {

@@ -9,7 +9,7 @@ use actix::{Actor, Context, Handler, MessageResult, ResponseFuture, Supervised};
 use actix_memberlist::supervisor::{Child, RestartPolicy, Supervisor};
 use actix_memberlist::{BeforeLeave, Body, Cluster, Request, Stopped, Subscription, Upload};
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, timeout_at};
 
@@ -43,7 +43,14 @@ pub(super) struct Server {
 /// handlers stay registered.
 pub(super) struct Serving {
     _subscriptions: Vec<Subscription>,
-    _supervisor: Supervisor,
+    supervisor: Supervisor,
+}
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        // The first poll requests the stop. Without that request, the supervisor would log a warning.
+        let _ = self.supervisor.stop().now_or_never();
+    }
 }
 
 impl Server {
@@ -76,7 +83,7 @@ impl Server {
             node.serve_requests_at::<Call>(number, server.clone().recipient())?,
             node.serve_at::<Inquiry>(number, server.recipient())?,
         ];
-        Ok(Serving { _subscriptions: subscriptions, _supervisor: supervisor })
+        Ok(Serving { _subscriptions: subscriptions, supervisor })
     }
 
     fn session(&self) -> Result<Rc<Session>, String> {

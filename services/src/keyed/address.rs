@@ -23,6 +23,7 @@ use super::key::MAX_KEY;
 use super::messages::{Deliver, IS_NESTED, Outcome, Refusal, decode};
 use super::placement::{HostId, Rendezvous, Slot, slot_of};
 use super::stats::KeyedStats;
+use crate::eligibility;
 use crate::registry::entry::check_name;
 use crate::registry::inner::Inner;
 use crate::services::Services;
@@ -252,10 +253,15 @@ impl Route {
         let (rendezvous, changed) = &mut *self.hosts();
         if changed.has_changed().unwrap_or(true) {
             changed.mark_unchanged();
-            let hosts = Hosts::read(&self.inner.read(), &self.name, &[Hosting::ByView, Hosting::Fenced]);
-            // If no host is ready, route to any host, so that the caller learns the reason.
+            let state = self.inner.read();
+            let hosts = Hosts::read(&state, &self.name, &[Hosting::ByView, Hosting::Fenced]);
+            // If no host is ready, route to any host, so that the caller learns the reason. A request to a peer
+            // that is about to stop could end with an unknown outcome.
+            let will_respond = |host: &&HostId| {
+                host.node() == state.id || eligibility::of(&state, &host.node()) != Eligibility::Stopping
+            };
             *rendezvous = match &hosts.offers[..] {
-                [] => Rendezvous::new(&hosts.all),
+                [] => Rendezvous::new(hosts.all.iter().filter(will_respond)),
                 offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
             };
         }

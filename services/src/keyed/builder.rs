@@ -14,7 +14,7 @@ use super::activation::Limits;
 use super::actor::{Restore, Start};
 use super::address::Keyed;
 use super::clock::MAX_DURATION;
-use super::host::{self, HostSettings, OnLeave, RequestType};
+use super::host::{self, HostHandle, HostSettings, OnLeave, RequestType};
 use super::hosts::Hosting;
 use super::keeping::Encode;
 use super::key::ActorKey;
@@ -90,14 +90,16 @@ impl Services {
         KeyedBuilder::new(&self.inner, name, None, start)
     }
 
-    /// Starts hosting keyed actors on `threads` new threads, so that they can use several cores.
+    /// Starts hosting keyed actors on `threads` new threads, so that they can use several cores. This
+    /// works in any runtime, and is the way to host keyed actors on plain tokio.
     ///
     /// `build` returns the builder from [`keyed`](Self::keyed) or [`Fenced::keyed`](crate::Fenced::keyed).
-    /// It is called once on the current thread and once on each new thread, like the factory of actix-web's
+    /// It is called once on the host's thread and once on each new thread, like the factory of actix-web's
     /// `HttpServer`, and must configure the same actors each time. The actors therefore need not be `Send`.
     ///
     /// New actors are assigned to the threads in turn, and each actor stays on its thread. Every request
-    /// still passes through the current thread, which must not block. This adds two thread switches, so use
+    /// still passes through the host's thread. In an actix system, that is the current thread, which must not
+    /// block. Otherwise it is one more new thread. This adds two thread switches, so in an actix system use
     /// [`KeyedBuilder::start`] unless the handlers compute for tens of microseconds or more.
     ///
     /// `threads` is limited to the range from 1 to 256. If the clock is paused, as in a `TestCluster`, the
@@ -127,24 +129,29 @@ impl Services {
     /// Returns the same errors as [`KeyedBuilder::start`].
     ///
     /// # Panics
-    /// Panics if called outside an actix system, or if a thread cannot be started.
+    /// Panics if a thread cannot be started.
     #[doc(alias = "workers", alias = "multi-threaded")]
     pub fn keyed_on_threads<A: Actor<Context = Context<A>>>(
         &self,
         threads: usize,
         build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
     ) -> Result<Keyed, ServicesError> {
-        let builder = build(self);
-        if is_paused() {
-            return builder.start();
-        }
-        // Requests refer to these handlers by index, so all threads must use the same list.
-        let (services, handlers) = (self.clone(), builder.handlers.clone());
-        let setup = move || {
-            KeyedBuilder { handlers: handlers.clone(), ..build(&services) }.into_hooks().into_new_body()
-        };
-        let threads = threads.clamp(1, MAX_THREADS);
-        builder.start_with(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
+        let services = self.clone();
+        let started = host::on_arbiter(move || {
+            let builder = build(&services);
+            if is_paused() {
+                return builder.start_host(|_, new_body| Runner::Local(new_body));
+            }
+            // Requests refer to these handlers by index, so all threads must use the same list.
+            let handlers = builder.handlers.clone();
+            let setup = move || {
+                KeyedBuilder { handlers: handlers.clone(), ..build(&services) }.into_hooks().into_new_body()
+            };
+            let threads = threads.clamp(1, MAX_THREADS);
+            builder
+                .start_host(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
+        });
+        started.map(|(keyed, _)| keyed)
     }
 }
 
@@ -270,16 +277,20 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// - [`ServicesError::Taken`] if this node already hosts the name.
     /// - [`ServicesError::OtherPromise`] if a peer hosts the name with the other placement mode.
     /// - [`ServicesError::Migration`] if a migration does not lead to the state type.
+    /// - [`ServicesError::NoActixSystem`] on plain tokio, which needs [`Services::keyed_on_threads`].
     /// - Another [`ServicesError`] if the host cannot be registered.
     ///
     /// # Panics
-    /// Panics if called outside an actix system, as [`Actor::start`] does.
+    /// In an actix system, panics if called from a `tokio::spawn` task, as [`Actor::start`] does.
     pub fn start(self) -> Result<Keyed, ServicesError> {
-        self.start_with(|_, new_body| Runner::Local(new_body))
+        self.start_host(|_, new_body| Runner::Local(new_body)).map(|(keyed, _)| keyed)
     }
 
     /// Starts the host. `runner` receives the name and the function that runs an actor on this thread.
-    fn start_with(self, runner: impl FnOnce(&Arc<str>, NewBody) -> Runner) -> Result<Keyed, ServicesError> {
+    fn start_host(
+        self,
+        runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
+    ) -> Result<(Keyed, HostHandle), ServicesError> {
         self.state_types.validate()?;
         let (inner, name, fencing) = (self.inner.clone(), self.name.clone(), self.fencing.clone());
         let (limits, served, resumes_after_move) =
@@ -301,6 +312,6 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             runner: runner(&name, hooks.into_new_body()),
         };
         let host = host::start(&inner, settings)?;
-        Ok(Keyed::new(&inner, name, Some(host)))
+        Ok((Keyed::new(&inner, name, Some(host.clone())), host))
     }
 }

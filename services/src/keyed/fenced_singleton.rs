@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use actix::System;
 use actix_memberlist::{NodeId, Stopped};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::LocalSet;
 
 use super::activation::{Activation, Limits};
 use super::clock::{self, MAX_DURATION};
@@ -115,6 +117,9 @@ impl Fenced {
     /// A job of the same name that runs without the lease store is independent of this job, and is not
     /// excluded.
     ///
+    /// The future is not `Send`. On plain tokio, await it in `main`, beside the server. If it is dropped there,
+    /// the job moves only after its lease has expired.
+    ///
     /// ```
     /// # use actix_memberlist_services::{MemoryLeaseStore, ServicesError, Services, FencingToken};
     /// # async fn forward_next_event(_: FencingToken) {}
@@ -131,20 +136,35 @@ impl Fenced {
     /// # Errors
     /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. While the
     /// lease store is unavailable, the call waits and logs the reason.
-    ///
-    /// # Panics
-    /// Panics if called outside an actix system.
     #[doc(alias = "singleton")]
     pub async fn while_claimed<T>(
         &self,
         name: &str,
-        mut job: impl AsyncFnMut(FencingToken) -> T,
+        job: impl AsyncFnMut(FencingToken) -> T,
     ) -> Result<T, ServicesError> {
+        if System::is_registered() {
+            return self.compete(name, job).await.map(|(result, _)| result);
+        }
+        // The host ends with this set, so it must give up its lease first.
+        let run = async {
+            let (result, candidate) = self.compete(name, job).await?;
+            candidate.resign().await;
+            Ok(result)
+        };
+        LocalSet::new().run_until(run).await
+    }
+
+    /// Runs `job` whenever this node owns it, until the job completes.
+    async fn compete<T>(
+        &self,
+        name: &str,
+        mut job: impl AsyncFnMut(FencingToken) -> T,
+    ) -> Result<(T, FencedCandidate), ServicesError> {
         let mut runs = JobRuns::new(&self.inner, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
         loop {
             match candidate.take_turn(async |token| runs.run(async { job(token).await }).await).await? {
-                Some(Ok(result)) => return Ok(result),
+                Some(Ok(result)) => return Ok((result, candidate)),
                 Some(Err(backoff)) => {
                     drop(candidate);
                     tokio::time::sleep(backoff).await;

@@ -22,12 +22,13 @@ use self::by_lease::ByLease;
 use self::by_view::ByView;
 use self::handoff::Handoffs;
 use self::keys::Keys;
+use self::last_host::LastHost;
 use self::leaving::Leaving;
 use self::partitions::Partitions;
 pub(super) use self::requests::RequestType;
 use self::resume::Resuming;
 use self::supervisor::HostSetup;
-pub(super) use self::supervisor::{HostHandle, start};
+pub(super) use self::supervisor::{HostHandle, on_arbiter, start};
 use self::takeover::Takeovers;
 use self::watchdog::{hung_timeout, watchdog};
 use super::activation::{HostShared, Limits};
@@ -57,6 +58,7 @@ mod by_lease;
 mod by_view;
 mod handoff;
 mod keys;
+mod last_host;
 mod leaving;
 mod offer;
 mod partitions;
@@ -144,6 +146,7 @@ pub(super) struct Host {
     takeovers: Takeovers,
     resuming: Resuming,
     leaving: Option<Leaving>,
+    last_host: LastHost,
     /// The timer for the next call of `advance`.
     timer: Option<(Instant, SpawnHandle)>,
 }
@@ -220,6 +223,7 @@ impl Host {
             handoffs: Handoffs::default(),
             resuming: Resuming::default(),
             leaving: None,
+            last_host: LastHost::default(),
             timer: None,
         };
         Ok((ctx, host))
@@ -252,6 +256,7 @@ impl Host {
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
             self.update_standing();
+            self.follow_stopping_peers(&node, now);
             self.follow_view(&node, now, ctx);
             self.follow_lease_store(&node, now, ctx);
         }

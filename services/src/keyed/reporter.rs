@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::Cluster;
-use actix_memberlist::internal::{LogLimiter, SortedMap, lock};
+use actix_memberlist::internal::{LogLimiter, SortedMap, lock, stops_alone};
 use actix_memberlist::metrics::KeyedMetrics;
+use actix_memberlist::{Cluster, WeakCluster};
 
 use super::clock;
 use super::slot::Loss;
@@ -31,6 +31,7 @@ pub(super) struct Reporter {
     /// The number of actor states that a hung host still holds, although the watchdog has already reported
     /// them as lost. Used to avoid counting them twice.
     written_off: Arc<AtomicU64>,
+    cluster: WeakCluster,
     node: Box<str>,
     name: Box<str>,
     warnings: LogLimiter,
@@ -46,6 +47,7 @@ impl Reporter {
             stats: KeyedStats::default(),
             published: SharedStats::default(),
             metrics: node.keyed_metrics(name),
+            cluster: node.downgrade(),
             node: node.view().local().name().into(),
             name: name.into(),
             written_off: Arc::default(),
@@ -109,6 +111,10 @@ impl Reporter {
 
     pub(super) fn log_losses(&mut self) {
         for (loss, (states, details)) in std::mem::take(&mut self.unlogged) {
+            // A node that stops alone logs all of its losses in one line.
+            if loss == Loss::NoSuccessor && self.cluster.upgrade().is_some_and(|node| stops_alone(&node)) {
+                continue;
+            }
             self.next_loss_log = clock::now() + LOSS_LOG_INTERVAL;
             let (node, name, reason) = (&*self.node, &*self.name, loss.label());
             tracing::warn!(

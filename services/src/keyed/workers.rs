@@ -80,10 +80,10 @@ impl Workers {
 impl Worker {
     fn spawn(setup: Setup) -> Self {
         let (commands, received) = mpsc::unbounded_channel();
-        let application = System::current();
+        let application = System::try_current();
         independent_arbiter().spawn_fn(move || {
             // Actors still reach the application's system services, and can still stop its system.
-            System::set_current(application);
+            application.into_iter().for_each(System::set_current);
             #[expect(clippy::disallowed_methods, reason = "the host replaces a worker that has stopped")]
             actix::spawn(work(setup, received));
         });
@@ -93,8 +93,8 @@ impl Worker {
 
 /// Starts an arbiter that the application's system does not stop.
 ///
-/// actix-web stops its system as soon as the server has shut down, which is before the node leaves. The
-/// actors must outlive that moment to hand over their state.
+/// The application may stop its system before the node leaves. The actors must outlive that moment to hand
+/// over their state.
 fn independent_arbiter() -> Arbiter {
     // An arbiter registers with the system of the thread that creates it.
     let creator = std::thread::spawn(|| {

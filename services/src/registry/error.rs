@@ -95,6 +95,12 @@ pub enum ServicesError {
         /// The name of the older state type that cannot be converted.
         from: &'static str,
     },
+    /// The calling thread has no actix system, which [`KeyedBuilder::start`](crate::KeyedBuilder::start) needs.
+    #[error("keyed actors cannot run on a thread without an actix system; use `Services::keyed_on_threads`")]
+    NoActixSystem,
+    /// A thread could not be started. Contains the error of the operating system.
+    #[error("cannot start a thread: {0}")]
+    Thread(String),
 }
 
 actix_memberlist::debug_as_display!(ServicesError);

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::System;
+use actix::{ArbiterHandle, System};
+use actix_memberlist::internal::is_paused;
 use actix_memberlist::{MapOptions, ShareError, Stopped};
 
 use super::candidate::Mode;
@@ -14,10 +15,13 @@ use super::run::{JobResult, Run};
 use super::schedule::{Schedule, ScheduleError};
 use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
 use super::task::{self, MAX_JOBS, ScheduledJob};
+use super::thread::{CallerRuntime, call_on};
 use super::time::{Millis, millis};
 use crate::keyed::{Fenced, FencingToken};
 use crate::registry::entry::check_name;
+use crate::registry::inner::Inner;
 use crate::services::Services;
+use crate::singleton::node_jobs::NodeJobs;
 
 const DEFAULT_POLICY: Policy =
     Policy { retries: 10, crash_retries: 1, catch_up: 1, catch_up_within: Millis::MAX };
@@ -49,8 +53,13 @@ pub enum JobError {
     #[error("cannot open the job's record: {0}")]
     Record(ShareError),
     /// The calling thread has no actix system.
-    #[error("scheduled jobs need an actix system: use #[actix::main], or actix::System::new() on a thread")]
+    #[error(
+        "`start` needs an actix system; on plain tokio, use `start_on_thread` or `start_fenced_on_thread`"
+    )]
     NoActixSystem,
+    /// The thread for `start_on_thread` could not be started.
+    #[error("cannot start the thread of scheduled jobs: {0}")]
+    Thread(#[source] std::io::Error),
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -72,9 +81,22 @@ impl JobSettings {
         if self.name.len() > MAX_JOB_NAME || check_name(&self.name).is_err() {
             return Err(JobError::Name(self.name.chars().take(2 * MAX_JOB_NAME).collect()));
         }
-        self.schedule.check()?;
-        System::try_current().map(drop).ok_or(JobError::NoActixSystem)
+        Ok(self.schedule.check()?)
     }
+}
+
+/// Returns the arbiter for `start_on_thread`, or `None` for the current thread.
+fn job_thread(inner: &Inner) -> Result<Option<ArbiterHandle>, JobError> {
+    // Another thread would not share a paused clock.
+    if is_paused() {
+        return Ok(None);
+    }
+    let node = inner.node.upgrade().ok_or(Stopped)?;
+    NodeJobs::of(inner).arbiter(&node).map(Some).map_err(JobError::Thread)
+}
+
+fn check_actix_system() -> Result<(), JobError> {
+    System::is_registered().then_some(()).ok_or(JobError::NoActixSystem)
 }
 
 /// A builder that configures and starts a scheduled job. Created by [`Services::schedule`] or
@@ -241,21 +263,82 @@ impl ScheduleBuilder<Services> {
     /// - This node already schedules a job with this name.
     /// - This node already schedules 200 jobs.
     /// - The progress file is damaged, locked or not writable.
-    /// - The thread has no actix system.
+    /// - The thread has no actix system. Use [`start_on_thread`](Self::start_on_thread) there.
     /// - The node has stopped.
     ///
     /// # Panics
-    /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
+    /// In an actix system, panics if called from a `tokio::spawn` task, as `actix::spawn` does.
     pub async fn start<R: JobResult>(
         self,
         job: impl AsyncFnMut(Run) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
+        check_actix_system()?;
+        self.prepare().await?;
+        self.spawn(job)
+    }
+
+    /// Works like [`start`](Self::start), but in any runtime. Use this on plain tokio.
+    ///
+    /// The job runs on a thread that it shares with the node's other such jobs. Its timers, sockets and spawned
+    /// tasks belong to the caller's runtime, so the job can use that runtime's database pool.
+    ///
+    /// # Errors
+    /// Returns the errors of [`start`](Self::start), or [`JobError::Thread`].
+    #[doc(alias = "tokio", alias = "axum")]
+    pub async fn start_on_thread<R: JobResult>(
+        self,
+        mut job: impl AsyncFnMut(Run) -> R + Send + 'static,
+    ) -> Result<ScheduledJob, JobError> {
+        self.prepare().await?;
+        let (thread, runtime) = (job_thread(&self.services.inner)?, CallerRuntime::current());
+        let job = async move |run| runtime.run(async { job(run).await }).await;
+        call_on(thread, move || self.spawn(job)).await?
+    }
+
+    /// Works like [`start_on_thread`](Self::start_on_thread), with the guarantees of [`Fenced::schedule`].
+    ///
+    /// A [`Fenced`] cannot move between threads, so the function `fenced` creates it on the job's thread. The lease
+    /// store holds the job's progress, and a progress file is not used.
+    ///
+    /// ```
+    /// # use actix_memberlist_services::prelude::*;
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), Box<dyn std::error::Error>> {
+    /// let job = async |_run, token: FencingToken| println!("billing with the token {token:?}");
+    /// let billing = services.schedule("billing", Schedule::cron("@daily")?);
+    /// billing.start_fenced_on_thread(|services| services.fenced(lease_store), job).await?.detach();
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`start_on_thread`](Self::start_on_thread).
+    pub async fn start_fenced_on_thread<R: JobResult>(
+        self,
+        fenced: impl FnOnce(&Services) -> Fenced + Send + 'static,
+        mut job: impl AsyncFnMut(Run, FencingToken) -> R + Send + 'static,
+    ) -> Result<ScheduledJob, JobError> {
+        let (thread, runtime) = (job_thread(&self.services.inner)?, CallerRuntime::current());
+        let job = async move |run, token| runtime.run(async { job(run, token).await }).await;
+        let Self { services, settings, .. } = self;
+        let start = move || {
+            ScheduleBuilder {
+                services: fenced(&services),
+                settings,
+                progress_file: None,
+                progress_options: None,
+            }
+            .spawn(job)
+        };
+        call_on(thread, start).await?
+    }
+
+    async fn prepare(&self) -> Result<(), JobError> {
         if self.progress_file.is_some() || self.progress_options.is_some() {
             // A job that cannot be scheduled must not leave its file open.
             task::check_available(&self.services.inner, &self.settings.name)?;
             self.open_progress().await?;
         }
-        self.spawn(job)
+        Ok(())
     }
 
     fn progress_store(&self) -> MapStore {
@@ -276,6 +359,7 @@ impl ScheduleBuilder<Services> {
         mut job: impl AsyncFnMut(Run) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
         self.settings.check()?;
+        check_actix_system()?;
         let store = Store::Map(self.progress_store());
         task::start(self.settings, Mode::Claim(self.services), store, async move |run, _| {
             job(run).await.into_result()
@@ -296,11 +380,11 @@ impl ScheduleBuilder<Fenced> {
     /// - The name or the interval is invalid.
     /// - This node already schedules a job with this name.
     /// - This node already schedules 200 jobs.
-    /// - The thread has no actix system.
+    /// - The thread has no actix system. Use [`ScheduleBuilder::start_fenced_on_thread`] there.
     /// - The node has stopped.
     ///
     /// # Panics
-    /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
+    /// In an actix system, panics if called from a `tokio::spawn` task, as `actix::spawn` does.
     pub async fn start<R: JobResult>(
         self,
         job: impl AsyncFnMut(Run, FencingToken) -> R + 'static,
@@ -313,6 +397,7 @@ impl ScheduleBuilder<Fenced> {
         mut job: impl AsyncFnMut(Run, FencingToken) -> R + 'static,
     ) -> Result<ScheduledJob, JobError> {
         self.settings.check()?;
+        check_actix_system()?;
         let store = Store::Row(RowStore::new(self.services.fencing.clone(), &self.settings.name));
         task::start(self.settings, Mode::Lease(self.services), store, async move |run, token| {
             job(run, token.ok_or("the run has no fencing token")?).await.into_result()

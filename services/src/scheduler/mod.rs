@@ -24,6 +24,7 @@ mod run;
 mod schedule;
 mod store;
 mod task;
+mod thread;
 mod time;
 mod turn;
 

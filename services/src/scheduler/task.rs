@@ -7,7 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::{Backoff, SortedSet, now, panic_error};
+use actix_memberlist::internal::{Backoff, SortedSet, begin_wait, now, panic_error};
 use actix_memberlist::{Cluster, Stopped};
 use futures_util::FutureExt;
 use tokio::sync::watch;
@@ -307,7 +307,7 @@ impl Task {
         mut leave: watch::Receiver<Option<Leave>>,
         stop: &watch::Sender<Option<Stop>>,
     ) {
-        let (mut unscheduled, mut limits) = (self.unscheduled.clone(), None);
+        let (mut unscheduled, mut limits, mut wait) = (self.unscheduled.clone(), None, None);
         loop {
             let requested = tokio::select! {
                 biased;
@@ -318,6 +318,10 @@ impl Task {
                     deadline.map(|run| StopLimits { run, end: run + MAX_CLEANUP_TIME })
                 }
             };
+            if let Ok(node) = self.job.running_node() {
+                let name = &*self.job.settings.name;
+                wait.get_or_insert_with(|| begin_wait(&node, format!("the scheduled job {name:?}")));
+            }
             limits = limits.into_iter().chain(requested).min();
             stop.send_replace(Some(Stop { deadline: limits.map(|limits| limits.run) }));
         }

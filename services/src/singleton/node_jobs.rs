@@ -1,10 +1,12 @@
 //! Stops and pauses all jobs of one node.
 
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::internal::{SortedSet, lock, now};
+use actix::{Arbiter, ArbiterHandle};
+use actix_memberlist::internal::{SortedSet, lock, now, start_system, stopped};
 use actix_memberlist::{BeforeLeave, Cluster, NodeId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -42,11 +44,23 @@ pub(crate) struct NodeJobs {
     /// The wakers of jobs that are paused until this node has caught up with its peers. Each tick wakes the
     /// jobs so that they check again.
     paused: Mutex<Vec<Waker>>,
+    /// The arbiter of the jobs that were scheduled outside an actix system.
+    arbiter: Mutex<Option<ArbiterHandle>>,
 }
 
 impl NodeJobs {
     pub(crate) fn of(inner: &Inner) -> &Self {
         inner.extensions.get()
+    }
+
+    /// Returns the arbiter for jobs that are scheduled outside an actix system. Its thread ends with the node.
+    pub(crate) fn arbiter(&self, node: &Cluster) -> io::Result<ArbiterHandle> {
+        let mut arbiter = lock(&self.arbiter);
+        if let Some(arbiter) = &*arbiter {
+            return Ok(arbiter.clone());
+        }
+        let stopped = stopped(node);
+        Ok(arbiter.insert(start_system("jobs", || (Arbiter::current(), stopped))?).clone())
     }
 
     /// Stops all jobs, and waits until they have ended.

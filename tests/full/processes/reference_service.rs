@@ -1,7 +1,10 @@
-//! The example `web_service` as processes behind a load balancer.
+//! The example `web_service`, and services like it, as processes behind a load balancer.
 
+mod one_replica;
 mod replicas;
+mod runtimes;
 mod traffic;
+mod websockets;
 
 use std::process::Command;
 use std::sync::atomic::AtomicBool;
@@ -202,7 +205,9 @@ fn wrong_environment_ends_the_process_with_the_name_of_the_variable() {
     let short_key = &KEY[1..];
     for (variable, value) in [
         ("MEMBERLIST_KEY", short_key),
-        ("MEMBERLIST_NAME", ""),
+        ("MEMBERLIST_NAME", "web "),
+        ("MEMBERLIST_DRAIN_DELAY", "6"),
+        ("MEMBERLIST_SHUTDOWN_DEADLINE", KEY),
         ("MEMBERLIST_BIND", "127.0.0.1:70000"),
         ("MEMBERLIST_JOIN", "127.0.0.1:port"),
         ("MEMBERLIST_PRESET", KEY),

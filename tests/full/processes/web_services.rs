@@ -44,6 +44,7 @@ impl Service {
             .env("MEMBERLIST_BIND", "127.0.0.1:0")
             .env("MEMBERLIST_JOIN", seeds)
             .env("MEMBERLIST_KEY", "000102030405060708090a0b0c0d0e0f")
+            .env("MEMBERLIST_DRAIN_DELAY", "0.5s")
             .env("HTTP_ADDR", "127.0.0.1:0")
             .stdout(Stdio::piped())
             .stderr(Stdio::null());

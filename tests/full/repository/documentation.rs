@@ -190,12 +190,16 @@ fn from_env_and_the_guide_have_the_agents_variables() {
             .map(Into::into)
             .collect()
     };
-    let [mut agent, library, guide] =
-        ["admin/src/bin/memberlist/settings.rs", "actors/src/assembly/environment.rs", "docs/guide.md"]
-            .map(|path| variables(&read(&root().join(path))));
+    let [mut agent, library, shutdown, guide] = [
+        "admin/src/bin/memberlist/settings.rs",
+        "actors/src/assembly/environment.rs",
+        "actors/src/api/shutdown/variables.rs",
+        "docs/guide.md",
+    ]
+    .map(|path| variables(&read(&root().join(path))));
     // These configure the agent's own process, and not its node.
     agent.retain(|name| !["CONFIG", "HTTP", "LOG", "TOKEN"].contains(&name.as_str()));
-    assert_eq!((&library, &guide), (&agent, &agent));
+    assert_eq!((&library, &guide), (&agent, &(&agent | &shutdown)));
 }
 
 #[test]

@@ -9,5 +9,6 @@ mod lent_connections;
 mod membership;
 mod messages;
 mod rejoin_file;
+mod runtimes;
 mod seed_sources;
 mod threads;

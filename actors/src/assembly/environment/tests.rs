@@ -38,10 +38,10 @@ fn each_variable_reaches_its_setting() {
 }
 
 #[test]
-fn name_defaults_to_the_hostname_and_is_otherwise_required() {
+fn name_defaults_to_the_hostname_variable_and_then_to_the_name_of_the_host() {
     let plan = builder(&[(HOSTNAME, "pod-1"), (JOIN, "")]).unwrap().plan;
     assert_eq!((&*plan.name, plan.sources.len()), ("pod-1", 0));
-    assert!(format!("{:?}", builder(&[]).unwrap_err()).starts_with("MEMBERLIST_NAME: not set"));
+    assert_eq!(*builder(&[]).unwrap().plan.name, *gethostname::gethostname());
 }
 
 #[test]

@@ -190,6 +190,7 @@ async fn search(
             Progress::Joined if node.attempts.is_searching() => Progress::Refused,
             _ => progress,
         });
+        let pause = pause.map(|pause| node.attempts.shorten_pause(pause));
         let changed = view.until(|view| Progress::of(view) != progress);
         due = match pause {
             None => {

@@ -388,7 +388,11 @@ impl MemoryNetwork {
         let driver = Driver { network: Arc::downgrade(&self.0), earlier: self.0.earlier.clone() };
         // The task simulates the physical network, so it belongs to no node or supervisor.
         #[allow(clippy::disallowed_methods)]
-        actix_rt::spawn(driver.run());
+        if crate::supervisor::spawn::can_run_actors() {
+            actix_rt::spawn(driver.run());
+        } else {
+            tokio::spawn(driver.run());
+        }
     }
 }
 

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::BeforeLeave;
-use actix_memberlist::internal;
+use actix_memberlist::internal::{self, Wait};
 use tokio::sync::oneshot;
 
 use super::{Host, Source};
 use crate::keyed::clock::{self, MAX_DURATION};
+use crate::keyed::hosts::Hosting;
 use crate::keyed::key::StopReason;
 use crate::keyed::placement::SLOTS;
 use crate::keyed::slot::{Loss, Phase, STATE_RETENTION};
@@ -78,6 +79,8 @@ pub(super) struct Leaving {
     /// Whether the host shuts down permanently once it has handed off its slots.
     is_permanent: bool,
     waiting: Vec<oneshot::Sender<()>>,
+    /// The entry in the node's log of a slow leave, and whether that entry names a missing successor.
+    logged_wait: Option<(Wait, bool)>,
 }
 
 impl Leaving {
@@ -101,13 +104,15 @@ impl Leaving {
     pub(super) fn may_send_states(&self, now: Instant) -> bool {
         self.schedule.is_none_or(|schedule| now < schedule.send_states)
     }
-
-    fn successor_deadline(&self) -> Instant {
-        self.schedule.map_or(self.began + SUCCESSOR_TIMEOUT, |schedule| schedule.find_successor)
-    }
 }
 
 impl Host {
+    fn successor_deadline(&self, leaving: &Leaving) -> Instant {
+        let limit =
+            leaving.schedule.map_or(leaving.began + SUCCESSOR_TIMEOUT, |schedule| schedule.find_successor);
+        self.last_host.gives_up.map_or(limit, |gives_up| gives_up.min(limit))
+    }
+
     pub(super) fn is_suspended(&self) -> bool {
         self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
@@ -120,13 +125,13 @@ impl Host {
         let has_kept_states = || self.copies().is_some_and(|copies| copies.lock().len() > 0);
         let may_have_states =
             || self.held_states() > 0 || has_kept_states() || self.slots.count(Phase::Waiting) > 0;
-        self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
+        self.leaving.as_ref().is_some_and(|leaving| now < self.successor_deadline(leaving))
             && !self.has_successor()
             && self.settings.state_types.has_state()
             && may_have_states()
     }
 
-    fn has_successor(&self) -> bool {
+    pub(super) fn has_successor(&self) -> bool {
         match &self.source {
             Source::View(_) => !self.hosts.offers.is_empty(),
             Source::Lease(by_lease) => {
@@ -139,7 +144,7 @@ impl Host {
     /// waiting for it.
     pub(super) fn follow_leave(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) {
         let Some(leaving) = &self.leaving else { return };
-        let (schedule, successor_deadline) = (leaving.schedule, leaving.successor_deadline());
+        let (schedule, successor_deadline) = (leaving.schedule, self.successor_deadline(leaving));
         let has_passed =
             |limit: fn(LeaveDeadlines) -> Instant| schedule.is_some_and(|schedule| limit(schedule) <= now);
         if is_member && !leaving.is_permanent && has_passed(|schedule| schedule.cancel) {
@@ -169,6 +174,21 @@ impl Host {
         if self.is_handed_over(is_member, now, ctx) || is_over {
             self.finish_leave(ctx);
         }
+        self.describe_wait(now);
+    }
+
+    /// Tells the node what its leave waits for.
+    fn describe_wait(&mut self, now: Instant) {
+        let lacks_successor = self.awaits_successor(now);
+        let (Some(leaving), Some(node)) = (&mut self.leaving, self.inner.node.upgrade()) else { return };
+        if leaving.waiting.is_empty() {
+            leaving.logged_wait = None;
+        } else if leaving.logged_wait.as_ref().is_none_or(|(_, logged)| *logged != lacks_successor) {
+            let action = if lacks_successor { "a replica to take over" } else { "the handoff of" };
+            let work = if self.settings.hosting == Hosting::Job { "job" } else { "keyed actors" };
+            let wait = internal::begin_wait(&node, format!("{action} the {work} {:?}", &*self.settings.name));
+            leaving.logged_wait = Some((wait, lacks_successor));
+        }
     }
 
     /// Drops the kept states that no other node has.
@@ -183,7 +203,7 @@ impl Host {
         let (Some(copies), Some(leaving)) = (self.copies(), &self.leaving) else { return false };
         let store = copies.lock();
         if !self.has_successor() {
-            return store.len() > 0 && now < leaving.successor_deadline();
+            return store.len() > 0 && now < self.successor_deadline(leaving);
         }
         // A host without a store retires no copies, but must fetch its slots.
         let is_needed = |slot| {
@@ -262,6 +282,7 @@ impl Host {
             drained_since: None,
             is_permanent: false,
             waiting: Vec::new(),
+            logged_wait: None,
         });
         leaving.is_permanent |= within.is_none();
         leaving.waiting.extend(done);

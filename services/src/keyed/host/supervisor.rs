@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix::Context;
+use actix::{Context, System};
 use actix_memberlist::Stopped;
-use actix_memberlist::internal::{Backoff, max_message_size, now};
+use actix_memberlist::internal::{Backoff, can_run_actors, is_paused, max_message_size, now, start_system};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -28,6 +28,9 @@ use crate::registry::inner::Inner;
 
 /// The initial and maximum backoff before a failed host is restarted.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+
+/// How long a host's own thread outlives the host, so that the last responses are sent.
+const THREAD_LINGER: Duration = Duration::from_secs(1);
 
 /// The application's handle to a running host. Dropping the handle does not stop the host.
 #[derive(Clone)]
@@ -68,6 +71,9 @@ pub(in crate::keyed) fn start(
     inner: &Arc<Inner>,
     settings: HostSettings,
 ) -> Result<HostHandle, ServicesError> {
+    if !can_run_actors() {
+        return Err(ServicesError::NoActixSystem);
+    }
     settings.check(inner)?;
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let prefix = if settings.hosting == Hosting::Job { "job/" } else { "" };
@@ -100,6 +106,28 @@ pub(in crate::keyed) fn start(
         drop(is_running);
     });
     Ok(handle)
+}
+
+/// Calls `start` on the current arbiter. Outside an actix system, calls it on a new thread, which ends with the host.
+pub(in crate::keyed) fn on_arbiter<T: Send + 'static>(
+    start: impl FnOnce() -> Result<(T, HostHandle), ServicesError> + Send + 'static,
+) -> Result<(T, HostHandle), ServicesError> {
+    // Another thread would not share a paused clock.
+    if System::is_registered() || is_paused() {
+        return start();
+    }
+    let setup = move || {
+        let started = start();
+        let host = started.as_ref().ok().map(|(_, host)| host.clone());
+        let ended = async move {
+            if let Some(host) = host {
+                host.ended().await;
+                sleep(THREAD_LINGER).await;
+            }
+        };
+        (started, ended)
+    };
+    start_system("keyed host", setup).map_err(|error| ServicesError::Thread(error.to_string()))?
 }
 
 async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {

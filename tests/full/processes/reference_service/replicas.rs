@@ -29,7 +29,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Lines = Arc<Mutex<Vec<String>>>;
 
+/// The program that the replicas run. All have the same routes for carts and readiness.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Program {
+    Reference,
+    Axum,
+    CartsOnThreads,
+}
+
+impl Program {
+    fn path(self) -> PathBuf {
+        match self {
+            Self::Reference => programs::example("web_service"),
+            Self::Axum => programs::example("axum"),
+            Self::CartsOnThreads => programs::binary("carts"),
+        }
+    }
+}
+
 pub struct Deployment {
+    pub program: Program,
+    pub has_seeds: bool,
     pub balancer: Balancer,
     hosts: Vec<String>,
     disks: Directory,
@@ -44,7 +64,15 @@ impl Deployment {
         let hosts: Vec<_> =
             (0..HOSTS).map(|host| format!("127.{}.{low}.{}", high | 1, number * 8 + host)).collect();
         let balancer = Balancer::start(hosts.iter().map(|host| format!("{host}:{HTTP_PORT}")));
-        Self { balancer, hosts, disks: Directory::new(), stdout: Lines::default(), log: Lines::default() }
+        Self {
+            program: Program::Reference,
+            has_seeds: true,
+            balancer,
+            hosts,
+            disks: Directory::new(),
+            stdout: Lines::default(),
+            log: Lines::default(),
+        }
     }
 
     /// Starts replicas concurrently, and waits until the balancer uses them.
@@ -52,8 +80,12 @@ impl Deployment {
         let http_addr = |identity| format!("{}:{HTTP_PORT}", self.hosts[identity % HOSTS]);
         let is_ready = |identity: &usize| self.balancer.is_ready(&http_addr(*identity));
         wait_until("the removal of earlier replicas", || !identities.iter().any(is_ready));
-        let start =
-            |&identity| Replica { process: self.spawn(identity), identity, http_addr: http_addr(identity) };
+        let start = |&identity| Replica {
+            process: self.spawn(identity),
+            program: self.program,
+            identity,
+            http_addr: http_addr(identity),
+        };
         let replicas = identities.iter().map(start).collect();
         wait_until("readiness", || identities.iter().all(is_ready));
         replicas
@@ -62,12 +94,12 @@ impl Deployment {
     fn spawn(&self, identity: usize) -> Process {
         let (name, host) = (format!("web-{identity}"), &self.hosts[identity % HOSTS]);
         let seeds: Vec<_> = self.hosts.iter().map(|host| format!("{host}:{GOSSIP_PORT}")).collect();
-        let mut command = Command::new(programs::example("web_service"));
+        let mut command = Command::new(self.program.path());
         command
             .env_clear()
             .env("MEMBERLIST_NAME", &name)
             .env("MEMBERLIST_BIND", format!("{host}:{GOSSIP_PORT}"))
-            .env("MEMBERLIST_JOIN", seeds.join(","))
+            .env("MEMBERLIST_JOIN", if self.has_seeds { seeds.join(",") } else { String::new() })
             .env("MEMBERLIST_KEY", KEY)
             .env("HTTP_ADDR", format!("{host}:{HTTP_PORT}"))
             .env("DATA_DIR", self.disks.file(&name))
@@ -109,8 +141,8 @@ impl Deployment {
 
     /// Returns the scheduled times of the runs that have finished, in ascending order.
     pub fn finished_jobs(&self) -> Vec<u64> {
-        let time = |line: &String| line.strip_prefix("job finished ").unwrap().parse().unwrap();
-        let mut times: Vec<_> = self.stdout.lock().unwrap().iter().map(time).collect();
+        let time = |line: &String| Some(line.strip_prefix("job finished ")?.parse().unwrap());
+        let mut times: Vec<_> = self.stdout.lock().unwrap().iter().filter_map(time).collect();
         times.sort_unstable();
         times
     }
@@ -128,6 +160,7 @@ fn append(lines: &Lines, line: String) -> bool {
 /// A process, which is killed on drop.
 pub struct Replica {
     process: Process,
+    program: Program,
     identity: usize,
     pub http_addr: String,
 }
@@ -168,14 +201,15 @@ impl Replica {
     }
 
     /// Sends SIGTERM, and checks that the replica reports "not ready", keeps serving, and exits successfully.
-    pub fn terminate(mut self) {
+    pub fn terminate(self) {
         let get = |path| try_http(&self.http_addr, "GET", path, "", "").map(|response| response.status).ok();
-        assert!(self.keeps_connections_alive());
+        let has_sessions = self.program != Program::CartsOnThreads;
+        assert!(!has_sessions || self.keeps_connections_alive());
         let signalled = Instant::now();
         self.process.signal(Signal::SIGTERM);
         wait_until("the probe to fail", || get("/readyz") != Some(200));
-        assert_eq!((get("/readyz"), get("/me")), (Some(503), Some(401)));
-        assert!(!self.keeps_connections_alive());
+        assert_eq!(get("/readyz"), Some(503));
+        assert!(!has_sessions || !self.keeps_connections_alive());
         wait_until("the server to stop", || {
             get("/readyz").inspect(|status| assert_eq!(*status, 503)).is_none()
         });
@@ -184,9 +218,20 @@ impl Replica {
             "it served for only {:?}",
             signalled.elapsed()
         );
+        self.wait_for_exit(signalled);
+    }
+
+    /// Sends SIGINT, and checks that the replica exits successfully.
+    pub fn press_ctrl_c(self) {
+        let signalled = Instant::now();
+        self.process.signal(Signal::SIGINT);
+        self.wait_for_exit(signalled);
+    }
+
+    fn wait_for_exit(mut self, signalled: Instant) {
         wait_until("the exit", || self.process.try_wait().unwrap().is_some());
         assert!(self.process.wait().unwrap().success());
-        eprintln!("web-{} exited {:?} after SIGTERM", self.identity, signalled.elapsed());
+        eprintln!("web-{} exited {:?} after the signal", self.identity, signalled.elapsed());
     }
 }
 

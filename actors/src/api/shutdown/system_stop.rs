@@ -1,0 +1,75 @@
+//! Keeps actix-web from stopping the application's actix system before the node has left.
+//!
+//! After a stop by `HttpServer::shutdown_signal`, the server's future stops the current system, and with it every
+//! arbiter. Keyed actors and jobs on those arbiters could then not be handed off. The future is therefore polled with
+//! a stand-in as its current system, and the real system is stopped after the leave.
+
+use std::any::type_name;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::mpsc;
+use std::thread::JoinHandle;
+
+use actix_rt::System;
+use tokio::runtime::Builder;
+
+/// The exit code of a stand-in that the server has not stopped.
+const UNUSED: i32 = -1;
+
+/// Holds back a stop of the application's system until this value is dropped.
+pub(super) struct DeferredStop {
+    application: System,
+    stand_in: System,
+    /// The thread of the stand-in, which returns the first exit code that it gets.
+    thread: Option<JoinHandle<io::Result<i32>>>,
+}
+
+impl DeferredStop {
+    /// Returns `None` unless `S` is the server of actix-web. Any other future may run application code, which needs
+    /// the real system to find its system services.
+    pub(super) fn for_server<S>() -> Option<Self> {
+        let application = System::try_current().filter(|_| type_name::<S>().starts_with("actix_server::"))?;
+        let warn =
+            |error: &io::Error| tracing::warn!(%error, "cannot keep the arbiters running for the leave");
+        Self::new(application).inspect_err(warn).ok()
+    }
+
+    fn new(application: System) -> io::Result<Self> {
+        let (report, started) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("stand-in system".to_owned()).spawn(move || {
+            let runtime = Builder::new_current_thread().build()?;
+            let runner = System::with_tokio_rt(move || runtime);
+            drop(report.send(System::current()));
+            runner.run_with_code()
+        })?;
+        Ok(Self { application, stand_in: started.recv().map_err(io::Error::other)?, thread: Some(thread) })
+    }
+
+    /// Runs `server` to its end, with the stand-in as the current system.
+    pub(super) async fn finish<S: Future>(&self, mut server: Pin<&mut S>) -> S::Output {
+        struct Restore<'a>(&'a System);
+        impl Drop for Restore<'_> {
+            fn drop(&mut self) {
+                System::set_current(self.0.clone());
+            }
+        }
+        poll_fn(|cx| {
+            let _restore = Restore(&self.application);
+            System::set_current(self.stand_in.clone());
+            server.as_mut().poll(cx)
+        })
+        .await
+    }
+}
+
+impl Drop for DeferredStop {
+    fn drop(&mut self) {
+        self.stand_in.stop_with_code(UNUSED);
+        if let Some(Ok(Ok(code))) = self.thread.take().map(JoinHandle::join)
+            && code != UNUSED
+        {
+            self.application.stop_with_code(code);
+        }
+    }
+}
