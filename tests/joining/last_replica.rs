@@ -19,11 +19,13 @@ async fn replica(builder: ClusterBuilder) -> (Cluster, SharedCell<u32>) {
 #[test]
 fn replica_continues_alone_after_15_s_of_closed_ports_and_unknown_names() {
     let lists =
-        [[seed(0), seed(1), seed(2)], [seed(0), "gone".into(), "also-gone".into()], [1, 2, 3].map(seed)];
+        [[0, 1, 2].map(seed), [seed(0), "gone".into(), seed(2)], ["all", "all", "gone"].map(String::from)];
     for (number, seeds) in (0..).zip(lists) {
         Log::of(async |log| {
             let (world, began) = (World::new(number, Config::lan()), Instant::now());
-            let (node, cell) = replica(world.builder(0).resolver(Names::default()).seeds(seeds)).await;
+            let names = Names::default();
+            names.set("all", [0, 1, 2].map(addr));
+            let (node, cell) = replica(world.builder(0).resolver(names).seeds(seeds)).await;
             sleep_until(began + secs(14)).await;
             assert!(!node.readiness().is_ready());
             sleep_until(began + secs(17)).await;
@@ -41,7 +43,7 @@ fn replica_continues_alone_after_15_s_of_closed_ports_and_unknown_names() {
 
 #[test]
 fn replica_that_may_be_cut_off_stays_unready_until_it_is_bootstrapped() {
-    let cases: [fn(&World) -> ClusterBuilder; 5] = [
+    let cases: [fn(&World) -> ClusterBuilder; 6] = [
         |world| {
             world.network.cut(addr(0), addr(2));
             world.builder(0).seeds([0, 1, 2].map(seed))
@@ -60,6 +62,8 @@ fn replica_that_may_be_cut_off_stays_unready_until_it_is_bootstrapped() {
             world.builder(0).config(Config { count_refusals: false, ..Config::lan() }).seeds([0, 1].map(seed))
         },
         |world| world.builder(0).resolver(Names::default()).seeds(["misspelt"]),
+        // Replicas that are not seeds may be running.
+        |world| world.builder(0).seeds([seed(1)]),
     ];
     for (number, builder) in cases.into_iter().enumerate() {
         Log::of(async |log| {

@@ -148,8 +148,8 @@ impl GracefulShutdown {
     /// a second. A repeated SIGTERM has no effect, because some process managers send it twice. For the same
     /// reason, Ctrl-C is ignored within one second of the signal that began the shutdown.
     ///
-    /// If the node has no seeds and no peers, as on a developer's machine, the first Ctrl-C skips the drain delay
-    /// and the wait for a successor.
+    /// If the node has no seeds and has never had a peer, as on a developer's machine, the first Ctrl-C skips the
+    /// drain delay and the wait for a successor.
     ///
     /// The variables `MEMBERLIST_DRAIN_DELAY` and `MEMBERLIST_SHUTDOWN_DEADLINE`, with values such as `6s`, replace
     /// the defaults of [`drain_delay`](Self::drain_delay) and [`deadline`](Self::deadline).

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use memberlist_protocol::membership::MemberState;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -29,12 +28,11 @@ pub(super) enum Signal {
 }
 
 impl Signal {
-    /// Lets the node stop immediately if this is Ctrl-C, and the node has neither seeds nor peers that may return.
+    /// Lets the node stop immediately if this is Ctrl-C, and the node has no seeds and has never had a peer.
     /// Any other node may be part of a deploy, because Fly.io and some process managers send SIGINT.
     pub(super) fn note_if_alone(self, node: &Cluster) {
-        let view = node.view();
-        let has_peers = view.alive_count() > 1 || view.count(MemberState::Dead) > 0;
-        let is_alone = self == Self::Interrupt && !has_peers && !node.node().attempts.has_seeds();
+        let is_alone =
+            self == Self::Interrupt && !node.view().has_met_peers() && !node.node().attempts.has_seeds();
         node.node().waits.stops_alone.store(is_alone, Relaxed);
     }
 }

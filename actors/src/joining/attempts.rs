@@ -9,7 +9,7 @@ use memberlist_protocol::membership::{Accusation, MemberState, View};
 
 use crate::joining::discover::MAX_SOURCES;
 use crate::joining::discover::pace::pause_alone;
-use crate::joining::gone_seeds::are_all_gone;
+use crate::joining::gone_seeds::is_gone;
 use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, logs, now};
 
@@ -71,7 +71,9 @@ struct AttemptsState {
     seeds_gone_since: Option<Instant>,
     /// Whether the node was the only seed for `FIRST_NODE_PERIOD`, or its seeds were gone for `GONE_SEEDS_PERIOD`.
     is_first_node: bool,
-    has_logged_slow_start: bool,
+    /// Whether a seed source has listed this node's own address.
+    is_own_seed: bool,
+    logged_notices: SortedSet<Notice>,
     was_joined: bool,
     /// Whether the node is alone because all of its peers have left. No peer can then have declared it dead.
     have_all_left: bool,
@@ -156,6 +158,10 @@ impl Attempts {
             );
         }
         self.publish(core, &view);
+    }
+
+    pub(crate) fn note_own_seed(&self) {
+        lock(&self.0).is_own_seed = true;
     }
 
     /// Shortens the pause before a search, so that a node whose seeds are gone continues alone on time.
@@ -255,7 +261,7 @@ impl Attempts {
 }
 
 /// A log line about a node that has reached none of its seeds since it started.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Notice {
     SeedsNotRunning,
     MayBeCutOff,
@@ -272,7 +278,7 @@ impl Notice {
             ),
             Self::MayBeCutOff => tracing::warn!(
                 %node, %state,
-                "not ready because no seed responds, so this node may be cut off; if it is the last replica, run \
+                "not ready because no seed could be joined, and peers may be running; if this is the last replica, run \
                     `memberlist bootstrap` or start it with MEMBERLIST_BOOTSTRAP=true"
             ),
             Self::ContinuesAlone => {
@@ -294,12 +300,15 @@ impl AttemptsState {
             return Some(Notice::ContinuesAlone);
         }
         let is_slow = Duration::from_millis(core.clock.read()) >= SLOW_START_THRESHOLD;
-        let is_waiting =
-            is_alone && self.searches && self.blocking_refusal().is_none() && !self.state(view).is_ready();
-        let is_due = is_slow && is_waiting && !std::mem::replace(&mut self.has_logged_slow_start, true);
-        is_due.then_some(if are_gone { Notice::SeedsNotRunning } else { Notice::MayBeCutOff })
+        let is_waiting = self.searches && self.untried.is_empty() && !self.is_cluster_established;
+        let notice = if are_gone { Notice::SeedsNotRunning } else { Notice::MayBeCutOff };
+        let is_due =
+            is_slow && is_waiting && self.blocking_refusal().is_none() && !self.state(view).is_ready();
+        (is_due && self.logged_notices.insert(notice)).then_some(notice)
     }
 
+    /// Returns whether no peer can be running. Failed seeds prove that only if this node is a seed too, because its
+    /// peers would then contact it. Any other list may be misspelt, or may name only some of the replicas.
     fn are_seeds_gone(&self, count_refusals: bool) -> bool {
         let (mut of_seeds, mut of_file) = (Vec::new(), Vec::new());
         for (requester, failed) in
@@ -308,11 +317,13 @@ impl AttemptsState {
             let errors = if *requester == JoinRequester::REJOIN_FILE { &mut of_file } else { &mut of_seeds };
             errors.extend(failed.iter().map(|(_, error)| error));
         }
-        if of_seeds.is_empty() {
-            return are_all_gone(&of_file, false, count_refusals);
+        let are_gone = |errors: &[&JoinError]| errors.iter().all(|error| is_gone(error, count_refusals));
+        if self.is_own_seed && !of_seeds.is_empty() {
+            // The addresses of former containers do not respond at all, so the rejoin file need not prove anything.
+            are_gone(&of_seeds) && of_file.into_iter().all(is_no_response)
+        } else {
+            are_gone(&of_seeds) && !of_file.is_empty() && are_gone(&of_file)
         }
-        // The addresses of former containers do not respond at all, so the rejoin file need not prove anything.
-        are_all_gone(&of_seeds, self.found, count_refusals) && of_file.into_iter().all(is_no_response)
     }
 
     fn is_searching(&self) -> bool {

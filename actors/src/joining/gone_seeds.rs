@@ -18,16 +18,8 @@ pub(super) fn is_closed_port(error: &JoinError) -> bool {
     matches!(error, JoinError::Unreachable(_, why) if why.starts_with(CLOSED_PORT))
 }
 
-fn is_unknown_name(error: &JoinError) -> bool {
+/// Returns whether `error` proves that no node runs at the seed. `count_refusals` is the setting of that name.
+pub(super) fn is_gone(error: &JoinError, count_refusals: bool) -> bool {
     matches!(error, JoinError::Resolve(why) if why.ends_with(NO_ADDRESS))
-}
-
-/// Returns whether `errors` prove that none of their seeds is running. `is_own_seed` is true if the list of seeds
-/// includes this node. `count_refusals` is the setting of that name.
-pub(super) fn are_all_gone(errors: &[&JoinError], is_own_seed: bool, count_refusals: bool) -> bool {
-    let is_gone = |error: &&JoinError| is_unknown_name(error) || count_refusals && is_closed_port(error);
-    // A list in which no name exists is probably misspelt. If its replicas became ready, a rollout would replace the
-    // running cluster with empty ones.
-    let is_plausible = is_own_seed || errors.iter().any(|error| is_closed_port(error));
-    !errors.is_empty() && errors.iter().all(is_gone) && is_plausible
+        || count_refusals && is_closed_port(error)
 }

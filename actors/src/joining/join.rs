@@ -116,6 +116,9 @@ impl Joining {
         let refusal = Mutex::new(None);
         let attempt = async |addr: SocketAddr| {
             let result = self.attempt(addr, &identity).await;
+            if result == Err(JoinError::Oneself) && self.requester != JoinRequester::Program {
+                self.node.attempts.note_own_seed();
+            }
             if let Some(error) = result.as_ref().err().filter(|error| is_refusal(error)) {
                 lock(&refusal).get_or_insert_with(|| (addr.to_string(), error.clone()));
             }

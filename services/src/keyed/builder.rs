@@ -103,7 +103,8 @@ impl Services {
     /// [`KeyedBuilder::start`] unless the handlers compute for tens of microseconds or more.
     ///
     /// `threads` is limited to the range from 1 to 256. If the clock is paused, as in a `TestCluster`, the
-    /// actors run on the current thread, because other threads would not share that clock.
+    /// actors run on the current thread, because other threads would not share that clock. That thread
+    /// then needs an actix system.
     ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};

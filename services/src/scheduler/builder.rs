@@ -280,7 +280,8 @@ impl ScheduleBuilder<Services> {
     /// Works like [`start`](Self::start), but in any runtime. Use this on plain tokio.
     ///
     /// The job runs on a thread that it shares with the node's other such jobs. Its timers, sockets and spawned
-    /// tasks belong to the caller's runtime, so the job can use that runtime's database pool.
+    /// tasks belong to the caller's runtime, so the job can use that runtime's database pool. If the clock is
+    /// paused, as in a `TestCluster`, the job runs on the current thread, which then needs an actix system.
     ///
     /// # Errors
     /// Returns the errors of [`start`](Self::start), or [`JobError::Thread`].
