@@ -55,10 +55,12 @@ async fn replicas_wait_for_a_new_member_that_has_not_started_its_host(cluster: T
     assert_eq!((lost, shop.audit(&cluster, 30).await), (0, 0));
 }
 
-#[cluster_test(seeds = 5)]
+#[cluster_test(seeds = 6)]
 async fn no_request_of_another_node_has_an_unknown_outcome(cluster: TestCluster) {
     cluster.start(3, Shop::new(false).app(Release::Plain)).await;
     cluster.start(1, async |node: Cluster| Services::start(&node).await.unwrap().keys("cart")).await;
+    // Right after their start, the hosts do not know each other yet.
+    cluster.run_for(secs(5 * (cluster.seed() % 2))).await;
     let carts = cluster.app::<Keyed>(3);
     let requests = (0..2000).map(async |number| {
         sleep(ms(number)).await;

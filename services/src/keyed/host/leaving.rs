@@ -227,7 +227,8 @@ impl Host {
         let Some(leaving) = &mut self.leaving else { return false };
         leaving.drained_since = is_drained.then(|| leaving.drained_since.unwrap_or(now));
         // Peers may still send requests here. If the node left first, their outcome would be unknown.
-        let may_get_requests = !self.settings.served.is_empty() && self.hosts.all.len() > 1;
+        let has_peers = self.inner.node.upgrade().is_some_and(|node| node.view().alive_count() > 1);
+        let may_get_requests = !self.settings.served.is_empty() && has_peers;
         let linger = if may_get_requests && leaving.has_deadline() { ANNOUNCEMENT_TIME } else { LINGER };
         match (leaving.drained_since, &self.source) {
             (None, _) => false,
