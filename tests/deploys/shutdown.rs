@@ -160,7 +160,7 @@ fn startup_that_waits_for_a_missing_seed_does_not_outlast_the_deadline() {
 #[cluster_test]
 async fn streams_are_closed_evenly_during_the_drain_delay(cluster: TestCluster) {
     cluster.start(2, banner).await;
-    let shutdown = GracefulShutdown::manual(&cluster.node(0)).drain_delay(secs(4));
+    let shutdown = GracefulShutdown::manual(&cluster.node(0)).drain_delay(ms(5200));
     let signal = Instant::now() + secs(60);
     let close_time = async || {
         shutdown.close_stream().await;
@@ -173,14 +173,14 @@ async fn streams_are_closed_evenly_during_the_drain_delay(cluster: TestCluster) 
         close_time().await
     };
     let serve =
-        async { server(&shutdown, Duration::ZERO).await.inspect(|()| assert!(signal.elapsed() > secs(4))) };
+        async { server(&shutdown, Duration::ZERO).await.inspect(|()| assert!(signal.elapsed() > ms(5200))) };
     let (times, late, begun, report) = tokio::join!(
         join_all((0..1000).map(|_| close_time())),
         late_stream,
         shutdown.begun().map(|()| Instant::now()),
         shutdown.run(serve),
     );
-    assert_eq!((begun, late, report.unwrap().requests_abandoned), (signal, secs(4), false));
+    assert_eq!((begun, late, report.unwrap().requests_abandoned), (signal, ms(5200), false));
     for second in 0..4 {
         let closed = times.iter().filter(|time| time.as_secs() == second).count();
         assert!((200..300).contains(&closed), "{closed} streams in second {second}");

@@ -35,6 +35,7 @@ fn bad_packets_are_logged_once_and_summarized_after_a_minute() {
     Log::of(|log| async move {
         let mut world = World::new(42, Config::lan());
         world.start(1).await;
+        log.clear();
         flood(&world, b"GET / HTTP/1.1\r\n\r\n", 10_000).await;
         assert_eq!(world.nodes[0].metrics().dropped["foreign"], 10_000);
         let loud = |log: &Log| log.lines().into_iter().filter(|l| l.level < Level::TRACE).collect::<Vec<_>>();
@@ -136,7 +137,13 @@ fn changes_of_members_are_each_one_log_line_with_the_cause() {
 
         let told: Vec<_> = drain(&mut watch).await.iter().filter_map(expected).collect();
         let lines = log.with("node=n000 ").into_iter().filter(|l| l.level == Level::INFO);
+        let (own, lines): (Vec<_>, Vec<_>) = lines.partition(|l| l.text.starts_with("the node has"));
+        assert_eq!(
+            Vec::from_iter(own.iter().map(|l| &*l.text)),
+            ["the node has started", "the node has joined its cluster"]
+        );
         let said: Vec<_> = lines
+            .into_iter()
             .map(|l| {
                 let member = l.fields.split("member=").nth(1).and_then(|rest| rest.split(' ').next());
                 (l.text.clone(), member.unwrap_or_default().to_owned())

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::Deploy;
-use actix_memberlist::testing::memory::Link;
+use actix_memberlist::testing::memory::Firewall;
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_services::{LeaseStore, Schedule, Services};
 use memberlist_tests::secs;
@@ -139,7 +139,11 @@ fn completion_on_the_isolated_side_of_a_partition_is_known_after_the_heal() {
 #[test]
 fn replica_that_reached_no_holder_runs_or_counts_the_missed_occurrences_later() {
     // In the second case, an occurrence is due before the record arrives.
-    for (start, hour, missed) in [(HOUR * 3 + MINUTE * 10, 3, 1), (HOUR * 4 - secs(45), 4, 2)] {
+    let cases = [(HOUR * 3 + MINUTE * 10, 3, 1), (HOUR * 4 - secs(45), 4, 2)];
+    let firewalls = [Firewall::Icmp, Firewall::TcpReset];
+    for (firewall, (start, hour, missed)) in
+        firewalls.into_iter().flat_map(|wall| cases.map(|case| (wall, case)))
+    {
         in_mode(false, Schedule::every(HOUR), async |cluster, app, log| {
             let origin = midnight(&cluster);
             cluster.start(1, app.release()).await;
@@ -149,15 +153,13 @@ fn replica_that_reached_no_holder_runs_or_counts_the_missed_occurrences_later() 
             let newcomer = async {
                 skip_to(&cluster, origin + start).await;
                 let holder = cluster.replica(0).addr();
-                let set_links = |link: Option<Link>| {
-                    cluster.network().set_inward(holder, link.clone());
-                    cluster.network().set_outward(holder, link);
-                };
-                set_links(Some(Link { refuse: true, ..Link::default() }));
+                cluster.network().set_firewall(holder, Some(firewall));
                 let heal = async {
                     sleep(MINUTE).await;
-                    assert_eq!(log.with("whose record may be incomplete").len(), 1);
-                    set_links(None);
+                    // After resets, the replica assumes that it is the last one.
+                    let warnings = log.with("whose record may be incomplete").len();
+                    assert_eq!(warnings, usize::from(firewall == Firewall::Icmp));
+                    cluster.network().set_firewall(holder, None);
                 };
                 tokio::join!(cluster.start(1, app.release()), heal);
                 sleep(MINUTE).await;

@@ -8,9 +8,12 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::runtime::{Latest, now};
 
-/// The time that a stream needs to send its last frame. If a connection is still open when actix-web begins to stop,
-/// actix-web checks it again only after a second.
+/// The time that a stream needs to send its last frame.
 const CLOSING_TIME: Duration = Duration::from_millis(100);
+
+/// How long before the end of the drain delay the last stream is closed. actix-web waits a second for a client that
+/// does not close its side, and any open connection delays its stop by another second.
+const END_MARGIN: Duration = Duration::from_millis(1200);
 
 /// The maximum time for which the server keeps running for streams that do not react.
 const REACTION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,7 +60,9 @@ impl ClientStreams {
 
     /// Ends the open streams one after the other, so that all are closed at `end`.
     pub(super) fn spread_until(&self, end: Instant) {
-        if let Some(over) = end.saturating_duration_since(now()).checked_sub(2 * CLOSING_TIME) {
+        let remaining = end.saturating_duration_since(now());
+        if remaining > 2 * CLOSING_TIME {
+            let over = remaining - END_MARGIN.min(remaining / 2);
             self.phase.replace(Phase::Spreading { from: now(), over });
         }
     }

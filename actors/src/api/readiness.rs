@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{lock, panic_error};
 use tokio::time::sleep;
@@ -14,7 +14,7 @@ use crate::api::handle::HandleNode;
 use crate::joining::attempts::SLOW_START_THRESHOLD;
 use crate::public_types::JoinState;
 use crate::public_types::readiness::{DRAIN_TAG, Eligibility, Readiness, ReadinessCheck};
-use crate::runtime::{clock, thread};
+use crate::runtime::{clock, now, thread};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -36,6 +36,8 @@ pub(crate) struct ReadinessState {
     is_serving: AtomicBool,
     has_logged_ready: AtomicBool,
     has_logged_wait: AtomicBool,
+    /// When the replica was first found to wait for something other than its join.
+    waiting_since: OnceLock<Instant>,
     /// Set when the shutdown begins, to the number of actor states that the node had lost until then.
     lost_before_shutdown: OnceLock<u64>,
     /// The number of leave operations in progress. Completed leaves are not counted, because the node may
@@ -135,7 +137,9 @@ fn log_progress(node: &Cluster, awaited: &[String]) {
         if !state.is_starting() && !state.has_logged_ready.swap(true, Relaxed) {
             tracing::info!(node = node.view().local().name(), ?after, "this replica is ready");
         }
-    } else if after >= SLOW_START_THRESHOLD && !state.has_logged_wait.swap(true, Relaxed) {
+    } else if *state.waiting_since.get_or_init(now) + SLOW_START_THRESHOLD <= now()
+        && !state.has_logged_wait.swap(true, Relaxed)
+    {
         let waiting_for = awaited.join(", ");
         tracing::info!(node = node.view().local().name(), waiting_for, "this replica is not ready yet");
     }

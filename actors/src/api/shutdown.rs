@@ -88,7 +88,8 @@ pub struct GracefulShutdown {
     node: Cluster,
     progress: Arc<Latest<Progress>>,
     deadline: Duration,
-    drain_delay: Duration,
+    /// `None` for the default.
+    drain_delay: Option<Duration>,
     /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
     /// dropped.
     _signal_thread: Option<Arc<oneshot::Sender<()>>>,
@@ -133,7 +134,8 @@ impl fmt::Debug for GracefulShutdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, deadline, drain_delay, .. } = self;
         let mut fields = f.debug_struct("GracefulShutdown");
-        fields.field("node", node).field("deadline", deadline).field("drain_delay", drain_delay);
+        let drain_delay = drain_delay.unwrap_or(DEFAULT_DRAIN_DELAY);
+        fields.field("node", node).field("deadline", deadline).field("drain_delay", &drain_delay);
         fields.finish_non_exhaustive()
     }
 }
@@ -149,7 +151,7 @@ impl GracefulShutdown {
     /// reason, Ctrl-C is ignored within one second of the signal that began the shutdown.
     ///
     /// If the node has no seeds and has never had a peer, as on a developer's machine, the first Ctrl-C skips the
-    /// drain delay and the wait for a successor.
+    /// wait for a successor. It also skips the drain delay, unless you have set one.
     ///
     /// The variables `MEMBERLIST_DRAIN_DELAY` and `MEMBERLIST_SHUTDOWN_DEADLINE`, with values such as `6s`, replace
     /// the defaults of [`drain_delay`](Self::drain_delay) and [`deadline`](Self::deadline).
@@ -166,8 +168,7 @@ impl GracefulShutdown {
         }
         let read =
             |variable| variables::duration(variable).map_err(|why| ShutdownError::Variable { variable, why });
-        let shutdown = shutdown
-            .drain_delay(read(variables::DRAIN_DELAY)?.unwrap_or(DEFAULT_DRAIN_DELAY))
+        let shutdown = Self { drain_delay: read(variables::DRAIN_DELAY)?, ..shutdown }
             .deadline(read(variables::DEADLINE)?.unwrap_or(DEFAULT_DEADLINE));
         node.node().waits.can_skip.store(true, Relaxed);
         let (node, progress) = (node.downgrade(), shutdown.progress.clone());
@@ -196,7 +197,7 @@ impl GracefulShutdown {
             node: node.clone(),
             progress: Arc::new(Latest::new(Progress::default())),
             deadline: DEFAULT_DEADLINE,
-            drain_delay: DEFAULT_DRAIN_DELAY,
+            drain_delay: None,
             _signal_thread: None,
         }
     }
@@ -214,7 +215,7 @@ impl GracefulShutdown {
     /// The delay must be longer than the load balancer needs to remove the replica. If the delay exceeds half
     /// of the shutdown deadline, it is reduced to half of the deadline and a warning is logged.
     pub fn drain_delay(self, drain_delay: Duration) -> Self {
-        Self { drain_delay, ..self }
+        Self { drain_delay: Some(drain_delay), ..self }
     }
 
     /// Begins the shutdown, as a signal does. Further calls have no effect.
@@ -237,8 +238,8 @@ impl GracefulShutdown {
     /// Returns a future that completes when a WebSocket or an event stream should be closed. Call this once for each
     /// stream, when the stream opens. A stream that stays open keeps the server from stopping, and is then cut.
     ///
-    /// The futures complete at times that are spread over the drain delay, so that the clients do not all reconnect
-    /// at the same moment. A stream that is opened during the delay is closed at its end. Close a WebSocket with the
+    /// The futures complete at times that are spread over the drain delay except for its last second, so that the
+    /// clients do not all reconnect at the same moment. A stream that is opened during the delay is closed at its end. Close a WebSocket with the
     /// code 1012, which means "service restart". The future requires tokio's timers.
     ///
     /// ```
@@ -335,11 +336,13 @@ impl GracefulShutdown {
     /// Waits for the drain delay, and closes the application's streams.
     async fn drain(&self, began: Instant) {
         let node = self.node.node();
-        let drain_delay = self.drain_delay.min(self.deadline / 2);
-        if drain_delay < self.drain_delay {
+        let default = if node.waits.stops_alone.load(Relaxed) { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
+        let requested = self.drain_delay.unwrap_or(default);
+        let drain_delay = requested.min(self.deadline / 2);
+        if drain_delay < requested {
             tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
         }
-        if !node.waits.stops_alone.load(Relaxed) {
+        if !drain_delay.is_zero() {
             node.log_wait(&format!("the drain delay of {drain_delay:?}"));
             node.client_streams.spread_until(began + drain_delay);
             let mut closing = node.closing.follow();

@@ -163,6 +163,8 @@ impl std::fmt::Debug for Supervisor {
 
 enum Command {
     Add(ChildSlot),
+    /// The node's own supervisors do not send this, because they end by being dropped.
+    WarnOnDrop,
     Stop,
 }
 
@@ -173,7 +175,9 @@ impl Supervisor {
     ///
     /// Outside an actix system, this logs an error, and the supervisor ends with [`Ended::ArbiterGone`].
     pub fn start(policy: RestartPolicy, observer: impl FnMut(Event) + 'static) -> Self {
-        Self::with_pulse(policy, observer, None)
+        let supervisor = Self::with_pulse(policy, observer, None);
+        let _ = supervisor.commands.send(Box::new(Command::WarnOnDrop));
+        supervisor
     }
 
     /// Starts a supervisor with a heartbeat, which the watchdog uses to detect stalled handlers.
@@ -317,14 +321,16 @@ struct SupervisorTask {
 
 impl SupervisorTask {
     async fn run(&mut self) -> Ended {
+        let mut warns_on_drop = false;
         loop {
             let resume = self.next_resume();
             tokio::select! {
                 biased;
                 command = self.commands.recv() => match command.map(|command| *command) {
                     Some(Command::Add(slot)) => self.children.push(slot),
+                    Some(Command::WarnOnDrop) => warns_on_drop = true,
                     stop @ (Some(Command::Stop) | None) => {
-                        if stop.is_none() && !self.children.is_empty() {
+                        if stop.is_none() && warns_on_drop && !self.children.is_empty() {
                             let children: Vec<_> = self.children.iter().map(|child| child.name).collect();
                             tracing::warn!(?children, "the last handle of a supervisor was dropped; stopping its children");
                         }

@@ -114,7 +114,6 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
             let reason = supervisor.ended().await;
             tracing::error!(?reason, "service registry stopped because its supervisor ended");
         }
-        supervisor.stop().await;
     })
 }
 

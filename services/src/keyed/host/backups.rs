@@ -253,7 +253,8 @@ impl Host {
         }
         (self.backups.may_be_alone, self.backups.needs_review) = (self.may_be_alone(now), true);
         let mut store = copies.lock();
-        let is_detached = matches!(&self.source, Source::View(by_view) if by_view.is_detached);
+        let is_detached =
+            matches!(&self.source, Source::View(by_view) if by_view.is_detached || by_view.is_presumed_alone);
         store.is_in_minority = is_detached || self.partitions.is_outnumbered();
         // A key that is busy on another host has no actor here, but is not idle.
         let may_expire =

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use actix::Context;
-use actix_memberlist::Cluster;
+use actix_memberlist::{Cluster, JoinState};
 
 use super::leaving::ANNOUNCEMENT_TIME;
 use super::{Host, Source};
@@ -45,6 +45,9 @@ pub(super) struct ByView {
     settles: Instant,
     /// Whether the node had not yet joined the cluster when the host last checked.
     pub(super) is_detached: bool,
+    /// Whether the node has become ready without a peer, because its seeds were gone or by a bootstrap. A cluster may
+    /// still be running, and its states must then win.
+    pub(super) is_presumed_alone: bool,
 }
 
 impl ByView {
@@ -58,6 +61,7 @@ impl ByView {
             announced: None,
             settles: now + SETTLING_TIME,
             is_detached: false,
+            is_presumed_alone: false,
         }
     }
 
@@ -121,8 +125,10 @@ impl Host {
     fn follow_join(&mut self, node: &Cluster, now: Instant) {
         let had_offer = self.has_offer();
         let Source::View(by_view) = &mut self.source else { return };
-        let has_joined = node.join_state().is_ready();
-        if std::mem::replace(&mut by_view.is_detached, !has_joined) && has_joined {
+        let state = node.join_state();
+        let was_detached = std::mem::replace(&mut by_view.is_detached, !state.is_ready());
+        if was_detached && state.is_ready() || by_view.is_presumed_alone && state == JoinState::Joined {
+            by_view.is_presumed_alone = matches!(state, JoinState::Alone { was_joined: true, .. });
             (by_view.started, by_view.settles) = (now, now + LATE_JOIN_SETTLING_TIME);
             self.slots.reconsider_unused(&[], false, now);
             // This host has served keys alone, which the cluster may have served too.

@@ -7,7 +7,7 @@ use actix::dev::MessageResponse;
 use actix::prelude::*;
 use actix_memberlist::internal::now;
 use actix_memberlist::{
-    Cluster, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
+    Cluster, JoinState, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
 };
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
@@ -165,8 +165,9 @@ impl Host {
         // have the entries of the cluster.
         let lacks_entries =
             || by_view.is_new(clock::now()) && !self.inner.read().registry.unconfirmed().is_empty();
-        let has_just_joined =
-            by_view.is_detached && self.inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
+        let join_state = || self.inner.node.upgrade().map(|node| node.join_state());
+        let has_just_joined = by_view.is_detached && join_state().is_some_and(|state| state.is_ready())
+            || by_view.is_presumed_alone && join_state() == Some(JoinState::Joined);
         has_just_joined
             || !*self.inner.complete.borrow()
             || self.hosts_changed.has_changed().unwrap_or(false)

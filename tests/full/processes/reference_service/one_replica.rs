@@ -30,6 +30,7 @@ fn ctrl_c_stops_a_replica_without_seeds_with_no_wait_and_keeps_its_login() {
         ["the drain delay", "a replica to take over", "were lost", "no member confirmed"].map(count),
         [0; 4]
     );
+    assert_eq!(count("supervisor"), 0);
     let unsaved = deployment.log_lines_with("state without a file");
     assert!(matches!(&unsaved[..], [line] if line.contains("keyed_states=1")), "{unsaved:?}");
 

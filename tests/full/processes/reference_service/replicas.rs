@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Lines = Arc<Mutex<Vec<String>>>;
 
-/// The program that the replicas run. All have the same routes for carts and readiness.
+/// The service that the replicas run. All have the same routes for carts and readiness.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Program {
     Reference,

@@ -51,8 +51,8 @@ async fn list(carts: Data<Keyed>, user: Path<String>) -> Result<web::Json<Vec<St
 }
 
 #[get("/readyz")]
-async fn readiness(node: Data<Cluster>) -> Result<()> {
-    if node.readiness().is_ready() { Ok(()) } else { Err(ErrorServiceUnavailable("not ready")) }
+async fn readiness(node: Data<Cluster>) -> Result<&'static str> {
+    if node.readiness().is_ready() { Ok("ready") } else { Err(ErrorServiceUnavailable("not ready")) }
 }
 
 #[actix_web::main]
