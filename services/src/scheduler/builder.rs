@@ -57,9 +57,9 @@ pub enum JobError {
         "`start` needs an actix system; on plain tokio, use `start_on_thread` or `start_fenced_on_thread`"
     )]
     NoActixSystem,
-    /// The thread for `start_on_thread` could not be started.
+    /// The thread for `start_on_thread` could not be started. Contains the error of the operating system.
     #[error("cannot start the thread of scheduled jobs: {0}")]
-    Thread(#[source] std::io::Error),
+    Thread(String),
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -92,7 +92,7 @@ fn job_thread(inner: &Inner) -> Result<Option<ArbiterHandle>, JobError> {
         return Ok(None);
     }
     let node = inner.node.upgrade().ok_or(Stopped)?;
-    NodeJobs::of(inner).arbiter(&node).map(Some).map_err(JobError::Thread)
+    NodeJobs::of(inner).arbiter(&node).map(Some).map_err(|error| JobError::Thread(error.to_string()))
 }
 
 fn check_actix_system() -> Result<(), JobError> {
