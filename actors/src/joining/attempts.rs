@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{Accusation, MemberState, View};
 
+use self::last_replica::Notice;
 use crate::joining::discover::MAX_SOURCES;
 use crate::joining::discover::pace::pause_alone;
-use crate::joining::gone_seeds::is_gone;
 use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, logs, now};
+
+mod last_replica;
 
 /// How long a restarted node searches for its former peers before concluding that none of them is running.
 /// This period is longer than the maximum backoff between searches. Nodes that restart together therefore
@@ -21,10 +23,6 @@ const REJOIN_SEARCH_PERIOD: Duration = Duration::from_secs(15);
 /// How long a node must have been the only seed before it stays ready when other seeds appear and fail. The
 /// delay allows for a seed source that was outdated when the node started.
 const FIRST_NODE_PERIOD: Duration = Duration::from_secs(15);
-
-/// How long all other seeds must have been gone before a node continues alone. Replicas that restart together find
-/// each other in that time.
-const GONE_SEEDS_PERIOD: Duration = Duration::from_secs(15);
 
 /// The time after which a replica that is not ready logs the reason.
 pub(crate) const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
@@ -164,12 +162,6 @@ impl Attempts {
         lock(&self.0).is_own_seed = true;
     }
 
-    /// Shortens the pause before a search, so that a node whose seeds are gone continues alone on time.
-    pub(crate) fn shorten_pause(&self, pause: Duration) -> Duration {
-        let end = lock(&self.0).seeds_gone_since.map(|since| since + GONE_SEEDS_PERIOD);
-        end.filter(|end| now() < *end).map_or(pause, |end| pause.min(end.saturating_duration_since(now())))
-    }
-
     pub(crate) fn state(&self, view: &View) -> JoinState {
         let inner = lock(&self.0);
         match &inner.unreachable {
@@ -260,72 +252,7 @@ impl Attempts {
     }
 }
 
-/// A log line about a node that has reached none of its seeds since it started.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Notice {
-    SeedsNotRunning,
-    MayBeCutOff,
-    ContinuesAlone,
-}
-
-impl Notice {
-    fn log(self, core: &Core, state: &JoinState) {
-        let (node, state) = (core.logs.node(), logs::text(state));
-        match self {
-            Self::SeedsNotRunning => tracing::info!(
-                %node, %state,
-                "not ready yet because no seed is running; continuing alone {GONE_SEEDS_PERIOD:?} after the start"
-            ),
-            Self::MayBeCutOff => tracing::warn!(
-                %node, %state,
-                "not ready because no seed could be joined, and peers may be running; if this is the last replica, run \
-                    `memberlist bootstrap` or start it with MEMBERLIST_BOOTSTRAP=true"
-            ),
-            Self::ContinuesAlone => {
-                tracing::info!(%node, "no seed is running; continuing as the only replica")
-            }
-        }
-    }
-}
-
 impl AttemptsState {
-    /// Lets a node that has never joined continue alone once its seeds have been gone for long enough.
-    fn follow_gone_seeds(&mut self, core: &Core, view: &View) -> Option<Notice> {
-        let is_alone =
-            !self.was_joined && !self.is_first_node && view.alive_count() == 1 && self.untried.is_empty();
-        let are_gone = is_alone && self.are_seeds_gone(core.config.count_refusals);
-        self.seeds_gone_since = are_gone.then(|| self.seeds_gone_since.unwrap_or_else(now));
-        if self.seeds_gone_since.is_some_and(|since| since + GONE_SEEDS_PERIOD <= now()) {
-            (self.is_first_node, self.found) = (true, true);
-            return Some(Notice::ContinuesAlone);
-        }
-        let is_slow = Duration::from_millis(core.clock.read()) >= SLOW_START_THRESHOLD;
-        let is_waiting = self.searches && self.untried.is_empty() && !self.is_cluster_established;
-        let notice = if are_gone { Notice::SeedsNotRunning } else { Notice::MayBeCutOff };
-        let is_due =
-            is_slow && is_waiting && self.blocking_refusal().is_none() && !self.state(view).is_ready();
-        (is_due && self.logged_notices.insert(notice)).then_some(notice)
-    }
-
-    /// Returns whether no peer can be running. Failed seeds prove that only if this node is a seed too, because its
-    /// peers would then contact it. Any other list may be misspelt, or may name only some of the replicas.
-    fn are_seeds_gone(&self, count_refusals: bool) -> bool {
-        let (mut of_seeds, mut of_file) = (Vec::new(), Vec::new());
-        for (requester, failed) in
-            self.failed.iter().filter(|(requester, _)| **requester != JoinRequester::Program)
-        {
-            let errors = if *requester == JoinRequester::REJOIN_FILE { &mut of_file } else { &mut of_seeds };
-            errors.extend(failed.iter().map(|(_, error)| error));
-        }
-        let are_gone = |errors: &[&JoinError]| errors.iter().all(|error| is_gone(error, count_refusals));
-        if self.is_own_seed && !of_seeds.is_empty() {
-            // The addresses of former containers do not respond at all, so the rejoin file need not prove anything.
-            are_gone(&of_seeds) && of_file.into_iter().all(is_no_response)
-        } else {
-            are_gone(&of_seeds) && !of_file.is_empty() && are_gone(&of_file)
-        }
-    }
-
     fn is_searching(&self) -> bool {
         self.searches && !self.found && !self.was_joined() || self.blocking_refusal().is_some()
     }

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use actix::{ArbiterHandle, System};
 use actix_memberlist::internal::is_paused;
-use actix_memberlist::{MapOptions, ShareError, Stopped};
+use actix_memberlist::{MapOptions, Stopped};
 
 use super::candidate::Mode;
+use super::error::JobError;
 use super::plan::Policy;
 use super::run::{JobResult, Run};
-use super::schedule::{Schedule, ScheduleError};
+use super::schedule::Schedule;
 use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
-use super::task::{self, MAX_JOBS, ScheduledJob};
+use super::task::{self, ScheduledJob};
 use super::thread::{CallerRuntime, call_on};
 use super::time::{Millis, millis};
 use crate::keyed::{Fenced, FencingToken};
@@ -29,43 +30,6 @@ const DEFAULT_POLICY: Policy =
 /// The maximum value of `catch_up`. It limits how many occurrences the scheduler examines each time it plans
 /// the next step.
 const MAX_CATCH_UP: u32 = 1000;
-
-/// The reason why a job could not be scheduled.
-#[derive(thiserror::Error)]
-#[non_exhaustive]
-pub enum JobError {
-    /// The job's name is invalid.
-    #[error("invalid job name {0:?}: use 1 to {MAX_JOB_NAME} bytes, without `*` or control characters")]
-    Name(String),
-    /// This node already schedules a job of that name.
-    #[error("this node already schedules a job named {0:?}: stop that job first, or choose another name")]
-    AlreadyScheduled(String),
-    /// This node already schedules the maximum number of jobs.
-    #[error(
-        "this node already schedules {MAX_JOBS} jobs, the maximum: combine jobs that have the same schedule"
-    )]
-    TooMany,
-    /// The schedule's interval is too short or too long.
-    #[error(transparent)]
-    Schedule(#[from] ScheduleError),
-    /// The shared map that stores the job's progress cannot be opened, for example because its file is
-    /// locked.
-    #[error("cannot open the job's record: {0}")]
-    Record(ShareError),
-    /// The calling thread has no actix system.
-    #[error(
-        "`start` needs an actix system; on plain tokio, use `start_on_thread` or `start_fenced_on_thread`"
-    )]
-    NoActixSystem,
-    /// The thread for `start_on_thread` could not be started. Contains the error of the operating system.
-    #[error("cannot start the thread of scheduled jobs: {0}")]
-    Thread(String),
-    /// The node has stopped.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
-actix_memberlist::debug_as_display!(JobError);
 
 /// The settings of a scheduled job, excluding the storage options.
 #[derive(Debug)]

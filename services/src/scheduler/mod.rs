@@ -16,6 +16,7 @@
 
 mod builder;
 mod candidate;
+mod error;
 mod job_state;
 mod monitor;
 mod plan;
@@ -28,7 +29,8 @@ mod thread;
 mod time;
 mod turn;
 
-pub use self::builder::{JobError, ScheduleBuilder};
+pub use self::builder::ScheduleBuilder;
+pub use self::error::JobError;
 pub use self::run::{JobResult, Run};
 pub use self::schedule::{Schedule, ScheduleError};
 pub use self::task::ScheduledJob;

@@ -13,8 +13,9 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::builder::{JobError, JobSettings};
+use super::builder::JobSettings;
 use super::candidate::{Candidate, Mode};
+use super::error::{JobError, MAX_JOBS};
 use super::job_state::Job;
 use super::monitor::log;
 use super::run::{Stop, StopSignal};
@@ -23,10 +24,6 @@ use super::turn::{Turn, TurnEnd, Work, until};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::singleton::node_jobs::{Leave, NodeJobs};
-
-/// The maximum number of scheduled jobs per node. A node has 256 metric names and 256 shared maps, and each
-/// job uses one of each. The limit leaves some for the application.
-pub(super) const MAX_JOBS: usize = 200;
 
 /// The initial and maximum backoff before the task restarts after a failure.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
