@@ -60,6 +60,12 @@ pub fn stopped(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
     async move { _ = done.until(|done| *done).await }
 }
 
+/// Returns whether the node has become ready because its seeds were gone or by a bootstrap, and has not joined a peer
+/// since.
+pub fn is_presumed_alone(node: &Cluster) -> bool {
+    node.node().attempts.is_presumed_alone()
+}
+
 /// Returns whether a graceful shutdown has begun. A plain [`Cluster::leave`] does not count.
 pub fn is_shutting_down(node: &Cluster) -> bool {
     node.node().readiness.lost_before_shutdown().is_some()

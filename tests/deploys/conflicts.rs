@@ -91,6 +91,15 @@ fn isolated_replica_loses_however_few_peers_it_has_declared_dead() {
 
 #[cluster_test]
 async fn replica_that_has_served_alone_before_it_joined_loses(cluster: TestCluster) {
+    serve_alone_and_join(cluster, secs(0)).await;
+}
+
+#[cluster_test]
+async fn replica_that_starts_its_host_after_it_has_continued_alone_loses(cluster: TestCluster) {
+    serve_alone_and_join(cluster, secs(20)).await;
+}
+
+async fn serve_alone_and_join(cluster: TestCluster, hosting_delay: std::time::Duration) {
     cluster.start(2, app(&None)).await;
     let (workers, keys) = (cluster.app::<Keyed>(0), keys("key", 100));
     for _ in 0..5 {
@@ -109,7 +118,11 @@ async fn replica_that_has_served_alone_before_it_joined_loses(cluster: TestClust
         assert_eq!(count(&cluster.app(2), &keys).await, [1; 100]);
         block(false);
     };
-    tokio::join!(cluster.start(1, app(&None)), meanwhile);
+    let delayed = async move |node| {
+        sleep(hosting_delay).await;
+        app(&None)(node).await
+    };
+    tokio::join!(cluster.start(1, delayed), meanwhile);
     sleep(secs(20)).await;
     assert_eq!(count(&workers, &keys).await, [6; 100]);
 }

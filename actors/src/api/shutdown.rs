@@ -238,8 +238,8 @@ impl GracefulShutdown {
     /// Returns a future that completes when a WebSocket or an event stream should be closed. Call this once for each
     /// stream, when the stream opens. A stream that stays open keeps the server from stopping, and is then cut.
     ///
-    /// The futures complete at times that are spread over the drain delay except for its last second, so that the
-    /// clients do not all reconnect at the same moment. A stream that is opened during the delay is closed at its end. Close a WebSocket with the
+    /// The futures complete at different times during the drain delay, so that the clients do not all reconnect at
+    /// the same moment. A stream that is opened during the delay is closed at its end. Close a WebSocket with the
     /// code 1012, which means "service restart". The future requires tokio's timers.
     ///
     /// ```

@@ -67,8 +67,10 @@ struct AttemptsState {
     only_seed_since: Option<Instant>,
     /// Since when every attempt of a node that has never joined has proved that its seeds are not running.
     seeds_gone_since: Option<Instant>,
-    /// Whether the node was the only seed for `FIRST_NODE_PERIOD`, or its seeds were gone for `GONE_SEEDS_PERIOD`.
+    /// Whether the node was the only seed for `FIRST_NODE_PERIOD`, or is the last replica.
     is_first_node: bool,
+    /// Whether the node has continued alone because its seeds were gone.
+    is_last_replica: bool,
     /// Whether a seed source has listed this node's own address.
     is_own_seed: bool,
     logged_notices: SortedSet<Notice>,

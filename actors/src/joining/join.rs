@@ -116,7 +116,8 @@ impl Joining {
         let refusal = Mutex::new(None);
         let attempt = async |addr: SocketAddr| {
             let result = self.attempt(addr, &identity).await;
-            if result == Err(JoinError::Oneself) && self.requester != JoinRequester::Program {
+            let is_listed = ![JoinRequester::Program, JoinRequester::REJOIN_FILE].contains(&self.requester);
+            if is_listed && result == Err(JoinError::Oneself) {
                 self.node.attempts.note_own_seed();
             }
             if let Some(error) = result.as_ref().err().filter(|error| is_refusal(error)) {

@@ -29,7 +29,7 @@ pub enum JoinState {
         ///
         /// With a [rejoin file](crate::ClusterBuilder::rejoin_file), this flag survives a restart, unless
         /// running peers reject the node. The flag is also set after a
-        /// [bootstrap](crate::Cluster::bootstrap), if no other seed has been running in the node's first 15 s, and
+        /// [bootstrap](crate::Cluster::bootstrap), if the node is a seed and no other seed has run for 15 s, and
         /// if seeds fail that appeared long after the node had started as the only seed.
         was_joined: bool,
     },

@@ -28,12 +28,12 @@ impl Notice {
         match self {
             Self::SeedsNotRunning => tracing::info!(
                 %node, %state,
-                "not ready yet because no seed is running; continuing alone {GONE_SEEDS_PERIOD:?} after the start"
+                "not ready yet because no seed is running; continuing alone if that lasts for {GONE_SEEDS_PERIOD:?}"
             ),
             Self::MayBeCutOff => tracing::warn!(
                 %node, %state,
                 "not ready because no seed could be joined, and peers may be running; if this is the last replica, run \
-                    `memberlist bootstrap` or start it with MEMBERLIST_BOOTSTRAP=true"
+                    `memberlist bootstrap` or start it with MEMBERLIST_BOOTSTRAP=true, and list all replicas as seeds"
             ),
             Self::ContinuesAlone => {
                 tracing::info!(%node, "no seed is running; continuing as the only replica")
@@ -43,6 +43,12 @@ impl Notice {
 }
 
 impl Attempts {
+    /// Returns whether the node has become ready without its seeds, and has not joined a peer since.
+    pub(crate) fn is_presumed_alone(&self) -> bool {
+        let inner = lock(&self.0);
+        (inner.is_last_replica || inner.is_bootstrapped()) && !inner.was_joined
+    }
+
     /// Shortens the pause before a search, so that a node whose seeds are gone continues alone on time.
     pub(crate) fn shorten_pause(&self, pause: Duration) -> Duration {
         let end = lock(&self.0).seeds_gone_since.map(|since| since + GONE_SEEDS_PERIOD);
@@ -58,7 +64,7 @@ impl AttemptsState {
         let are_gone = is_alone && self.are_seeds_gone(core.config.count_refusals);
         self.seeds_gone_since = are_gone.then(|| self.seeds_gone_since.unwrap_or_else(now));
         if self.seeds_gone_since.is_some_and(|since| since + GONE_SEEDS_PERIOD <= now()) {
-            (self.is_first_node, self.found) = (true, true);
+            (self.is_first_node, self.is_last_replica, self.found) = (true, true, true);
             return Some(Notice::ContinuesAlone);
         }
         let is_slow = Duration::from_millis(core.clock.read()) >= SLOW_START_THRESHOLD;

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use actix::Context;
+use actix_memberlist::internal::is_presumed_alone;
 use actix_memberlist::{Cluster, JoinState};
 
 use super::leaving::ANNOUNCEMENT_TIME;
@@ -127,8 +128,11 @@ impl Host {
         let Source::View(by_view) = &mut self.source else { return };
         let state = node.join_state();
         let was_detached = std::mem::replace(&mut by_view.is_detached, !state.is_ready());
-        if was_detached && state.is_ready() || by_view.is_presumed_alone && state == JoinState::Joined {
-            by_view.is_presumed_alone = matches!(state, JoinState::Alone { was_joined: true, .. });
+        let has_found_peers = by_view.is_presumed_alone && state == JoinState::Joined;
+        // The flag lasts until this host has seen the join, which may happen between two reads.
+        by_view.is_presumed_alone =
+            state != JoinState::Joined && (by_view.is_presumed_alone || is_presumed_alone(node));
+        if was_detached && state.is_ready() || has_found_peers {
             (by_view.started, by_view.settles) = (now, now + LATE_JOIN_SETTLING_TIME);
             self.slots.reconsider_unused(&[], false, now);
             // This host has served keys alone, which the cluster may have served too.
