@@ -1,6 +1,7 @@
 //! Configures a builder from the environment variables that `memberlist agent` also reads.
 
 pub(crate) mod mistakes;
+pub(crate) mod written_keys;
 
 use std::ffi::OsString;
 use std::fmt::{self, Display};
@@ -16,7 +17,8 @@ use memberlist_protocol::util::secrets::without_secrets;
 use memberlist_protocol::util::text::Shown;
 use zeroize::Zeroizing;
 
-use self::mistakes::{PREFIX, WrittenKey, is_unknown_variable, stray_character};
+use self::mistakes::{PREFIX, is_unknown_variable, stray_character};
+use self::written_keys::WrittenKeys;
 use crate::assembly::builder::ClusterBuilder;
 use crate::runtime::text_file::read_text_file;
 
@@ -52,7 +54,7 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_BIND` | the [address](Self::bind_addr) for UDP and TCP | `127.0.0.1:7946` |
     /// | `MEMBERLIST_ADVERTISE` | the [address](Self::advertise_addr) at which peers reach the node | derived from the bind address |
     /// | `MEMBERLIST_JOIN` | [seeds](Self::seeds), separated by commas or spaces | none |
-    /// | `MEMBERLIST_KEY` | the cluster's [key](Self::key), from `openssl rand -hex 32` | none, which is allowed only on loopback |
+    /// | `MEMBERLIST_KEY` | the cluster's [key](Self::key), from `openssl rand -hex 32`; during a rotation, several keys separated by commas, of which the first encrypts | none, which is allowed only on loopback |
     /// | `MEMBERLIST_KEY_FILE` | a file that contains the key; overrides `MEMBERLIST_KEY` | none |
     /// | `MEMBERLIST_LABEL` | the cluster's [label](Self::label) | empty |
     /// | `MEMBERLIST_PRESET` | `lan`, `wan` or `local` | `lan` |
@@ -168,7 +170,7 @@ impl Variables {
         }
         if let Some(written) = self.key() {
             written.warn_if_phrase();
-            builder = builder.key(written.key);
+            builder = builder.keyring(written.keyring());
         }
         if let Some(path) = self.path(KEYRING_FILE) {
             builder = builder.keyring_file(path);
@@ -211,7 +213,7 @@ impl Variables {
         builder
     }
 
-    fn key(&mut self) -> Option<WrittenKey> {
+    fn key(&mut self) -> Option<WrittenKeys> {
         if !self.unread.contains_key(KEY_FILE) {
             return self.parse(KEY, str::parse);
         }
@@ -277,7 +279,7 @@ fn check_path(path: &str) -> Result<(), &'static str> {
     }
 }
 
-fn read_key(path: &Path) -> io::Result<WrittenKey> {
+fn read_key(path: &Path) -> io::Result<WrittenKeys> {
     read_text_file(path)?.parse().map_err(io::Error::other)
 }
 

@@ -23,8 +23,18 @@ pub fn read_text_file(path: &Path) -> io::Result<Zeroizing<String>> {
 }
 
 fn decode(bytes: &[u8]) -> Result<String, String> {
+    if bytes.len() > MAX_BYTES {
+        return Err(format!("the file is larger than {} MiB", MAX_BYTES >> 20));
+    }
+    decode_text(bytes)
+}
+
+/// Decodes the contents of a file like [`read_text_file`], without a size limit.
+///
+/// # Errors
+/// Fails if the encoding is invalid or unsupported. The error never quotes the file.
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     match bytes {
-        _ if bytes.len() > MAX_BYTES => Err(format!("the file is larger than {} MiB", MAX_BYTES >> 20)),
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             Err("the file is in UTF-32; save it as UTF-8".into())
         }

@@ -81,8 +81,12 @@ struct KeyringState {
 impl Keyring {
     /// Creates a keyring that contains only the primary key.
     pub fn new(primary: Key) -> Self {
+        Self::of(Keys::new(primary))
+    }
+
+    pub(crate) fn of(keys: Keys) -> Self {
         Self(Arc::new(KeyringState {
-            keys: Mutex::new(Keys::new(primary)),
+            keys: Mutex::new(keys),
             connections: Mutex::default(),
             changes: AtomicU64::new(0),
             file: Mutex::default(),

@@ -1,9 +1,6 @@
 //! Recognizes likely mistakes in variables. Applications and the agent use the same rules.
 
 use std::ffi::OsStr;
-use std::str::FromStr;
-
-use memberlist_protocol::keyring::{Key, KeyError};
 
 pub(super) const PREFIX: &str = "MEMBERLIST_";
 
@@ -34,60 +31,4 @@ pub fn stray_character(value: &str) -> Option<char> {
     let (first, last) = (value.chars().next()?, value.chars().next_back()?);
     let quote = (first == last && matches!(first, '"' | '\'')).then_some(first);
     [last, first].into_iter().find(|c| c.is_whitespace()).or(quote)
-}
-
-/// A key that was read from a variable or a file.
-#[derive(Debug)]
-pub struct WrittenKey {
-    /// The key.
-    pub key: Key,
-    is_phrase: bool,
-}
-
-impl WrittenKey {
-    /// Logs a warning if the key is probably a placeholder or a password that happens to be valid base64.
-    pub fn warn_if_phrase(&self) {
-        if self.is_phrase {
-            tracing::warn!(
-                "the cluster key looks like a phrase, which others may guess; generate a key with `openssl \
-                 rand -hex 32`"
-            );
-        }
-    }
-}
-
-impl FromStr for WrittenKey {
-    type Err = KeyError;
-
-    fn from_str(text: &str) -> Result<Self, KeyError> {
-        // Two in five characters of random base64 are lowercase letters. Words have none, or many more.
-        let characters = text.chars().filter(|&c| c.is_ascii_alphanumeric() || c == '+' || c == '/').count();
-        let lowercase = text.chars().filter(char::is_ascii_lowercase).count();
-        let has_words = lowercase == 0 || lowercase * 10 >= characters * 7;
-        let is_phrase = has_words && !text.contains('=') && Key::from_hex(text).is_err();
-        Ok(Self { key: text.parse()?, is_phrase })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn phrases_are_distinguished_from_generated_keys() {
-        let is_phrase = |text: &str| text.parse::<WrittenKey>().unwrap().is_phrase;
-        assert!(
-            ["CHANGE_ME_TO_A_RANDOM_SECRET_KEY", "MySuperSecretClusterKeyForProd12"]
-                .into_iter()
-                .all(is_phrase)
-        );
-        for generated in [
-            "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60\r\n",
-            "\"8F1C5BE2A97D4E0B6C3F2A1D9E8B7C60\"",
-            "r7WmK2cXq9Bd4Tn0Lh/vZg==",
-            "Zk3v9QxT0bLw7HcR-2mNyU5aJe_8GdPs",
-        ] {
-            assert!(!is_phrase(generated), "{generated}");
-        }
-    }
 }

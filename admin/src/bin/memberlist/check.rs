@@ -64,7 +64,7 @@ fn effects(settings: &Settings) -> Vec<String> {
 
     let keyring = settings.file.get("keyring_file").and_then(toml::Value::as_str).map(Path::new);
     let allows_plaintext = settings.file.get("plaintext").and_then(toml::Value::as_bool) == Some(true);
-    let encryption = match (settings.key.as_ref().map(|written| &written.key), keyring) {
+    let encryption = match (settings.key.as_ref().map(|written| written.primary()), keyring) {
         (_, Some(file)) if file.exists() => format!("use the keys in {}", file.display()),
         (Some(key), _) => format!("use the key {}", key.id()),
         (None, None) if is_local || allows_plaintext => {

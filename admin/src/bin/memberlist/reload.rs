@@ -38,7 +38,7 @@ impl Reload {
     ) -> Self {
         let Settings { file, key, seeds, tls, leaves, .. } = settings;
         let (file, tags) = (file.clone(), SharedTags::new(settings.persisted_tags()));
-        let key = key.as_ref().map(|written| written.key.clone());
+        let key = key.as_ref().map(|written| written.primary().clone());
         Self {
             options,
             target,
@@ -90,7 +90,7 @@ impl Reload {
             (None, None) => {}
             _ => restart.push("tls".to_owned()),
         }
-        self.warn_if_key_changed(node, new.key.map(|written| written.key));
+        self.warn_if_key_changed(node, new.key.map(|written| written.primary().clone()));
         tracing::info!("settings reloaded: {}", RELOADABLE.join(", "));
         if !restart.is_empty() {
             tracing::warn!("changed settings require a restart: {}", restart.join(", "));

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use actix_memberlist::config::address::Host;
 use actix_memberlist::config::{Preset, parse};
-use actix_memberlist::internal::{WrittenKey, read_text_file};
+use actix_memberlist::internal::{WrittenKeys, read_text_file};
 use actix_memberlist::tls::TlsError;
 use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, DEFAULT_PORT, Seed};
 use actix_memberlist_admin::internal::sockets;
@@ -135,7 +135,7 @@ pub(crate) struct Settings {
     pub(crate) seeds: CurrentSeeds,
     pub(crate) tls: Option<Certificates>,
     pub(crate) tags: Tags,
-    pub(crate) key: Option<WrittenKey>,
+    pub(crate) key: Option<WrittenKeys>,
     pub(crate) leaves: bool,
     pub(crate) log: Targets,
     pub(crate) socket: PathBuf,
@@ -178,7 +178,7 @@ impl Settings {
         }
         let file_of_key = ("key_file", file.key_file.as_deref());
         let key =
-            secret::<WrittenKey>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut problems)
+            secret::<WrittenKeys>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut problems)
                 .flatten();
         let key_file = options.key_file.or(file.key_file);
         let (http, access) = http(options.http, file.http, target, &mut problems);
@@ -192,7 +192,7 @@ impl Settings {
             builder = builder.advertise_addr(advertise);
         }
         if let Some(written) = &key {
-            builder = builder.key(written.key.clone());
+            builder = builder.keyring(written.keyring());
         }
         if let Some(path) = options.keyring_file.or(file.keyring_file) {
             builder = builder.keyring_file(path);
