@@ -129,3 +129,20 @@ fn seed_that_closes_connections_without_a_response_does_not_stall_a_first_start(
         assert_eq!(ready(&world), [true; 3]);
     });
 }
+
+#[test]
+fn only_the_node_with_the_wrong_key_is_told_to_change_its_key() {
+    Log::of(async |log| {
+        let mut world = World::new(9, Config::lan());
+        start(&mut world, &[OLD, OLD], true).await;
+        start(&mut world, &[NEW], true).await;
+        sleep(secs(120)).await;
+        let told = |advice| {
+            let lines = log.with(advice);
+            ["n000", "n001", "n002"]
+                .map(|node| lines.iter().any(|line| line.fields.contains(&format!("node={node}"))))
+        };
+        assert_eq!(told("configure it on this node"), [false, false, true]);
+        assert!(told("correct the key or label of that peer")[..2].contains(&true));
+    });
+}

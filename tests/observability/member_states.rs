@@ -75,3 +75,34 @@ fn refused_former_members_are_named_and_unknown_senders_share_a_label() {
         assert_eq!((named(&world, 0, "refused", 1), named(&world, 0, "refused", 0).len()), (vec![], 2));
     });
 }
+
+#[test]
+fn last_replica_is_not_cut_off_after_its_seeds_have_left_or_after_its_restart() {
+    paused(async {
+        let mut world = World::new(33, Config::lan());
+        let seeds: Vec<_> = (0..3).map(seed).collect();
+        for i in 0..3 {
+            world.add(world.builder(i).seeds(seeds.clone())).await;
+        }
+        tokio::time::sleep(secs(10)).await;
+        for node in world.nodes.drain(1..) {
+            node.leave(secs(5)).await.expect("the node is running");
+            node.shutdown().await;
+        }
+        tokio::time::sleep(secs(120)).await;
+        assert_eq!(
+            (named(&world, 0, "joined", 1), named(&world, 0, "cut_off", 1)),
+            (vec!["n000".into()], vec![])
+        );
+
+        world.nodes.remove(0).shutdown().await;
+        world.add(world.builder(0).seeds(seeds)).await;
+        tokio::time::sleep(secs(5)).await;
+        assert_eq!(named(&world, 0, "cut_off", 1), ["n000"], "its peers may still start");
+        tokio::time::sleep(secs(120)).await;
+        assert_eq!(
+            (named(&world, 0, "joined", 1), named(&world, 0, "cut_off", 1)),
+            (vec!["n000".into()], vec![])
+        );
+    });
+}

@@ -58,7 +58,8 @@ impl HandleNode {
         };
 
         let state = self.attempts.state(view);
-        let (joined, cut_off) = own_state(&state, view);
+        let (joined, cut_off) =
+            own_state(&state, view, self.attempts.expects_no_peers(view, self.config.count_refusals));
         let local = view.local().id.shared_name();
         note("joined", local, joined);
         note("cut_off", local, cut_off);
@@ -98,12 +99,13 @@ impl HandleNode {
 
 /// Returns two flags: whether this node has joined a cluster, and whether this node is isolated. Both flags
 /// are false if the node has left or is still trying to reach its seeds.
-fn own_state(state: &JoinState, view: &View) -> (bool, bool) {
+fn own_state(state: &JoinState, view: &View, expects_no_peers: bool) -> (bool, bool) {
     match state {
         JoinState::Joined => (true, false),
         // The first node of a cluster is not isolated. Neither is the last node after all peers have left.
         JoinState::Alone { failed, was_joined } => {
-            let is_isolated = !failed.is_empty() || *was_joined && view.count(MemberState::Dead) > 0;
+            let is_isolated =
+                !failed.is_empty() && !expects_no_peers || *was_joined && view.count(MemberState::Dead) > 0;
             (!is_isolated, is_isolated)
         }
         JoinState::Unreachable { .. } => (false, true),

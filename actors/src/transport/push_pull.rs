@@ -321,6 +321,13 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
             format!("key {}{candidate_keys}", key.id())
         }),
     };
+    let advice = if node.view.borrow().alive_count() > 1 {
+        "the other members accept this node, so correct the key or label of that peer"
+    } else if node.is_established.load(Relaxed) {
+        "correct the key or label of the node whose settings were changed last, or that has missed a rotation"
+    } else {
+        "look up the expected key or label in the peer's log, configure it on this node, and restart"
+    };
     log!(
         node,
         LogLine::RefusedBy.of(who.clone()),
@@ -328,8 +335,7 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
         %addr,
         member = node.logs.member(&who),
         why = %refusal,
-        "peer refused this node, which uses {used}; look up the expected key or label in the peer's \
-            log, configure it on this node, and restart"
+        "peer refused this node, which uses {used}; {advice}"
     );
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::membership::View;
+use memberlist_protocol::membership::{MemberState, View};
 
 use super::{Attempts, AttemptsState, JoinRequester, SLOW_START_THRESHOLD, is_no_response};
 use crate::joining::gone_seeds::is_gone;
@@ -47,6 +47,16 @@ impl Attempts {
     pub(crate) fn is_presumed_alone(&self) -> bool {
         let inner = lock(&self.0);
         (inner.is_last_replica || inner.is_bootstrapped()) && !inner.was_joined
+    }
+
+    /// Returns whether the failures of seeds are expected. They are if the node's peers have left or were removed, if
+    /// it was bootstrapped, or if it has started as the last replica and its seeds are still gone.
+    pub(crate) fn expects_no_peers(&self, view: &View, count_refusals: bool) -> bool {
+        let inner = lock(&self.0);
+        if inner.was_joined {
+            return inner.have_all_left || view.count(MemberState::Left) > 0;
+        }
+        inner.is_bootstrapped() || inner.is_last_replica && inner.are_seeds_gone(count_refusals)
     }
 
     /// Shortens the pause before a search, so that a node whose seeds are gone continues alone on time.
