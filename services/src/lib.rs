@@ -9,7 +9,7 @@
 //! | notify all nodes (pub/sub) | [`Services::topic`], then [`Topic::subscribe`] and [`Topic::publish`] | [`Topic::keep_last`] to replay recent messages |
 //! | list who is online (presence) | [`Topic::subscribe_as`] and [`Topic::presence`] | [`Services::watch`] to follow changes |
 //! | run one actor per key | [`Services::keyed`], then [`Keyed::at`] | [`KeyedBuilder::keep_state`] to keep state in a deploy or a crash; [`Services::keyed_on_threads`]; [`Services::keys`] on nodes that only send requests |
-//! | run a cron or interval job on one node | [`Services::schedule`] with a [`Schedule`] | [`ScheduleBuilder::progress_file`] to survive a full shutdown |
+//! | run a cron or interval job on one node | [`Services::schedule`] with a [`Schedule`] | [`ScheduleBuilder::progress_file`] to survive a full shutdown; [`Services::jobs`], [`Services::run_job`] and [`Services::pause_job`] for operators |
 //! | run a background loop on one node (leader election) | [`Services::while_claimed`] | [`Services::claim`] and [`Services::stand_by`] for an actor; [`Services::by_majority`] |
 //! | prevent two owners in a partition (fencing) | [`Services::fenced`] with a [`LeaseStore`], then [`Fenced::keyed`], [`Fenced::schedule`] or [`Fenced::while_claimed`] | [`FencingToken`] for your storage |
 //! | call an actor by name | [`Services::register`], then [`Services::find`] | [`Services::find_by`], [`Services::all`]; [`Services::recipient`] for an actix `Recipient` |
@@ -26,13 +26,15 @@ mod start;
 
 mod compat;
 mod eligibility;
+#[doc(hidden)]
+pub mod internal;
 mod keyed;
 mod lease_store;
 pub mod prelude;
 mod registry;
 mod scheduler;
 mod services;
-#[cfg(any(feature = "actix-session-0_11", feature = "actix-session-0_12", feature = "tower-sessions-0_15"))]
+#[cfg(feature = "session-store")]
 pub mod session;
 mod singleton;
 mod topic;
@@ -54,7 +56,10 @@ pub use self::registry::exchange::NotKnown;
 pub use self::registry::registration::Registration;
 pub use self::registry::service::{Choice, Service};
 pub use self::registry::watch::{ServiceEvent, Watch};
-pub use self::scheduler::{JobError, JobResult, Run, Schedule, ScheduleBuilder, ScheduleError, ScheduledJob};
+pub use self::scheduler::{
+    JobCommandError, JobError, JobOutcome, JobResult, JobRun, JobStatus, Run, Schedule, ScheduleBuilder,
+    ScheduleError, ScheduledJob,
+};
 pub use self::services::Services;
 pub use self::start::MAX_BYTES;
-pub use self::topic::{MAX_PUBLISHED, Missed, Published, Reach, Topic, TopicEvent, TopicMessage};
+pub use self::topic::{MAX_PUBLISHED, Missed, Published, Reach, Topic, TopicEvent, TopicMessage, TopicStats};

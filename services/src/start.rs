@@ -10,6 +10,7 @@ use crate::keyed::Answers;
 use crate::registry::exchange;
 use crate::registry::extension::Extensions;
 use crate::registry::inner::Inner;
+use crate::scheduler::JobControls;
 use crate::services::Services;
 use crate::singleton::node_jobs::NodeJobs;
 use crate::topic::{self, NodeTopics};
@@ -48,19 +49,24 @@ impl Services {
         if node.is_running() { Ok(Self { inner, needs_majority: false }) } else { Err(Stopped) }
     }
 
+    /// Returns the node's services if the application has started them.
+    pub(crate) fn running(node: &Cluster) -> Option<Self> {
+        let inner = find(&lock(&RUNNING), &node.downgrade())?;
+        Some(Self { inner, needs_majority: false })
+    }
+
     /// Returns the registry of a node, starting it if necessary.
     fn of(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
         let weak = node.downgrade();
         let mut running = lock(&RUNNING);
         running.retain(|(_, inner)| inner.strong_count() > 0);
-        if let Some((_, inner)) = running.iter().find(|(node, _)| *node == weak)
-            && let Some(inner) = inner.upgrade()
-        {
+        if let Some(inner) = find(&running, &weak) {
             return Ok(inner);
         }
         let extensions = Extensions(Arc::new([
             Box::new(NodeTopics::default()),
             Box::new(NodeJobs::default()),
+            Box::new(JobControls::default()),
             Box::new(Answers::default()),
             Box::new(NodeEligibility::default()),
         ]));
@@ -70,4 +76,8 @@ impl Services {
         running.push((weak, Arc::downgrade(&inner)));
         Ok(inner)
     }
+}
+
+fn find(running: &[(WeakCluster, Weak<Inner>)], node: &WeakCluster) -> Option<Arc<Inner>> {
+    running.iter().filter(|(other, _)| other == node).find_map(|(_, inner)| inner.upgrade())
 }

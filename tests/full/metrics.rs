@@ -145,11 +145,15 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
             assert_eq!(lines.collect::<BTreeSet<_>>(), expected.iter().copied().collect());
         };
         let job = node.schedule_metrics("billing");
-        assert_scrape(&[r#"overdue_seconds{name="billing"} 0"#, r#"record_ahead{name="billing"} 0"#]);
+        assert_scrape(&[
+            r#"overdue_seconds{name="billing"} 0"#,
+            r#"paused{name="billing"} 0"#,
+            r#"record_ahead{name="billing"} 0"#,
+        ]);
         {
             let mut job = job.lock().expect("not poisoned");
             (job.last_success, job.last_duration) = (Some(UNIX_EPOCH + secs(100)), ms(1500));
-            job.next_occurrence = Some(UNIX_EPOCH + secs(200));
+            (job.next_occurrence, job.is_paused) = (Some(UNIX_EPOCH + secs(200)), true);
             (job.overdue_at, job.is_record_ahead) = (Some(node.now() + secs(10)), true);
             (job.failures, job.skipped) = ([("panic", 2)].into(), [("overrun", 3)].into());
         }
@@ -158,6 +162,7 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
             r#"next_occurrence_timestamp_seconds{name="billing"} 200"#,
             r#"last_success_timestamp_seconds{name="billing"} 100"#,
             r#"last_duration_seconds{name="billing"} 1.5"#,
+            r#"paused{name="billing"} 1"#,
             r#"overdue_seconds{name="billing"} 30"#,
             r#"failures{name="billing",reason="panic"} 2"#,
             r#"skipped{name="billing",reason="overrun"} 3"#,

@@ -3,6 +3,7 @@
 mod app;
 mod bad_replicas;
 mod clocks;
+mod commands;
 mod recipes;
 mod runs;
 mod takeover;

@@ -1,6 +1,6 @@
 //! A nightly job over 365 nights of one cluster, with faults around each occurrence.
 //!
-//! Every occurrence has a complete run, unless an outage or a night of errors prevents it. The library counts
+//! Every occurrence has a complete run, unless an outage, a pause or a night of errors prevents it. The library counts
 //! exactly those occurrences as skipped. A complete run is repeated only if a fault kept it from being
 //! recorded, or on the other side of a partition without a lease store. The rules are in `year/audit.rs`.
 
@@ -23,7 +23,7 @@ use self::simulation::{Hits, Simulation};
 const SEEDS: u64 = if cfg!(debug_assertions) { 1 } else { 4 };
 
 /// The faults that must each affect at least one run, so that the test covers what it claims.
-const REQUIRED_HITS: [&str; 19] = [
+const REQUIRED_HITS: [&str; 25] = [
     "StartFirst deploy that interrupts a run",
     "StartFirst deploy that lets a run finish",
     "StopFirst deploy that interrupts a run",
@@ -43,6 +43,12 @@ const REQUIRED_HITS: [&str; 19] = [
     "occurrence skipped in an outage",
     "catch-up run after an outage",
     "occurrence skipped after failures",
+    "pause through Deploy",
+    "pause through CrashOfOwner",
+    "pause through StopOfAll",
+    "pause through CrashOfAll",
+    "manual run that delays an occurrence",
+    "manual run that waits for a scheduled run",
 ];
 
 fn run_seed(seed: u64, storage: Storage, is_printed: bool) -> std::thread::Result<Hits> {

@@ -125,6 +125,7 @@ impl HandleNode {
         #[cfg(feature = "tls")]
         {
             metrics.certificate_expiry = self.tls.as_ref().and_then(crate::Tls::expiry);
+            metrics.certificate_expiring = self.tls.as_ref().and_then(crate::Tls::warning).is_some().into();
         }
         metrics
     }

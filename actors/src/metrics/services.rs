@@ -69,7 +69,7 @@ pub struct ScheduleMetrics {
     /// a result, as in a crash.
     pub failures: BTreeMap<&'static str, u64>,
     /// The number of scheduled occurrences that were skipped or abandoned, by reason: `downtime`, `overrun`,
-    /// `failures` or `crashes`.
+    /// `failures`, `crashes` or `paused`.
     pub skipped: BTreeMap<&'static str, u64>,
     /// True while the job's replicated record has a timestamp that is more than an hour ahead of this node's
     /// clock.
@@ -77,6 +77,10 @@ pub struct ScheduleMetrics {
     /// True if the processes of the job's last two runs have died during those runs. One such run is enough if
     /// the job has no crash retries.
     pub is_crashing: bool,
+    /// True while an operator has paused the job.
+    pub is_paused: bool,
+    /// When the current pause ends, if it has an end.
+    pub paused_until: Option<SystemTime>,
 }
 
 #[derive(Debug, Default)]
@@ -95,13 +99,16 @@ impl<T: Clone + Default> ByName<T> {
 }
 
 impl ByName<ScheduleMetrics> {
-    /// Recomputes how long each job has been overdue. This runs on the node's thread, because the job's own
-    /// thread may be blocked.
+    /// Recomputes how long each job has been overdue, and whether its pause has ended. The job's own thread cannot do
+    /// this, because it may be blocked.
     pub(crate) fn update_overdue(&self, now: SystemTime) {
         for metrics in lock(&self.0).values() {
             let mut metrics = lock(metrics);
             metrics.overdue =
                 metrics.overdue_at.and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
+            if metrics.paused_until.take_if(|end| *end <= now).is_some() {
+                metrics.is_paused = false;
+            }
         }
     }
 }

@@ -422,6 +422,10 @@ metrics_table! {
         Gauge "memberlist_certificate_expiry_timestamp_seconds" "seconds" []
             "Unix time at which this node's certificate expires"
     }
+    /// 1 while the node has a [certificate warning](crate::Cluster::certificate_warning), otherwise 0.
+    certificate_expiring: u64 {
+        Gauge "memberlist_certificate_expiring" "" [] "1 while this node's certificate expires soon or is not valid"
+    }
     /// Log lines that were suppressed by rate limiting.
     log_lines_left_out: u64 {
         Counter "memberlist_log_lines_left_out" "" [] "log lines suppressed by rate limiting"
@@ -461,6 +465,8 @@ metrics_table! {
     = part(&metrics.schedules, |job| &job.skipped);
     { Gauge "memberlist_schedule_record_ahead" "" ["name"] "1 while the record of a scheduled job is over an hour ahead of this node's clock" }
     = part(&metrics.schedules, |job| u64::from(job.is_record_ahead));
+    { Gauge "memberlist_schedule_paused" "" ["name"] "1 while an operator has paused a scheduled job" }
+    = part(&metrics.schedules, |job| u64::from(job.is_paused));
     {
         Gauge "memberlist_map_entries" "" ["name"] "live entries of a shared map"
         Gauge "memberlist_map_tombstones" "" ["name"] "tombstones of a shared map"

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHEAD, Page, Write};
+use memberlist_protocol::sync::lww_map::{Applied, Digest, LwwMap, NoRoom, OVERHEAD, Page, Room, Write};
 
 use super::budget::Writer;
 use super::contents::{Contents, Phase};
@@ -58,13 +58,41 @@ impl Replica {
         self.update(|contents, now| {
             self.check_writable(contents)?;
             let value = value(&contents.map);
-            let len = OVERHEAD + key.len() + value.as_ref().map_or(0, Vec::len);
-            let max = MAX_ENTRY.min(self.node().max_message() / 4);
-            if len > max {
-                return Err(ShareError::TooLarge { len, max });
-            }
+            self.check_size(key, value.as_deref())?;
             self.set(contents, key, value.as_deref(), now)
         })
+    }
+
+    fn check_size(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), ShareError> {
+        let len = OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
+        let max = MAX_ENTRY.min(self.node().max_message() / 4);
+        if len > max { Err(ShareError::TooLarge { len, max }) } else { Ok(()) }
+    }
+
+    /// Checks that this copy could take `changes` in their order, by applying them to a scratch map that has only
+    /// their keys. The error has the index of the first change that would fail.
+    pub(crate) fn check_changes(
+        &self,
+        changes: &[(Vec<u8>, Option<Vec<u8>>)],
+    ) -> Result<(), (usize, ShareError)> {
+        let mut scratch = if self.options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
+        for write in changes.iter().filter_map(|(key, _)| self.read(|map| map.get(key))) {
+            let _ = scratch.apply(write, Room::Size(usize::MAX));
+        }
+        let used = |map: &LwwMap| if self.options.has_own_budget() { map.memory() } else { map.size() };
+        let (free, tombstones) = {
+            let contents = self.contents();
+            (self.budget().saturating_sub(self.budget_used(&contents)), contents.map.tombstones())
+        };
+        let limit = used(&scratch).saturating_add(free);
+        for (index, (key, value)) in changes.iter().enumerate() {
+            self.check_size(key, value.as_deref()).map_err(|error| (index, error))?;
+            let _ = scratch.set(key, value.as_deref(), 0, Room::Size(usize::MAX));
+            if used(&scratch) > limit {
+                return Err((index, ShareError::Full { max: self.budget(), tombstones }));
+            }
+        }
+        Ok(())
     }
 
     /// Removes all keys in this copy, one page at a time.

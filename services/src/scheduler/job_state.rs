@@ -9,6 +9,7 @@ use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
 use super::builder::JobSettings;
 use super::monitor::Monitor;
+use super::pause::Pause;
 use super::record::Record;
 use super::schedule::Schedule;
 use super::store::{Store, Version};
@@ -34,6 +35,8 @@ pub(super) struct Job {
     /// repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
+    /// The latest pause that this replica has read. It restores a pause that an older version has dropped.
+    pause: Cell<Option<Pause>>,
     /// The occurrence that was being run or retried when the record was last read.
     pub(super) open_occurrence: Cell<Option<Millis>>,
     /// Whether this replica currently owns the job, through a claim or a lease.
@@ -51,6 +54,7 @@ impl Job {
             scheduled_at: now(),
             unsaved: RefCell::default(),
             has_seen_record: Cell::new(false),
+            pause: Cell::new(None),
             open_occurrence: Cell::new(None),
             is_holder: Cell::new(false),
             settings,
@@ -77,15 +81,17 @@ impl Job {
     }
 
     pub(super) fn show(&self, record: &Record) {
-        self.monitor.show(record, &self.schedule_in_force(record));
+        self.monitor.show(record, &self.schedule_in_force(record), self.now().unwrap_or_default());
     }
 
     /// Returns the job's current progress record. Any unsaved result of the last run is saved first. If the
     /// store fails, logs the error and returns `None`.
     pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
-        let (version, record) =
+        let (version, mut record) =
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;
-        if let Some(record) = &record {
+        if let Some(record) = &mut record {
+            record.pause = record.pause.max(self.pause.get());
+            self.pause.set(record.pause);
             self.has_seen_record.set(true);
             self.open_occurrence.set(record.open_occurrence());
             self.show(record);

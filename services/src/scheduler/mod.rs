@@ -12,17 +12,23 @@
 //! ```
 //!
 //! `record` and `plan` contain the scheduling rules, without I/O or a clock. `turn` applies those rules while
-//! this replica holds the claim, and `task` supervises the job from its start to its end.
+//! this replica holds the claim, and `task` supervises the job from its start to its end. An operator's command
+//! travels from `commands` through `control` to the turn of the job's owner.
 
 mod builder;
 mod candidate;
+mod commands;
+mod control;
 mod error;
+mod history;
 mod job_state;
 mod monitor;
+mod pause;
 mod plan;
 mod record;
 mod run;
 mod schedule;
+mod status;
 mod store;
 mod task;
 mod thread;
@@ -30,7 +36,10 @@ mod time;
 mod turn;
 
 pub use self::builder::ScheduleBuilder;
+pub use self::commands::JobCommandError;
+pub(crate) use self::control::JobControls;
 pub use self::error::JobError;
 pub use self::run::{JobResult, Run};
 pub use self::schedule::{Schedule, ScheduleError};
+pub use self::status::{JobOutcome, JobRun, JobStatus};
 pub use self::task::ScheduledJob;

@@ -8,9 +8,11 @@ use actix_memberlist::metrics::ScheduleMetrics;
 use actix_memberlist::{Cluster, LogCause, NodeId};
 
 use super::builder::JobSettings;
+use super::control::JobControl;
 use super::plan::{Skip, SkipReason};
-use super::record::{Occurrence, Record};
+use super::record::{MAX_CLOCK_SKEW, Occurrence, Record};
 use super::schedule::Schedule;
+use super::status::{JobRun, JobStatus};
 use super::time::{MINUTE, Millis, display, millis, system_time};
 
 /// The lower bound on the default delay before a job is reported as overdue. `MAX_ALLOWANCE` is the upper
@@ -51,6 +53,7 @@ pub(super) use log;
 pub(super) struct Monitor {
     pub(super) node: NodeId,
     pub(super) name: Arc<str>,
+    pub(super) control: Arc<JobControl>,
     overdue_after: Option<Duration>,
     crash_retries: u32,
     metrics: Arc<Mutex<ScheduleMetrics>>,
@@ -62,6 +65,7 @@ impl Monitor {
         let monitor = Self {
             node: node.view().local().id.clone(),
             name: settings.name.clone(),
+            control: Arc::new(JobControl::new(node.view().local().name())),
             overdue_after: settings.overdue_after,
             crash_retries: settings.policy.crash_retries,
             metrics: node.schedule_metrics(&settings.name),
@@ -90,19 +94,37 @@ impl Monitor {
         }
     }
 
-    /// Updates the job's metric gauges from its progress record and its schedule.
-    pub(super) fn show(&self, record: &Record, schedule: &Schedule) {
+    /// Updates the job's status and metric gauges from its progress record and its schedule.
+    pub(super) fn show(&self, record: &Record, schedule: &Schedule, now: Millis) {
         let success = record.last_success;
         let duration = success.map_or(0, |success| success.duration);
-        let awaited = schedule.after(success.map_or(0, |success| success.occurrence).max(record.since));
+        let pause_end = record.pause_end(now);
+        let manual_success =
+            record.runs.manual_success().filter(|time| time.saturating_sub(now) <= MAX_CLOCK_SKEW);
+        let made_up = manual_success.unwrap_or(0).max(pause_end);
+        let after = |time| (time < Millis::MAX).then(|| schedule.after(time)).flatten();
+        let awaited = after(success.map_or(0, |success| success.occurrence).max(record.since).max(made_up));
         let overdue_at = awaited.map(|awaited| {
             let period = schedule.after(awaited).map_or(MAX_ALLOWANCE, |next| next - awaited);
             let default =
                 period.clamp(MIN_ALLOWANCE, MAX_ALLOWANCE).saturating_add(duration.saturating_mul(2));
             awaited.saturating_add(self.overdue_after.map_or(default, millis))
         });
-        let next = schedule.after(record.handled_until());
+        let next = after(record.handled_until().max(pause_end));
+        let is_paused = now < pause_end;
+        let paused_until = (is_paused && pause_end < Millis::MAX).then(|| system_time(pause_end));
+        let status = JobStatus {
+            name: self.name.to_string(),
+            schedule: record.schedule.clone(),
+            next_run: next.map(system_time),
+            is_paused,
+            paused_until,
+            runs: record.runs.to_runs(),
+            ..JobStatus::default()
+        };
+        self.control.publish(status, overdue_at.map(system_time));
         let mut metrics = self.metrics();
+        (metrics.is_paused, metrics.paused_until) = (is_paused, paused_until);
         metrics.last_success = success.map(|success| system_time(success.ended));
         metrics.last_duration = Duration::from_millis(duration);
         metrics.is_crashing = record
@@ -116,7 +138,7 @@ impl Monitor {
     pub(super) fn clear(&self) {
         let mut metrics = self.metrics();
         (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);
-        metrics.is_crashing = false;
+        (metrics.is_crashing, metrics.is_paused, metrics.paused_until) = (false, false, None);
     }
 
     pub(super) fn compare_clock(&self, record: &Record, now: Millis) {
@@ -141,11 +163,27 @@ impl Monitor {
         log!(self, error, %scheduled_for, attempt, error, "run of a scheduled job failed");
     }
 
+    pub(super) fn manual_run_failed(&self, failure: Failure, error: &str) {
+        *self.metrics().failures.entry(failure.label()).or_default() += 1;
+        log!(self, error, error, "manual run of a scheduled job failed, and is not repeated");
+    }
+
+    /// Reports the manual runs among `runs`. The record of its occurrence accounts for a scheduled run.
+    pub(super) fn lost(&self, runs: &[JobRun]) {
+        for run in runs.iter().filter(|run| run.scheduled_for.is_none()) {
+            self.manual_run_failed(Failure::Lost, &format!("{} crashed or lost the job", run.node));
+        }
+    }
+
     pub(super) fn skipped(&self, Skip { reason, count, first, last }: Skip) {
-        let reason = reason.label();
+        let (is_paused, reason) = (reason == SkipReason::Paused, reason.label());
         *self.metrics().skipped.entry(reason).or_default() += count;
         let (first, last) = (display(first), display(last));
-        log!(self, warn, reason, count, %first, %last, "occurrences of a scheduled job were skipped");
+        if is_paused {
+            log!(self, info, count, %first, %last, "occurrences of a paused job were skipped");
+        } else {
+            log!(self, warn, reason, count, %first, %last, "occurrences of a scheduled job were skipped");
+        }
     }
 
     pub(super) fn store_failed(&self, error: &str) {

@@ -63,10 +63,12 @@ pub(super) enum SkipReason {
     Overrun,
     Failures,
     Crashes,
+    Paused,
 }
 
 impl SkipReason {
-    pub(super) const ALL: [Self; 4] = [Self::Downtime, Self::Overrun, Self::Failures, Self::Crashes];
+    pub(super) const ALL: [Self; 5] =
+        [Self::Downtime, Self::Overrun, Self::Failures, Self::Crashes, Self::Paused];
 
     pub(super) fn label(self) -> &'static str {
         match self {
@@ -74,6 +76,7 @@ impl SkipReason {
             Self::Overrun => "overrun",
             Self::Failures => "failures",
             Self::Crashes => "crashes",
+            Self::Paused => "paused",
         }
     }
 }
@@ -123,7 +126,7 @@ pub(super) struct InForce<'s> {
 
 pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, times: Times) -> Step {
     if let Some(gap) = record.gap {
-        return Step::CloseGap(occurrences_in(gap, in_force.schedule));
+        return Step::CloseGap(occurrences_in(gap, in_force.schedule, SkipReason::Downtime));
     }
     let next = in_force.schedule.after(record.handled_until()).unwrap_or(Millis::MAX);
     if let Some(jump) = record.jump
@@ -135,6 +138,11 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
     }
     match record.latest {
         Some(Occurrence { state: State::Running, .. }) => Step::RecordLostRun,
+        Some(Occurrence { state: State::Unfinished, time, .. })
+            if times.now < record.pause_end(times.now) =>
+        {
+            Step::Skip(Skip { reason: SkipReason::Paused, count: 1, first: time, last: time })
+        }
         Some(latest @ Occurrence { state: State::Unfinished, .. }) => {
             let crashes = record.crashes.filter(|crashes| crashes.occurrence == latest.time);
             repeat(latest, crashes, next, policy, times)
@@ -146,7 +154,8 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
             Step::ChangeSchedule(hand_over_began.max(record.handled_until()))
         }
         _ if next > times.now => Step::WaitUntil(next),
-        _ => run_or_skip(record, in_force.schedule, next, policy, times),
+        _ => skip_paused(record, in_force.schedule, next, times.now)
+            .unwrap_or_else(|| run_or_skip(record, in_force.schedule, next, policy, times)),
     }
 }
 
@@ -164,9 +173,14 @@ pub(super) fn postponed(crashes: Crashes, has_spare: bool, now: Millis) -> Optio
     pause_end.or_else(|| awaits_spare.then(|| now + SECOND))
 }
 
-fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule) -> Option<Skip> {
+fn skip_paused(record: &Record, schedule: &Schedule, next: Millis, now: Millis) -> Option<Step> {
+    let paused = Gap { after: record.handled_until(), until: record.pause_end(now).min(now) };
+    (next <= paused.until).then(|| occurrences_in(paused, schedule, SkipReason::Paused))?.map(Step::Skip)
+}
+
+fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule, reason: SkipReason) -> Option<Skip> {
     let (first, last) = (schedule.after(after)?, schedule.nth_latest(after, until, 1)?);
-    Some(Skip { reason: SkipReason::Downtime, count: schedule.count(after, until), first, last })
+    Some(Skip { reason, count: schedule.count(after, until), first, last })
 }
 
 /// Plans the next step for an occurrence whose last run failed or was interrupted: wait, retry, or skip the
@@ -214,9 +228,10 @@ fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Polic
     let has_overrun = record.latest.is_some_and(|latest| {
         latest.duration >= next - latest.time && now.saturating_sub(latest.ended) <= MAX_HAND_OVER
     });
-    // The time during which an earlier occurrence was being run and handed off is not downtime.
+    // The time during which an earlier occurrence or a manual run was in progress or being handed off is not downtime.
     let busy_until = record.latest.filter(|latest| latest.failures == 0 && !latest.spans_downtime);
     let waiting_since = busy_until.map_or(next, |latest| latest.ended.max(next));
+    let waiting_since = waiting_since.max(record.runs.manual_run_ended().unwrap_or(0));
     let is_far_behind = || now - next > MAX_HAND_OVER && schedule.count(next, now) >= MAX_BACKLOG;
     let reason = if times.is_downtime(waiting_since) && !has_overrun {
         SkipReason::Downtime

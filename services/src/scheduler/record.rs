@@ -5,9 +5,12 @@
 //! defaults.
 
 use std::cmp::Reverse;
+use std::mem::take;
 
 use serde::{Deserialize, Serialize};
 
+use super::history::History;
+use super::pause::Pause;
 use super::time::{DAY, HOUR, Millis};
 use crate::keyed::FencingToken;
 
@@ -36,11 +39,15 @@ pub(super) struct Record {
     #[serde(rename = "term")]
     pub(super) token: Option<FencingToken>,
     /// The name and instance ID of the node that has started the run in progress. Versions up to 0.1.3 drop
-    /// this field and the next.
+    /// this field and the following fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) runner: Option<(String, u64)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) crashes: Option<Crashes>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) pause: Option<Pause>,
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub(super) runs: History,
 }
 
 /// The consecutive runs whose processes have died. The job may have caused those crashes.
@@ -145,6 +152,8 @@ impl Record {
             token: None,
             runner: None,
             crashes: None,
+            pause: None,
+            runs: History::default(),
         }
     }
 
@@ -166,14 +175,22 @@ impl Record {
 
     /// Merges two job records. The record with the later occurrence wins. If both have the same occurrence,
     /// the record with the more advanced execution state wins. The times at which the records were written
-    /// are ignored.
-    pub(super) fn merge(self, other: Self) -> Self {
+    /// are ignored. The pause and the history are merged separately, so that the losing record keeps them.
+    pub(super) fn merge(mut self, mut other: Self) -> Self {
+        let (pause, runs) = (self.pause.max(other.pause), take(&mut self.runs).merge(take(&mut other.runs)));
         let (created, last_success, token) = (
             self.created.min(other.created),
             self.last_success.max(other.last_success),
             self.token.max(other.token),
         );
-        Self { created, last_success, token, ..if other.rank() > self.rank() { other } else { self } }
+        Self {
+            created,
+            last_success,
+            token,
+            pause,
+            runs,
+            ..if other.rank() > self.rank() { other } else { self }
+        }
     }
 
     /// Returns the time up to which all occurrences have been started or skipped.
@@ -185,6 +202,11 @@ impl Record {
     pub(super) fn open_occurrence(&self) -> Option<Millis> {
         let open = self.latest.filter(|latest| matches!(latest.state, State::Running | State::Unfinished));
         open.map(|open| open.time)
+    }
+
+    /// Returns the time up to which occurrences are skipped because of a pause, which may have ended.
+    pub(super) fn pause_end(&self, now: Millis) -> Millis {
+        self.pause.map_or(0, |pause| pause.end(now))
     }
 
     /// Records the start of a run.

@@ -21,6 +21,7 @@ pub(super) type StopSignal = watch::Receiver<Option<Stop>>;
 pub struct Run {
     pub(super) scheduled_for: SystemTime,
     pub(super) attempt: u32,
+    pub(super) is_manual: bool,
     pub(super) previous_success: Option<SystemTime>,
     /// Signals a stop request. The channel is closed when this replica loses ownership of the job.
     pub(super) stop: StopSignal,
@@ -28,9 +29,14 @@ pub struct Run {
 
 impl Run {
     /// Returns the time for which this run was scheduled. The time is the same on every replica and in every
-    /// retry, so use it as the idempotency key.
+    /// retry, so use it as the idempotency key. For a [manual run](Self::is_manual), it is the start of the run.
     pub fn scheduled_for(&self) -> SystemTime {
         self.scheduled_for
+    }
+
+    /// Returns whether an operator has requested this run with [`run_job`](crate::Services::run_job).
+    pub fn is_manual(&self) -> bool {
+        self.is_manual
     }
 
     /// Returns the attempt number for this occurrence. It starts at 1, and increases each time the job is
@@ -39,8 +45,8 @@ impl Run {
         self.attempt
     }
 
-    /// Returns the [`scheduled_for`](Self::scheduled_for) time of the job's last successful run on any
-    /// replica. A job can make up for skipped occurrences by processing all work since that time.
+    /// Returns the [`scheduled_for`](Self::scheduled_for) time of the job's last successful occurrence on
+    /// any replica. A job can make up for skipped occurrences by processing all work since that time.
     pub fn previous_success(&self) -> Option<SystemTime> {
         self.previous_success
     }

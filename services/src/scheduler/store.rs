@@ -68,6 +68,14 @@ impl Store {
         }
     }
 
+    /// Checks that the saved record would survive a crash of this replica.
+    pub(super) async fn confirm(&self) -> Result<(), String> {
+        match self {
+            Self::Map(map) => map.confirm().await,
+            Self::Row(_) => Ok(()),
+        }
+    }
+
     /// Overwrites the job's stored record with a record that has been rewound to an earlier time. `save`
     /// cannot be used for this, because its merge would discard the rewound record.
     pub(super) async fn replace(&self, version: Version, record: &Record) -> Result<bool, String> {

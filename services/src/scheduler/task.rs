@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::builder::JobSettings;
 use super::candidate::{Candidate, Mode};
+use super::control::JobControls;
 use super::error::{JobError, MAX_JOBS};
 use super::job_state::Job;
 use super::monitor::log;
@@ -120,8 +121,10 @@ pub(super) fn start(
     names.insert(name.clone());
     drop(names);
     let (stop, unscheduled) = watch::channel(None);
+    let job = Job::new(&node, settings, store);
+    JobControls::add(inner, &node, name.clone(), &job.monitor.control);
     let handle = ScheduledJob { name, inner: Arc::downgrade(inner), stop, is_detached: false };
-    let task = Task { job: Job::new(&node, settings, store), mode, unscheduled };
+    let task = Task { job, mode, unscheduled };
     #[expect(clippy::disallowed_methods, reason = "this task catches its own panics")]
     actix::spawn(task.supervise(work));
     Ok(handle)

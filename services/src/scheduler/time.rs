@@ -19,6 +19,10 @@ pub(super) fn millis(duration: Duration) -> Millis {
     duration.as_millis().try_into().unwrap_or(Millis::MAX)
 }
 
+pub(super) fn duration(millis: Millis) -> Duration {
+    Duration::from_millis(millis.min(MAX_TIME))
+}
+
 pub(super) fn system_time(time: Millis) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(time.min(MAX_TIME))
 }

@@ -1,24 +1,28 @@
 //! Runs a scheduled job during one *turn*, which is an uninterrupted period in which this replica owns the
 //! job.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::{Backoff, now};
 use actix_memberlist::{MemberState, Stopped};
-use tokio::sync::watch;
+use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
 use super::candidate::Mode;
+use super::control::Order;
 use super::job_state::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
-use super::plan::{Attempt, InForce, Step, Times, next_step, postponed};
+use super::plan::{InForce, Step, Times, next_step, postponed};
 use super::record::{Record, RunOutcome};
-use super::run::{Run, Stop, StopSignal};
+use super::run::{Run, StopSignal};
 use super::store::Version;
-use super::time::{Millis, display, millis, system_time};
+use super::time::{Millis, display, millis};
 use crate::keyed::FencingToken;
+
+mod orders;
+mod runs;
 
 /// How often the scheduler rereads the wall clock while it waits for an occurrence. Polling is needed because
 /// timers do not follow adjustments of the wall clock.
@@ -49,22 +53,6 @@ pub(super) enum TurnEnd {
     Failing,
 }
 
-enum RunEnd {
-    Completed,
-    Stopped(String),
-    Failed(Failure, String),
-}
-
-impl RunEnd {
-    fn outcome(&self) -> RunOutcome {
-        match self {
-            Self::Completed => RunOutcome::Completed,
-            Self::Stopped(_) => RunOutcome::Interrupted,
-            Self::Failed(..) => RunOutcome::Failed,
-        }
-    }
-}
-
 pub(super) struct Turn<'j> {
     job: &'j Job,
     mode: &'j Mode,
@@ -76,6 +64,7 @@ pub(super) struct Turn<'j> {
     is_last_resort: bool,
     /// The number of consecutive runs that have failed in this turn.
     failures: Cell<u32>,
+    orders: RefCell<mpsc::Receiver<Order>>,
 }
 
 impl<'j> Turn<'j> {
@@ -87,7 +76,8 @@ impl<'j> Turn<'j> {
         is_last_resort: bool,
     ) -> Self {
         job.is_holder.set(true);
-        Self { job, mode, token, stop, began: now(), is_last_resort, failures: Cell::new(0) }
+        let orders = RefCell::new(job.monitor.control.take_orders());
+        Self { job, mode, token, stop, began: now(), is_last_resort, failures: Cell::new(0), orders }
     }
 
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
@@ -192,14 +182,22 @@ impl<'j> Turn<'j> {
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
         let job = self.job;
+        let lost = record.runs.mark_lost();
+        if !lost.is_empty() {
+            if self.save(version, &mut record).await {
+                job.monitor.lost(&lost);
+            }
+            return Ok(());
+        }
         let schedule = job.schedule_in_force(&record);
         let in_force = InForce { schedule: &schedule, is_replaced: record.schedule != job.schedule_text };
         match next_step(&record, in_force, job.settings.policy, times) {
-            Step::WaitUntil(time) => self.wait_until(time).await,
+            Step::WaitUntil(time) => self.wait_until(time, work).await?,
             Step::Run(attempt) => {
                 let has_spare = || self.mode.has_eligible_competitor(&job.settings.name);
                 match record.crashes.and_then(|crashes| postponed(crashes, has_spare(), times.now)) {
-                    Some(time) => self.wait_until(time).await,
+                    Some(time) => self.wait_until(time, work).await?,
+                    None if self.execute_before_run().await? => {}
                     None => self.attempt(version, record, attempt, work).await?,
                 }
             }
@@ -237,17 +235,22 @@ impl<'j> Turn<'j> {
         Ok(())
     }
 
-    /// Waits until `time`, or until something happens that may change the next step.
-    async fn wait_until(&self, time: Millis) {
+    /// Waits until `time`, or until something happens that may change the next step. Executes an operator's command
+    /// that arrives in the meantime.
+    async fn wait_until(&self, time: Millis, work: &mut impl Work) -> Result<(), Stopped> {
         let wake = async {
             tokio::select! {
                 biased;
-                () = self.clock_reaches(time) => {}
-                () = self.job.store.changed(MAX_READ_INTERVAL) => {}
-                () = self.mode.outranked(&self.job.settings.name) => {}
+                () = self.clock_reaches(time) => None,
+                () = self.job.store.changed(MAX_READ_INTERVAL) => None,
+                () = self.mode.outranked(&self.job.settings.name) => None,
+                order = self.next_order() => Some(order),
             }
         };
-        self.unless_stopped(wake).await;
+        match self.unless_stopped(wake).await.flatten() {
+            Some(order) => self.execute(order, work).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the process of a lost run has died, or is cut off, which looks the same. If the process
@@ -257,83 +260,6 @@ impl<'j> Turn<'j> {
         Ok(record.runner.as_ref().is_some_and(|(name, run)| {
             view.get(name).is_none_or(|member| member.id.run() != *run || member.state == MemberState::Dead)
         }))
-    }
-
-    /// Saves the start of a run in the job's record, and then runs the job. The result is kept in memory
-    /// until the next [`Job::sync`] saves it.
-    async fn attempt(
-        &self,
-        version: Version,
-        mut record: Record,
-        Attempt { occurrence: time, deadline, spans_downtime }: Attempt,
-        work: &mut impl Work,
-    ) -> Result<(), Stopped> {
-        let job = self.job;
-        let (occurrence, runner) =
-            (record.start(time, spans_downtime), job.running_node()?.view().local().id.clone());
-        record.runner = Some((runner.name().to_owned(), runner.run()));
-        if !self.save(version, &mut record).await {
-            return Ok(());
-        }
-        job.show(&record);
-        let (scheduled_for, attempt) = (display(time), occurrence.attempts);
-        log!(job.monitor, debug, %scheduled_for, attempt, "run of a scheduled job started");
-
-        let (began, stop) = (now(), watch::Sender::new(*self.stop.borrow()));
-        let run = Run {
-            scheduled_for: system_time(time),
-            attempt,
-            previous_success: record.last_success.map(|success| system_time(success.occurrence)),
-            stop: stop.subscribe(),
-        };
-        let end = tokio::select! {
-            biased;
-            result = job.runs.run(async { work(run, self.token).await }) => match result {
-                Ok(Ok(())) => RunEnd::Completed,
-                Ok(Err(error)) if stop.borrow().is_some() => RunEnd::Stopped(error),
-                Ok(Err(error)) => RunEnd::Failed(Failure::Error, error),
-                Err(panic) => RunEnd::Failed(Failure::Panic, panic),
-            },
-            () = self.pass_on_stop(&stop) => RunEnd::Stopped("it did not finish in time".to_owned()),
-            () = self.clock_reaches(deadline.unwrap_or(Millis::MAX)), if deadline.is_some() => {
-                RunEnd::Failed(Failure::Lost, "the retry was cancelled, because the next occurrence is due".to_owned())
-            }
-        };
-
-        let duration = now() - began;
-        record.end(end.outcome(), job.now()?, millis(duration));
-        job.unsaved.replace(Some(record));
-        match end {
-            RunEnd::Completed => {
-                self.failures.set(0);
-                log!(job.monitor, debug, %scheduled_for, attempt, ?duration, "run of a scheduled job completed");
-            }
-            RunEnd::Stopped(cause) => {
-                log!(job.monitor, info, %scheduled_for, cause, "run of a scheduled job was stopped and will be repeated");
-            }
-            RunEnd::Failed(failure, error) => {
-                self.failures.update(|failures| failures.saturating_add(1));
-                job.monitor.failed(occurrence, failure, &error);
-            }
-        }
-        Ok(())
-    }
-
-    /// Forwards stop requests to the running job, and returns when the job must be cancelled. Each run has
-    /// its own channel for stop requests. The channel closes when the run ends, which also signals any
-    /// threads that the job has started.
-    async fn pass_on_stop(&self, run: &watch::Sender<Option<Stop>>) {
-        let mut signal = self.stop.clone();
-        loop {
-            let stop = *signal.borrow_and_update();
-            run.send_replace(stop);
-            let deadline = stop.and_then(|stop| stop.deadline);
-            tokio::select! {
-                biased;
-                Ok(()) = signal.changed() => {}
-                () = until(deadline) => return,
-            }
-        }
     }
 
     /// Saves the job's record, and retries while the store fails. Returns `false` if another replica has

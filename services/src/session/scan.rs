@@ -35,6 +35,20 @@ impl Sessions {
         }
     }
 
+    pub(super) async fn count(&self) -> usize {
+        let mut count = 0;
+        let is_valid = |key, Stored { record, .. }| {
+            self.now() < record.expires && !self.revocations.has_ended(key, record.id.as_ref())
+        };
+        self.scan(|key, _| {
+            count += usize::from(
+                Stored::merge(&self.copy, self.entries(key)).is_some_and(|stored| is_valid(key, stored)),
+            );
+        })
+        .await;
+        count
+    }
+
     /// Calls `visit` with the key of each session, including the keys that renewals issue in the meantime. Returns
     /// false if some of those were missed.
     async fn search(&self, mut visit: impl FnMut(Hash)) -> bool {

@@ -72,6 +72,22 @@ impl ClusterSessionStore {
         if self.sessions.cookie_key.has_conflict() { SyncState::Unsynced } else { self.sessions.sync_state() }
     }
 
+    /// Returns the [name](SessionOptions::name) of the store.
+    pub fn name(&self) -> &str {
+        &self.sessions.options.name
+    }
+
+    /// Returns the number of sessions that have neither expired nor ended, according to this replica.
+    ///
+    /// This reads every session on the caller's task, and yields regularly.
+    ///
+    /// # Errors
+    /// Returns [`SessionError::Unsynced`] or [`SessionError::Stopped`].
+    pub async fn count(&self) -> Result<usize, SessionError> {
+        self.wait_until_synced().await?;
+        Ok(self.sessions.count().await)
+    }
+
     /// Ends all sessions whose state has `value` under `field`, for example after a user has changed their password.
     /// Returns the number of ended sessions, which includes the session of the current request.
     ///

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::iter;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::{self, ThreadId};
@@ -46,7 +47,9 @@ const MAX_SEARCHED: usize = 256;
 pub(super) struct FanOut<M: Send + Sync + 'static> {
     state: Mutex<State<M>>,
     pub(super) gate: Arc<FlowGate>,
+    /// The counters of all topics with this message type.
     pub(super) counters: Arc<TopicCounters>,
+    pub(super) missed: AtomicU64,
     node: WeakCluster,
     topic: Arc<str>,
     warnings: Arc<LogLimiter>,
@@ -61,6 +64,7 @@ struct State<M: Send + Sync + 'static> {
     /// pause.
     paused: BTreeMap<u64, (Arc<Subscriber<M>>, Cursor, Instant)>,
     subscribers: usize,
+    received: u64,
     next_id: u64,
     pacing: Pacing,
     /// Whether the task that [checks](FanOut::check) the progress is running.
@@ -104,13 +108,20 @@ impl<M: Send + Sync + 'static> FanOut<M> {
             groups,
             paused,
             subscribers: 0,
+            received: 0,
             next_id: 0,
             pacing,
             is_watched: false,
         };
         counters.topics.fetch_add(1, Relaxed);
         let (state, gate, thread) = (Mutex::new(state), Arc::default(), thread::current().id());
-        Self { state, gate, counters, node, topic, warnings, thread }
+        Self { state, gate, counters, missed: AtomicU64::new(0), node, topic, warnings, thread }
+    }
+
+    /// Returns the numbers of subscribers, of received messages and of missed messages.
+    pub(super) fn counts(&self) -> (usize, u64, u64) {
+        let state = lock(&self.state);
+        (state.subscribers, state.received, self.missed.load(Relaxed))
     }
 
     /// Adds a subscriber, which gets all later events.
@@ -163,6 +174,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
     /// subscribers all keep up on the thread that opened the hub.
     pub(super) fn push(self: &Arc<Self>, event: Event<M>, bytes: usize) -> bool {
         let mut state = lock(&self.state);
+        state.received += u64::from(event.message.is_some());
         if state.subscribers <= MAX_DIRECT && !state.backlog.has_readers() {
             let idle = || state.groups.iter().flat_map(|group| &group.idle);
             let pending = idle().map(|subscriber| subscriber.pending()).max().unwrap_or(0);
@@ -223,6 +235,7 @@ impl<M: Send + Sync + 'static> FanOut<M> {
             skipped.fold((0, 0), |(max, sum), readers| (readers.max(max), sum + readers));
         if skipped > 0 {
             self.counters.skipped.fetch_add(skipped as u64, Relaxed);
+            self.missed.fetch_add(skipped as u64, Relaxed);
             if self.warnings.allow("skipped", now()).is_some() {
                 tracing::warn!(topic = %self.topic, subscribers, "subscribers are too slow and miss messages");
             }

@@ -32,6 +32,9 @@ const MAX_MERGE_AGE: Duration = Duration::from_secs(10);
 pub(super) trait AnyHub: Any + Send + Sync {
     /// Notifies the subscribers that an unknown number of messages may have been lost.
     fn report_possible_loss(&self);
+
+    /// Returns the numbers of subscribers, of received messages and of missed messages.
+    fn counts(&self) -> (usize, u64, u64);
 }
 
 /// Receives the messages of a topic on behalf of all local subscribers.
@@ -135,6 +138,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         let counters = &self.fan_out.counters;
         if missed > 0 {
             counters.lost.fetch_add(missed, Relaxed);
+            self.fan_out.missed.fetch_add(missed, Relaxed);
         } else if message.is_none() {
             return true;
         }
@@ -212,5 +216,9 @@ impl<M: PeerMessage + Sync> AnyHub for Hub<M> {
     fn report_possible_loss(&self) {
         self.fan_out
             .push(Event { missed: Some(0), message: None, is_kept: false, span: SavedSpan::current() }, 0);
+    }
+
+    fn counts(&self) -> (usize, u64, u64) {
+        self.fan_out.counts()
     }
 }

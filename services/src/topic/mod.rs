@@ -44,6 +44,7 @@ mod publishers;
 mod reach;
 mod recent;
 mod sequence;
+mod stats;
 mod subscriber;
 mod upkeep;
 
@@ -52,6 +53,7 @@ pub(crate) use self::node_topics::NodeTopics;
 pub use self::publication::MAX_PUBLISHED;
 use self::publisher::Publisher;
 pub use self::reach::{Missed, Published, Reach};
+pub use self::stats::TopicStats;
 pub use self::subscriber::{TopicEvent, TopicMessage};
 pub(crate) use self::upkeep::start;
 

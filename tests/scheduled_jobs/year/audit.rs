@@ -60,6 +60,18 @@ impl Audit {
         for (first, second) in ledger.overlaps() {
             assert!(self.are_on_two_sides(billing, &first, &second), "runs overlap: {:#?}", [first, second]);
         }
+        // Each night has at most one manual run, and the earlier ones were checked in their nights.
+        if let Some(manual) = billing.manual_runs.runs().last() {
+            for run in ledger.runs().iter() {
+                let (first, second) = if run.start <= manual.start { (run, manual) } else { (manual, run) };
+                let overlaps = first.end.is_none_or(|(end, _)| end > second.start);
+                assert!(
+                    !overlaps || self.are_on_two_sides(billing, first, second),
+                    "runs overlap: {:#?}",
+                    [run, manual]
+                );
+            }
+        }
         for (first, second) in ledger.repeats() {
             let is_excused =
                 self.was_not_recorded(billing, &first) || self.are_on_two_sides(billing, &first, &second);
@@ -75,7 +87,7 @@ impl Audit {
         );
         let counts = self.counts(cluster);
         let counted = |label| counts.get(label).copied().unwrap_or(0);
-        for reason in ["downtime", "overrun", "failures", "crashes"] {
+        for reason in ["downtime", "overrun", "failures", "crashes", "paused"] {
             let expected = self.expected_skips.values().filter(|other| **other == reason).count() as u64;
             assert_eq!(counted(reason), expected, "the skips for the reason {reason:?}: {counts:?}");
         }

@@ -22,6 +22,8 @@ pub const NAME: &str = "billing";
 /// The job causes no crash, but each of the up to three faults of a night can look like one.
 const CRASH_RETRIES: u32 = 3;
 
+const MANUAL_RUN: Duration = ms(2500);
+
 /// Where the job keeps its record.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Storage {
@@ -47,6 +49,7 @@ pub struct Billing {
     pub storage: Storage,
     pub behavior: Behavior,
     pub ledger: RunLedger,
+    pub manual_runs: RunLedger,
     /// The replicas that cannot reach the lease store.
     pub cut_from_lease_store: RefCell<Vec<SocketAddr>>,
     pub story: Story,
@@ -61,6 +64,7 @@ impl Billing {
             storage,
             behavior: Behavior::default(),
             ledger: RunLedger::default(),
+            manual_runs: RunLedger::default(),
             cut_from_lease_store: RefCell::default(),
             story: Story::new(is_printed),
             lease_store: MemoryLeaseStore::default(),
@@ -101,6 +105,13 @@ impl Billing {
     }
 
     async fn work(&self, node: &Cluster, run: Run, token: Option<FencingToken>) -> Result<(), &'static str> {
+        if run.is_manual() {
+            let active = self.manual_runs.start(node, run.scheduled_for(), token.map(u64::from));
+            self.story.tell(|| format!("manual {:?}", self.manual_runs.active().unwrap()));
+            sleep(MANUAL_RUN).await;
+            active.end(Ending::Completed);
+            return Ok(());
+        }
         let Behavior { duration, obeys_stop, panics, failing } = &self.behavior;
         let active = self.ledger.start(node, run.scheduled_for(), token.map(u64::from));
         self.story.tell(|| format!("{:?}, attempt {}", self.ledger.active().unwrap(), run.attempt()));

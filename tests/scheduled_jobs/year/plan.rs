@@ -44,8 +44,21 @@ pub enum Moment {
     AfterRun(Duration),
 }
 
+/// What happens while the job is paused.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum DuringPause {
+    Deploy,
+    CrashOfOwner,
+    StopOfAll,
+    CrashOfAll,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Night {
+    /// Set if an operator pauses the job for this night.
+    pub pause: Option<DuringPause>,
+    /// How long after the start of the night an operator requests a manual run.
+    pub manual_run: Option<Duration>,
     /// Whether no replica runs during this night.
     pub is_outage: bool,
     /// Whether all runs of this night's occurrence return an error.
@@ -83,6 +96,16 @@ pub fn draw_year(rng: &mut Xoshiro256PlusPlus, storage: Storage) -> Vec<Night> {
         if storage == Storage::SharedMap {
             nights[first + 1].faults.retain(|(_, fault)| !matches!(fault, Fault::Partition { .. }));
         }
+    }
+    let events =
+        [DuringPause::Deploy, DuringPause::CrashOfOwner, DuringPause::StopOfAll, DuringPause::CrashOfAll];
+    for (night, event) in (28..NIGHTS).step_by(30).zip(events.into_iter().cycle()) {
+        nights[night].pause = Some(event).filter(|_| ![SPRING_NIGHT, AUTUMN_NIGHT].contains(&night));
+    }
+    for night in &mut nights {
+        // The request arrives shortly before the occurrence, or during its run.
+        let delay = (night.lead + ms(rng.random_range(0..6000))).saturating_sub(secs(3));
+        night.manual_run = rng.random_ratio(1, 4).then_some(delay);
     }
     nights
 }

@@ -21,6 +21,8 @@ use super::billing::{Billing, NAME, Storage};
 use super::calendar::{AUTUMN_NIGHT, SPRING_NIGHT, occurrence};
 use super::plan::{Fault, Moment, Night, Victim, draw_skew, draw_year};
 
+mod operator;
+
 const REPLICAS: usize = 3;
 
 /// Virtual time in which a run must be complete. A scheduler that is stuck fails the test instead of hanging it.
@@ -55,6 +57,8 @@ impl Simulation {
             simulation.billing.story.tell(|| format!("night {number}: {night:?}"));
             if night.is_outage {
                 simulation.outage(number, !nights[number + 1].is_outage).await;
+            } else if let Some(event) = night.pause {
+                simulation.paused_night(number, night, event).await;
             } else {
                 simulation.night(number, night).await;
             }
@@ -75,6 +79,7 @@ impl Simulation {
         behavior.failing.borrow_mut().extend(night.is_failing.then_some(due));
         self.begin_evening(due, night).await;
 
+        let request = night.manual_run.map(|delay| self.request_run(delay));
         let mut disturbed_runs = 0;
         for (moment, fault) in &night.faults {
             self.wait_for(*moment, due, night).await;
@@ -90,6 +95,9 @@ impl Simulation {
             } else {
                 "fault in the autumn night"
             });
+        }
+        if let Some(request) = request {
+            self.await_manual_run(request, due).await;
         }
         self.finish_night(number, night.is_failing).await;
         let runs = self.billing.ledger.runs()[earlier_runs..].to_vec();
@@ -143,13 +151,8 @@ impl Simulation {
 
     /// Spends a night without replicas. After the last such night they return at noon, and catch up on that night.
     async fn outage(&mut self, number: usize, is_last: bool) {
-        let replicas = self.cluster.replicas().len();
-        if self.rng.random() {
-            join_all((0..replicas).rev().map(|number| self.cluster.terminate(number, secs(5)))).await;
-        }
-        while !self.cluster.replicas().is_empty() {
-            self.cluster.kill(0).await;
-        }
+        let is_graceful = self.rng.random();
+        self.stop_all(is_graceful).await;
         if !is_last {
             self.audit.borrow_mut().expected_skips.insert(number, "downtime");
             return self.hit("occurrence skipped in an outage");
@@ -159,6 +162,16 @@ impl Simulation {
         self.cluster.start(REPLICAS, self.billing.app()).await;
         self.finish_night(number, false).await;
         self.hit("catch-up run after an outage");
+    }
+
+    async fn stop_all(&self, is_graceful: bool) {
+        if is_graceful {
+            let replicas = (0..self.cluster.replicas().len()).rev();
+            join_all(replicas.map(|number| self.cluster.terminate(number, secs(5)))).await;
+        }
+        while !self.cluster.replicas().is_empty() {
+            self.cluster.kill(0).await;
+        }
     }
 
     async fn wait_for(&self, moment: Moment, due: SystemTime, night: &Night) {

@@ -35,6 +35,7 @@ macro_rules! since_0_1_3 {
 }
 
 mod agents;
+mod job_commands;
 mod kept_states;
 mod keyed_actors;
 mod raft;

@@ -1,4 +1,4 @@
-//! Low-level access to this node's copy of a map, for the session store.
+//! Low-level access to this node's copy of a map, for the session store and the admin routes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,9 +8,9 @@ use memberlist_protocol::sync::lww_map::eviction::Cutoffs;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
 use serde::de::DeserializeOwned;
 
-use super::encoding::decode;
+use super::encoding::{Shareable, decode, encode_readable};
 use super::{SharedMap, SharedSet};
-use crate::public_types::FlushReport;
+use crate::public_types::{FlushReport, ShareError};
 use crate::replicator::Replica;
 
 /// The size of a page of a scan, in bytes. A caller can process a page within about a millisecond.
@@ -31,6 +31,30 @@ impl LocalCopy {
         Self::of_map(&set.0)
     }
 
+    /// Returns the name of the map.
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Checks that the map has room for these insertions and removals, without making them.
+    ///
+    /// # Errors
+    /// Returns the index and the error of the first change that would fail.
+    pub fn check_changes<K: Shareable, V: Shareable>(
+        &self,
+        changes: &[(K, Option<V>)],
+    ) -> Result<(), (usize, ShareError)> {
+        let encode = |(key, value): &(K, Option<V>)| {
+            Ok((
+                encode_readable(key, true)?,
+                value.as_ref().map(|value| encode_readable(value, true)).transpose()?,
+            ))
+        };
+        let encoded =
+            changes.iter().enumerate().map(|(index, change)| encode(change).map_err(|error| (index, error)));
+        self.0.check_changes(&encoded.collect::<Result<Vec<_>, (usize, ShareError)>>()?)
+    }
+
     /// Returns a number that no other copy has.
     pub fn id(&self) -> u64 {
         self.0.writer_id
@@ -49,6 +73,11 @@ impl LocalCopy {
     /// Decodes a key or a value. A failure is counted and logged.
     pub fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Option<T> {
         decode(&self.0, bytes)
+    }
+
+    /// Returns all entries, without tombstones.
+    pub fn entries(&self) -> Vec<Write> {
+        self.0.entries()
     }
 
     /// Returns the next few writes after the key `after`.

@@ -104,6 +104,19 @@ impl MapStore {
         Ok(())
     }
 
+    pub(super) async fn confirm(&self) -> Result<(), String> {
+        let report = self.open().await.map_err(|error| error.to_string())?.flush(FLUSH_TIMEOUT).await;
+        if let Some(holder) = report.unreachable.first() {
+            return Err(format!("{} is unreachable", holder.name()));
+        }
+        match (report.missing.first(), &report.save_error) {
+            (Some((holder, reason)), _) => Err(format!("{} lacks it: {reason}", holder.name())),
+            (None, Some(error)) => Err(format!("the progress file cannot be saved: {error}")),
+            (None, None) if report.is_complete() => Ok(()),
+            (None, None) => Err("the owner has not reached the other replicas".to_owned()),
+        }
+    }
+
     pub(super) async fn replace(&self, record: &Record) -> Result<(), ShareError> {
         let map = self.open().await?;
         map.clear()?;

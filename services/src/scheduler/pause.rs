@@ -1,0 +1,59 @@
+//! An operator's pause of a scheduled job.
+
+use serde::{Deserialize, Serialize};
+
+use super::time::{HOUR, Millis};
+
+/// The latest pause of a job. It is kept after its end, because its occurrences may not have been skipped yet.
+///
+/// The greater of two values wins a merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Pause {
+    /// The time of the latest command, but more than the revision that the command has replaced. A plain counter
+    /// would start again if a replica did not know of the earlier commands.
+    revision: u64,
+    end: End,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum End {
+    Resumed(Millis),
+    Planned(Millis),
+    Open,
+}
+
+impl Pause {
+    pub(super) fn after(previous: Option<Self>, end: End, now: Millis) -> Self {
+        Self { revision: previous.map_or(0, |previous| previous.revision.saturating_add(1)).max(now), end }
+    }
+
+    /// Returns the time up to which occurrences are skipped.
+    pub(super) fn end(self, now: Millis) -> Millis {
+        match self.end {
+            // The job was resumed by a replica whose clock was far ahead.
+            End::Resumed(time) if time.saturating_sub(now) > HOUR => 0,
+            End::Resumed(time) | End::Planned(time) => time,
+            End::Open => Millis::MAX,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_command_wins_despite_a_slow_clock_or_an_unknown_history() {
+        let resumed = Pause::after(None, End::Resumed(5000), 5000);
+        assert!(Pause::after(Some(resumed), End::Planned(20), 10) > resumed);
+        assert!(Pause::after(None, End::Open, 5001) > resumed);
+        assert!(Pause::after(None, End::Open, 5000) > resumed);
+    }
+
+    #[test]
+    fn resume_with_a_wrong_clock_does_not_extend_the_pause() {
+        let resumed = Pause::after(None, End::Resumed(5 * HOUR), 5 * HOUR);
+        assert_eq!([HOUR, 6 * HOUR].map(|now| resumed.end(now)), [0, 5 * HOUR]);
+    }
+}
