@@ -88,7 +88,34 @@ groups:
             or memberlist_member_state{state="joined"} and on (job, instance) memberlist:udp_blocked
               unless on (job) memberlist:udp_blocked_everywhere
           )
+      - record: memberlist:running:nodes
+        expr: count by (job) (memberlist_member_state{state="joined"})
+      # The losses of the last three minutes. Not increase(): a counter appears with its first loss, and then counts in full.
+      - record: memberlist:keyed_losses:recent
+        expr: |
+          sum by (job, name, reason) (
+            {__name__=~"memberlist_keyed_lost_states(_total)?"}
+            - last_over_time({__name__=~"memberlist_keyed_lost_states(_total)?"}[10m] offset 3m) >= 0
+            or {__name__=~"memberlist_keyed_lost_states(_total)?"}
+          ) > 0
+          or label_replace(sum by (job, name) (
+            {__name__=~"memberlist_keyed_events(_total)?", event="lost_slot"}
+            - last_over_time({__name__=~"memberlist_keyed_events(_total)?", event="lost_slot"}[10m] offset 3m) >= 0
+            or {__name__=~"memberlist_keyed_events(_total)?", event="lost_slot"}
+          ), "reason", "lost_slot", "", "") > 0
 
+      - alert: MemberlistAllDown
+        # Service discovery removes stopped targets, so a job without targets counts as down for an hour.
+        expr: |
+          (
+            max_over_time(memberlist:running:nodes[1h])
+            or max_over_time(memberlist:running:nodes[7d]) and on (job) up == 0
+          ) unless memberlist:running:nodes
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of {{ $labels.job }} reports its metrics, so all replicas are probably down"
+          runbook: "memberlist status beside a replica; if that fails too, read the replicas' logs and roll back the last deploy"
       - alert: MemberlistViewsDiffer
         # Fires if some node sees fewer members than are running, or if several nodes are isolated. Flapping members and
         # duplicate names have alerts of their own.
@@ -227,7 +254,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has a different number of keys than most nodes, so a key rotation has probably stopped"
-          runbook: "memberlist keys list, then repeat memberlist keys rotate with the new key"
+          runbook: "memberlist keys list, then finish the rollouts if the key is in a variable, or else repeat memberlist keys rotate with the new key"
       - alert: MemberlistUnhealthy
         expr: memberlist_health_score > 3 unless ignoring (member, state) memberlist_member_state{state="cut_off"} == 1
         for: 2m
@@ -242,6 +269,45 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its rejoin file"
           runbook: "memberlist monitor, then check the disk"
+      - alert: MemberlistCertificateExpiring
+        # Nodes up to version 0.1.3 export only the time.
+        expr: |
+          (memberlist_certificate_expiry_timestamp_seconds - time()) and (
+            memberlist_certificate_expiring == 1
+            or memberlist_certificate_expiry_timestamp_seconds - time() < 3600 unless memberlist_certificate_expiring
+          )
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires soon or is not valid; time left: {{ $value | humanizeDuration }}"
+          runbook: "memberlist doctor, then renew the certificate"
+      - alert: MemberlistMapNotSaved
+        expr: count by (job, instance) (memberlist_map_save_failing == 1)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot save {{ $value }} of its shared maps, so a stop of all replicas may lose writes"
+          runbook: "memberlist maps shows the maps, and memberlist monitor the error; then check the disk"
+      - alert: MemberlistMapNearlyFull
+        expr: max by (job, name) (memberlist_map_budget_used_bytes / (memberlist_map_budget_bytes > 0)) >= 0.8
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The map or session store {{ $labels.name }} of {{ $labels.job }} is {{ $value | humanizePercentage }} full"
+          runbook: "memberlist maps, then raise max_bytes or remove entries"
+      - alert: MemberlistMapDiffers
+        expr: max by (job, name) (memberlist_map_differing_holders) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The copies of the map {{ $labels.name }} of {{ $labels.job }} have differed for minutes"
+          runbook: "memberlist doctor names the replicas; compare their size limits, clocks and releases"
+      - alert: MemberlistStatesLost
+        expr: max_over_time(memberlist:keyed_losses:recent[7m])
+        labels: { severity: warning }
+        annotations:
+          summary: "The keyed actors {{ $labels.name }} of {{ $labels.job }} have lost states because of {{ $labels.reason }}"
+          runbook: "memberlist actors, then read the replicas' warnings about keyed actors"
       - alert: MemberlistUnprotectedStates
         # Backups are restored within seconds of a deploy or a crash. A service of one replica cannot have any.
         expr: |
@@ -262,12 +328,19 @@ groups:
           runbook: "memberlist doctor, then raise SessionOptions::max_bytes, or store less in each session"
       - alert: MemberlistJobOverdue
         # Every replica exports this gauge from the shared record. The label `name` is the scheduled job.
-        expr: max by (job, name) (memberlist_schedule_overdue_seconds) > 0
+        # The record of an isolated or refused replica is outdated, so it counts only if all replicas are cut off.
+        expr: |
+          (
+            max by (job, name) (
+              memberlist_schedule_overdue_seconds unless on (job, instance) memberlist_member_state{state="cut_off"} == 1
+            )
+            or max by (job, name) (memberlist_schedule_overdue_seconds)
+          ) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "The scheduled job {{ $labels.name }} of {{ $labels.job }} is overdue by {{ $value | humanizeDuration }}"
-          runbook: "memberlist doctor, then read the log of the replica that runs the job"
+          runbook: "memberlist jobs shows the last runs and their errors; memberlist jobs run {{ $labels.name }} runs the job again"
       - alert: MemberlistJobRecordAhead
         # A replica that waits for such a record does not consider the job overdue.
         expr: max by (job, name) (memberlist_schedule_record_ahead) > 0
@@ -277,13 +350,14 @@ groups:
           summary: "The record of the scheduled job {{ $labels.name }} of {{ $labels.job }} is ahead of a replica's clock"
           runbook: "memberlist doctor, then check the clocks"
       - alert: MemberlistJobSkipped
+        # The occurrences of a paused job are skipped on purpose.
         # Not increase(): a replica counts downtime at startup, so the first sample is already above zero. A counter
         # that is new or was reset counts in full. last_over_time keeps a failed scrape from making a counter look new.
         expr: |
           sum by (job, name, reason) (
-            {__name__=~"memberlist_schedule_skipped(_total)?"}
-            - last_over_time({__name__=~"memberlist_schedule_skipped(_total)?"}[10m] offset 3m) >= 0
-            or {__name__=~"memberlist_schedule_skipped(_total)?"}
+            {__name__=~"memberlist_schedule_skipped(_total)?", reason!="paused"}
+            - last_over_time({__name__=~"memberlist_schedule_skipped(_total)?", reason!="paused"}[10m] offset 3m) >= 0
+            or {__name__=~"memberlist_schedule_skipped(_total)?", reason!="paused"}
           ) > 0
         labels: { severity: warning }
         annotations:

@@ -8,13 +8,13 @@ use actix_memberlist::internal::{lock, start_system, stopped};
 use actix_memberlist::{Cluster, Stopped};
 use actix_web::body::BoxBody;
 use actix_web::dev::{HttpServiceFactory, ServiceRequest, ServiceResponse};
-use actix_web::http::StatusCode;
 use actix_web::http::header::CONTENT_LENGTH;
 use actix_web::middleware::{Next, from_fn};
 use actix_web::{Error, ResponseError, web};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::access::Access;
+use crate::data::{self, ClusterData};
 use crate::exporter::Exporter;
 use crate::logs::LogLines;
 use crate::refused::Refused;
@@ -75,11 +75,13 @@ impl Admin {
     pub(crate) fn create(node: &Cluster, awaits_startup: bool) -> Result<Self, Stopped> {
         let state = Arc::new(AdminState {
             node: node.clone(),
+            data: ClusterData::new(node),
             awaits_startup,
             exporter: Exporter::new(),
             history: history::record(node)?,
             streams: [(); 2].map(|()| Arc::new(Semaphore::new(MAX_STREAMS))),
             requests: Semaphore::new(MAX_REQUESTS),
+            imports: Semaphore::new(1),
             left: Notify::new(),
             save_tags: OnceLock::new(),
             logs: OnceLock::new(),
@@ -88,7 +90,14 @@ impl Admin {
             hosts: Mutex::default(),
         });
         reports::serve(&state)?;
+        data::serve(node)?;
         Ok(Self(state))
+    }
+
+    /// Returns the handle that exposes maps and sessions to operators, and that has a method for each command about
+    /// the application's data.
+    pub fn data(&self) -> &ClusterData {
+        &self.0.data
     }
 
     /// Exposes the application's log through the routes, for `memberlist monitor` and `memberlist doctor`.
@@ -159,9 +168,9 @@ async fn check(
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse<BoxBody>, Error> {
     let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    if length.is_some_and(|length: usize| length > routes::MAX_BODY) {
-        let why = format!("request body too large (max {} bytes)", routes::MAX_BODY);
-        return Ok(request.into_response(Refused(StatusCode::PAYLOAD_TOO_LARGE, why).error_response()));
+    let max = routes::max_body(request.path());
+    if length.is_some_and(|length: usize| length > max) {
+        return Ok(request.into_response(Refused::too_large(max).error_response()));
     }
     let permit = admin.requests.try_acquire().map_err(|_| Refused::busy("requests"));
     match access.check(request.request(), &admin).and(permit) {

@@ -38,7 +38,7 @@ mod causes;
 mod compare;
 pub(crate) mod failed;
 pub(crate) mod finding;
-mod jobs;
+pub(crate) mod jobs;
 mod keyed;
 mod kind;
 pub(crate) mod local;

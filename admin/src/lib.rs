@@ -4,6 +4,7 @@ mod absent;
 mod access;
 mod admin;
 mod clock;
+mod data;
 mod doctor;
 mod drain;
 mod exporter;
@@ -24,6 +25,9 @@ mod warnings;
 
 pub use access::{Access, Token, TokenError, trust_socket};
 pub use admin::Admin;
+pub use data::{
+    ActorStatus, ClusterData, DataError, Import, MapChange, MapStatus, SessionStatus, Survey, TopicStatus,
+};
 pub use drain::drain_connections;
 pub use logs::LogLines;
 pub use server::{AdminServer, AdminServerError};

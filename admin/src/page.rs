@@ -15,6 +15,7 @@ const PAGE: &str = concat!(
     include_str!("page/problems.js"),
     include_str!("page/members.js"),
     include_str!("page/history.js"),
+    include_str!("page/data.js"),
     include_str!("page/main.js"),
     "</script>\n"
 );

@@ -18,6 +18,11 @@ impl Refused {
         Self(StatusCode::SERVICE_UNAVAILABLE, format!("too many concurrent {what}"))
     }
 
+    /// Returns a 413 error for a request body of more than `max` bytes.
+    pub(crate) fn too_large(max: usize) -> Self {
+        Self(StatusCode::PAYLOAD_TOO_LARGE, format!("request body too large (max {max} bytes)"))
+    }
+
     /// Returns a 404 error for an unknown member.
     pub(crate) fn unknown(name: &str) -> Self {
         Self(StatusCode::NOT_FOUND, format!("no member named {name:?}"))

@@ -20,7 +20,7 @@ use crate::doctor::finding::Finding;
 use crate::doctor::onsets::SettingAges;
 use crate::doctor::reach::Reach;
 use crate::doctor::recent::TICK_INTERVAL;
-use crate::doctor::{failed, local, network};
+use crate::doctor::{failed, jobs, local, network};
 use crate::state::AdminState;
 use crate::{clock, round_trips};
 
@@ -126,7 +126,7 @@ impl Report {
             findings: local::findings(admin),
             failed: failed::for_report(&admin.node),
             expected_back: absent::for_report(&admin.node),
-            hints: network::hints(&metrics),
+            hints: [network::hints(&metrics), jobs::hints(&metrics.schedules)].concat(),
             reach: local::reach(admin),
             ..Self::of_settings(admin)
         }

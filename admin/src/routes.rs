@@ -9,11 +9,13 @@ use actix_web::web::{self, Data, JsonConfig, ServiceConfig, to};
 use actix_web::{HttpResponse, Resource, Route, guard};
 use serde_json::{Value, json};
 
+use crate::data::MAX_FILE;
 use crate::page;
 use crate::refused::Refused;
 use crate::state::AdminState;
 
 mod control;
+mod data;
 mod events;
 mod health;
 mod keys;
@@ -21,7 +23,12 @@ mod members;
 mod raft;
 
 /// Maximum size of a request body, in bytes.
-pub(crate) const MAX_BODY: usize = 64 << 10;
+const MAX_BODY: usize = 64 << 10;
+
+/// Returns the size limit for the body of a request to `path`.
+pub(crate) fn max_body(path: &str) -> usize {
+    if path.ends_with("/import") { MAX_FILE } else { MAX_BODY }
+}
 
 /// Registers the unauthenticated routes, which reveal nothing about the cluster.
 pub(crate) fn open(routes: &mut ServiceConfig) {
@@ -69,7 +76,22 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/keys/use", "POST", to(keys::use_key)))
         .service(path("/v1/keys/remove", "POST", to(keys::remove)))
         .service(path("/v1/keys/rotate", "POST", to(keys::rotate)))
-        .service(path("/v1/label", "POST", to(keys::label)));
+        .service(path("/v1/label", "POST", to(keys::label)))
+        .service(path("/v1/maps", "GET", to(data::maps)))
+        .service(path("/v1/maps/{name}", "GET", to(data::entries)))
+        .service(path("/v1/maps/{name}/set", "POST", to(data::set)))
+        .service(path("/v1/maps/{name}/delete", "POST", to(data::delete)))
+        .service(path("/v1/maps/{name}/export", "GET", to(data::export)))
+        .service(path("/v1/maps/{name}/import", "POST", to(data::import)))
+        .service(path("/v1/jobs", "GET", to(data::jobs)))
+        .service(path("/v1/jobs/{name}/run", "POST", to(data::run_job)))
+        .service(path("/v1/jobs/{name}/pause", "POST", to(data::pause_job)))
+        .service(path("/v1/jobs/{name}/resume", "POST", to(data::resume_job)))
+        .service(path("/v1/sessions", "GET", to(data::sessions)))
+        .service(path("/v1/sessions/end", "POST", to(data::end_sessions)))
+        .service(path("/v1/actors", "GET", to(data::actors)))
+        .service(path("/v1/actors/{name}", "GET", to(data::owner)))
+        .service(path("/v1/topics", "GET", to(data::topics)));
 }
 
 /// Returns a resource that serves `route` for the given comma-separated methods.

@@ -7,6 +7,7 @@ use actix_memberlist::Cluster;
 use actix_memberlist::internal::lock;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::data::ClusterData;
 use crate::doctor::onsets::Onsets;
 use crate::doctor::recent::Recent;
 use crate::exporter::Exporter;
@@ -21,6 +22,7 @@ pub(crate) struct OwnServer;
 
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
+    pub(crate) data: ClusterData,
     /// Whether `/readyz` waits for the end of the application's startup. Routes on the application's own server
     /// do not wait, because such an application may call `GracefulShutdown::run` only when it stops.
     pub(crate) awaits_startup: bool,
@@ -30,6 +32,8 @@ pub(crate) struct AdminState {
     /// the semaphore at index 1. All other clients use the semaphore at index 0.
     pub(crate) streams: [Arc<Semaphore>; 2],
     pub(crate) requests: Semaphore,
+    /// Allows one import at a time, because its file is held in memory.
+    pub(crate) imports: Semaphore,
     pub(crate) left: Notify,
     pub(crate) save_tags: OnceLock<SaveTags>,
     pub(crate) logs: OnceLock<LogLines>,

@@ -106,7 +106,13 @@ fn options_in_the_manual_exist() {
     let known = cli_output(&["completions", "bash"]);
     let known: Vec<_> = known.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect();
     let mut count = 0;
-    for page in ["README.md", "../docs/networks.md", "../docs/operations.md", "../docs/troubleshooting.md"] {
+    for page in [
+        "README.md",
+        "../docs/networks.md",
+        "../docs/on-call.md",
+        "../docs/operations.md",
+        "../docs/troubleshooting.md",
+    ] {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
         // Skip lines that show commands of other programs.
         let others = ["cargo ", "kubectl ", "`agent`"];

@@ -15,6 +15,7 @@ use self::prometheus::Prometheus;
 use self::site::Site;
 use self::truth::{Expected, Truth};
 
+mod application;
 mod causes;
 mod logs;
 mod prometheus;
@@ -66,7 +67,7 @@ impl Story {
 async fn run(seed: u64) -> (Story, Prometheus) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let pair = causes::draw(seed, &mut rng);
-    let site = Site::start(seed).await;
+    let site = Site::start_with(seed, &pair.each_ref().map(Cause::parts).concat()).await;
     let mut run = Run { prometheus: Prometheus::start(&site), site, story: Story::default() };
     let mut active = Vec::new();
     for cause in pair {
@@ -81,14 +82,15 @@ async fn run(seed: u64) -> (Story, Prometheus) {
 
     while !active.is_empty() {
         let before = Truth::of(&remaining(&pair, &active));
-        let begun = active.remove(rng.random_range(0..active.len()));
+        let outage = active.iter().position(|begun| begun.cause == Cause::AllDown);
+        let begun = active.remove(outage.unwrap_or(rng.random_range(0..active.len())));
         run.story.tell(&run.site, &format!("repair: {:?}", begun.cause));
         begun.repair(&run.site).await;
         sleep(secs(GONE_AFTER)).await;
-        run.compare(&Truth::of(&remaining(&pair, &active)).soon_after(&before)).await;
+        run.compare(&Truth::of(&remaining(&pair, &active)).soon_after(&before).later()).await;
         if !active.is_empty() {
             sleep(secs(REPORTED_AFTER - GONE_AFTER)).await;
-            run.compare(&Truth::of(&remaining(&pair, &active))).await;
+            run.compare(&Truth::of(&remaining(&pair, &active)).later()).await;
         }
     }
     run.prometheus.stop();
@@ -96,12 +98,15 @@ async fn run(seed: u64) -> (Story, Prometheus) {
     (run.story, run.prometheus)
 }
 
-/// Returns the causes that still have an effect. A restart, a forced leave and a rotation cannot be undone.
+/// Returns the causes that still have an effect. A restart, a loss, a forced leave and a rotation cannot be undone.
 fn remaining(pair: &[Cause], active: &[causes::Begun]) -> Vec<Cause> {
     let remains = |cause: &&Cause| {
         matches!(
             cause,
-            Cause::RollingRestart | Cause::ForceLeave { .. } | Cause::KeyRotation { is_done: true, .. }
+            Cause::RollingRestart
+                | Cause::LostState(_)
+                | Cause::ForceLeave { .. }
+                | Cause::KeyRotation { is_done: true, .. }
         ) || active.iter().any(|begun| begun.cause == **cause)
     };
     pair.iter().filter(remains).cloned().collect()

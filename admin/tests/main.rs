@@ -5,6 +5,7 @@
 mod agents;
 mod application;
 mod commands;
+mod data;
 mod deploy;
 mod fault_pairs;
 mod flapping;

@@ -11,8 +11,9 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
-use actix_memberlist::{Cluster, Config, Until};
+use actix_memberlist::{Cluster, Config, MapOptions, Until};
 use actix_memberlist_admin::{Access, Admin};
+use actix_memberlist_services::{Schedule, Services};
 use actix_web::dev::ServerHandle;
 use actix_web::web::{self, Bytes};
 use actix_web::{App, HttpResponse, HttpServer, guard};
@@ -380,4 +381,31 @@ fn page_presents_each_finding_by_its_fields_and_recovers_after_an_outage() {
     browser.shows("#boxes", "n999\ndead");
     drop(browser);
     system.block_on(async { tokio::join!(a.shutdown(), b.shutdown()) });
+}
+
+/// Starts a node with a nearly full map and a job that has failed and is paused.
+async fn node_with_data(name: &str) -> Cluster {
+    let node = node("n1", None).await;
+    let services = Services::start(&node).await.unwrap();
+    let map = node.shared_map_with::<u8, String>(name, MapOptions::new().max_bytes(1_000_000)).await.unwrap();
+    map.insert(1, "x".repeat(850_000)).unwrap();
+    let job = services.schedule("<b>billing</b>", Schedule::every(Duration::from_secs(1 << 30)));
+    job.start(async |_| Err::<(), _>(format!("<img src=x>{}", "y".repeat(200)))).await.unwrap().detach();
+    services.run_job("<b>billing</b>").await.unwrap();
+    services.pause_job("<b>billing</b>", None).await.unwrap();
+    node
+}
+
+#[test]
+fn page_lists_the_data_as_text_and_fits_a_phone() {
+    let (system, name) = (actix::System::new(), "<script>alert(1)</script>");
+    let node = system.block_on(node_with_data(name));
+    let (addr, _server) = serve(&node, "127.0.0.1:0", &Arc::default());
+    let Some(mut browser) = Browser::open(addr) else { return };
+    browser.lists("#tables .jobs tbody th", &["<b>billing</b>"]);
+    browser.shows("#tables .jobs .troubled", "paused");
+    browser.shows("#tables .jobs .problem", "<img src=x>");
+    browser.lists("#tables .maps .troubled th", &[name]);
+    browser.until("!document.querySelector('#data :is(b, img, script)') && gaps.textContent === ''");
+    browser.until(FITS_THE_SCREEN);
 }

@@ -331,7 +331,7 @@ tests:
           - exp_labels: { severity: warning, job: m, instance: h3 }
             exp_annotations:
               summary: "h3 has a different number of keys than most nodes, so a key rotation has probably stopped"
-              runbook: "memberlist keys list, then repeat memberlist keys rotate with the new key"
+              runbook: "memberlist keys list, then finish the rollouts if the key is in a variable, or else repeat memberlist keys rotate with the new key"
     promql_expr_test: [*one_alert, *is_over]
 
   - name: a host that is overloaded
@@ -378,7 +378,7 @@ tests:
           - exp_labels: { severity: warning, job: m, name: billing }
             exp_annotations:
               summary: The scheduled job billing of m is overdue by 1m 30s
-              runbook: memberlist doctor, then read the log of the replica that runs the job
+              runbook: memberlist jobs shows the last runs and their errors; memberlist jobs run billing runs the job again
     promql_expr_test: [*one_alert, *is_over]
 
   - name: a record in the future has one alert for all replicas
@@ -460,3 +460,124 @@ tests:
               summary: The session store web of m is full, and logs out the users who were idle longest
               runbook: memberlist doctor, then raise SessionOptions::max_bytes, or store less in each session
       - { eval_time: 25m, alertname: MemberlistSessionsEvicted, exp_alerts: [] }
+
+  - name: a full disk has one alert for all of its maps
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_map_save_failing{job="m", instance="h1", name="flags"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_map_save_failing{job="m", instance="h1", name="sessions"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_map_save_failing{job="m", instance="h2", name="flags"}', values: "0x40" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistMapNotSaved
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, instance: h1 }
+            exp_annotations:
+              summary: "h1 cannot save 2 of its shared maps, so a stop of all replicas may lose writes"
+              runbook: "memberlist maps shows the maps, and memberlist monitor the error; then check the disk"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a nearly full map has one alert for all of its holders
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_map_budget_bytes{job="m", instance="h1", name="flags"}', values: "1000x40" }
+      - { series: 'memberlist_map_budget_used_bytes{job="m", instance="h1", name="flags"}', values: "799x4 850x9 799x30" }
+      - { series: 'memberlist_map_budget_bytes{job="m", instance="h2", name="flags"}', values: "1000x40" }
+      - { series: 'memberlist_map_budget_used_bytes{job="m", instance="h2", name="flags"}', values: "799x4 850x9 799x30" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistMapNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: flags }
+            exp_annotations:
+              summary: "The map or session store flags of m is 85% full"
+              runbook: "memberlist maps, then raise max_bytes or remove entries"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: copies of a map differ
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_map_differing_holders{job="m", instance="h1", name="flags"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_map_differing_holders{job="m", instance="h2", name="flags"}', values: "0x4 1x9 0x30" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistMapDiffers
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: flags }
+            exp_annotations:
+              summary: "The copies of the map flags of m have differed for minutes"
+              runbook: "memberlist doctor names the replicas; compare their size limits, clocks and releases"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: the first loss of states counts, and its alert outlives the replica
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_keyed_lost_states_total{job="m", instance="h1", name="cart", reason="conflict"}', values: "_x5 500 stale" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistStatesLost
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: cart, reason: conflict }
+            exp_annotations:
+              summary: "The keyed actors cart of m have lost states because of conflict"
+              runbook: "memberlist actors, then read the replicas' warnings about keyed actors"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: slots that lose both copies count as lost states
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_keyed_events{job="m", instance="h1", name="cart", event="lost_slot"}', values: "0x4 9x40" }
+      - { series: 'memberlist_keyed_events{job="m", instance="h1", name="cart", event="moved"}', values: "0+5x40" }
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: a certificate expires soon, and a short-lived one is renewed on time
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_certificate_expiry_timestamp_seconds{job="m", instance="h1"}', values: "86940x14 9000000x30" }
+      - { series: 'memberlist_certificate_expiring{job="m", instance="h1"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_certificate_expiry_timestamp_seconds{job="m", instance="h2"}', values: "1800+60x40" }
+      - { series: 'memberlist_certificate_expiring{job="m", instance="h2"}', values: "0x40" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistCertificateExpiring
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, instance: h1 }
+            exp_annotations:
+              summary: "The certificate of h1 expires soon or is not valid; time left: 1d 0h 0m 0s"
+              runbook: "memberlist doctor, then renew the certificate"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: all replicas are down, and their targets are removed
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x4 stale _x8 1x30" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="joined", member="n2"}', values: "1x4 stale _x8 1x30" }
+      - { series: 'up{job="other", instance="x"}', values: "0x40" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistAllDown
+        exp_alerts:
+          - exp_labels: { severity: critical, job: m }
+            exp_annotations:
+              summary: "No node of m reports its metrics, so all replicas are probably down"
+              runbook: "memberlist status beside a replica; if that fails too, read the replicas' logs and roll back the last deploy"
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: an outage is reported for as long as its targets exist
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x4 stale" }
+      - { series: 'up{job="m", instance="h1"}', values: "1x4 0x90 stale" }
+    promql_expr_test:
+      - { eval_time: 90m, expr: 'count(ALERTS{alertstate="firing", alertname="MemberlistAllDown"})', exp_samples: [{ value: 1 }] }
+      - { eval_time: 100m, expr: 'ALERTS', exp_samples: [] }
+
+  - name: neither the outdated record of a refused replica nor a pause raises an alert about the job
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h1", name="billing"}', values: "0x20" }
+      - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h2", name="billing"}', values: "0+60x20" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="cut_off", member="n2"}', values: "1x20" }
+      - { series: 'memberlist_schedule_skipped{job="m", instance="h1", name="billing", reason="paused"}', values: "0+1x20" }
+    promql_expr_test:
+      - { eval_time: 15m, expr: 'ALERTS{alertname=~"MemberlistJob.*"}', exp_samples: [] }

@@ -12,7 +12,7 @@ const MAX_BYTES: usize = 4 << 20;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Flags(SharedMap<String, String>);
+pub(crate) struct Flags(pub(crate) SharedMap<String, String>);
 
 impl Flags {
     pub(crate) async fn open(

@@ -15,24 +15,30 @@ mod tests;
 use std::error::Error;
 
 use actix_memberlist::{ClusterBuilder, GracefulShutdown};
-use actix_memberlist_admin::{AdminServer, drain_connections};
+use actix_memberlist_admin::{AdminServer, LogLines, drain_connections};
 use actix_web::web::Data;
 use actix_web::{App, HttpServer};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::prelude::*;
 
 use crate::settings::Settings;
 use crate::shop::Shop;
 
 #[actix_web::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let log_lines = LogLines::default();
+    let stderr = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    tracing_subscriber::registry().with(stderr.with_filter(LevelFilter::INFO)).with(log_lines.layer()).init();
     let settings = Settings::from_env()?;
     let node = ClusterBuilder::from_env()?.start().await?;
     let shutdown = GracefulShutdown::on_signal(&node)?;
     let admin_server = AdminServer::start(&node)?;
+    let admin = admin_server.admin().clone().with_logs(&log_lines);
 
     let shop = Shop::start(&node, &settings).await?;
+    shop.expose(admin.data());
     let app = {
-        let (shutdown, admin) = (shutdown.clone(), admin_server.admin().clone());
+        let shutdown = shutdown.clone();
         move || {
             App::new()
                 .app_data(Data::new(shutdown.clone()))

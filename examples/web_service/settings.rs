@@ -6,7 +6,7 @@ use std::time::Duration;
 
 pub(crate) struct Settings {
     pub(crate) http_addr: String,
-    /// Without a directory, the sessions and the flags do not survive a stop of all replicas.
+    /// Without a directory, the sessions, the flags and the job's record do not survive a stop of all replicas.
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) job_period: Duration,
     pub(crate) job_work: Duration,

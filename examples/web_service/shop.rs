@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use actix_memberlist::Cluster;
+use actix_memberlist_admin::ClusterData;
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::{KeyedError, NotHandled, Services};
 use actix_web::dev::HttpServiceFactory;
@@ -33,10 +34,12 @@ impl Shop {
     /// Starts every feature. Each of them adds its own readiness check to the node.
     pub(crate) async fn start(node: &Cluster, settings: &Settings) -> Result<Self, Box<dyn Error>> {
         let data_dir = settings.data_dir.as_deref();
-        let (sessions, flags) =
-            tokio::try_join!(sessions::open(node, data_dir), Flags::open(node, data_dir))?;
         let services = Services::start(node).await?;
-        job::schedule(&services, settings.job_period, settings.job_work).await?;
+        let (sessions, flags, ()) = tokio::try_join!(
+            sessions::open(node, data_dir),
+            Flags::open(node, data_dir),
+            job::schedule(&services, settings),
+        )?;
         Ok(Self {
             sessions: Data::new(sessions),
             flags: Data::new(flags),
@@ -44,6 +47,12 @@ impl Shop {
             carts: Data::new(Carts::start(node, &services)?),
             lobby: Data::new(Lobby::new(&services)),
         })
+    }
+
+    /// Lets operators use `memberlist maps flags` and `memberlist sessions`.
+    pub(crate) fn expose(&self, data: &ClusterData) {
+        data.expose_map(&self.flags.0);
+        data.expose_sessions(&self.sessions);
     }
 
     pub(crate) fn routes(&self) -> impl HttpServiceFactory + use<> {

@@ -54,3 +54,7 @@ s/between the hosts, both ways/between the hosts in both directions/
 s/is overloaded, or hardly reaches others/is overloaded or has poor connectivity/
 s/cannot keep what it needs after a restart/cannot write its rejoin file/
 s/then look at the disk/then check the disk/
+
+# Runbooks of alerts.
+s/memberlist doctor, then read the log of the replica that runs the job/memberlist jobs shows the last runs and their errors; memberlist jobs run billing runs the job again/
+s/then repeat memberlist keys rotate with the new key/then finish the rollouts if the key is in a variable, or else repeat memberlist keys rotate with the new key/

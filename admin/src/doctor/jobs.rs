@@ -16,6 +16,14 @@ pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) 
     found
 }
 
+/// Returns the hints about paused jobs. A pause is intended, so it must not make `memberlist status` fail.
+pub(crate) fn hints(jobs: &BTreeMap<Name, ScheduleMetrics>) -> Vec<Finding> {
+    for_each_name(Kind::JobPaused, jobs, |job| {
+        let end = job.paused_until.map(|end| humantime::format_rfc3339_seconds(end).to_string());
+        job.is_paused.then(|| format!("is paused until {}", end.as_deref().unwrap_or("it is resumed")))
+    })
+}
+
 /// Filters the findings about overdue jobs. Every replica reports an overdue job. If the job has failed on
 /// some replicas, this function keeps only the findings from those replicas. The operator then knows whose
 /// log to read.

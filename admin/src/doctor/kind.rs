@@ -60,6 +60,8 @@ pub(crate) enum Kind {
     JobRecordAhead,
     /// The processes of consecutive runs of a scheduled job have died.
     JobCrashes,
+    /// An operator has paused a scheduled job. This category is used only for hints.
+    JobPaused,
     /// States that `keep_state` should protect have no backup.
     UnprotectedStates,
     /// A shared map cannot be saved.
@@ -169,8 +171,8 @@ impl Kind {
             Self::Silent => "Check the member's load, and that this node can reach it over TCP.",
             Self::Views => "If the difference lasts, check the firewall and the settings of that member.",
             Self::Keys => {
-                "Finish the key rotation: repeat `memberlist keys rotate` with the new key. Never return to \
-                 a leaked key."
+                "Finish the key rotation: repeat `memberlist keys rotate` with the new key, or finish the \
+                 rollouts if the key is in a variable. Never return to a leaked key."
             }
             Self::Label => "Finish the label change: repeat `memberlist label` with the new label.",
             Self::Udp => "Allow UDP on the cluster port, in both directions.",
@@ -191,6 +193,7 @@ impl Kind {
             Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable lease store.",
             Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
             Self::JobCrashes => "Check whether the job runs out of memory or aborts the process.",
+            Self::JobPaused => "`memberlist jobs resume` ends the pause.",
             Self::UnprotectedStates => {
                 "Host these actors with `keep_state` on a second replica that is reachable."
             }
@@ -245,6 +248,7 @@ mod tests {
             (Kind::JobOverdue, "job_overdue"),
             (Kind::JobRecordAhead, "job_record_ahead"),
             (Kind::JobCrashes, "job_crashes"),
+            (Kind::JobPaused, "job_paused"),
             (Kind::UnprotectedStates, "unprotected_states"),
             (Kind::MapFile, "map_file"),
             (Kind::MapFull, "map_full"),

@@ -10,6 +10,7 @@ const draw = () => {
   drawProblems(problems);
   drawChart();
   drawChanges();
+  drawData();
 };
 
 const redraw = () => {

@@ -5,7 +5,7 @@ const base = location.pathname.replace(/\/$/, "");
 const contactTimeout = 8 * second, pollTimeout = 30 * second;
 // The same limit as in the node's own history.
 const maxEvents = 2500;
-// The node asks its peers for their versions only in clusters up to this size.
+// The node asks its peers for their versions, and the page for their data, only in clusters up to this size.
 const maxVersionPeers = 50;
 const verbs = { dead: "died", left: "left", joined: "joined" };
 
@@ -129,6 +129,7 @@ const follow = async () => {
         isPolling = true;
         poll(signal, () => (findings?.length === 0 ? 10 : 3) * second, fetchFindings);
         poll(signal, () => 30 * second, fetchDetails);
+        dataTables.forEach(table => pollData(signal, table));
       }
     }
   } finally {

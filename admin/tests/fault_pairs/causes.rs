@@ -11,11 +11,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use super::application::Part;
 use super::site::{HOSTS, SPARE, Site, addr, key};
 
 /// The number of variants of [`Cause`]. This many seeds use each variant once as the first cause and once as
 /// the second. The square of this number covers all pairs.
-pub(super) const KINDS: u64 = 19;
+pub(super) const KINDS: u64 = 25;
 
 const CLOCK_ERROR: u64 = 600;
 
@@ -56,15 +57,35 @@ pub(super) enum Cause {
         on: usize,
     },
     Drain(usize),
+    UnsavedMap(usize),
+    FullMap(usize),
+    /// The second host's copy has no room for a write of the first host.
+    DifferingCopies([usize; 2]),
+    LostState(usize),
+    ExpiringCertificate(usize),
+    /// All hosts crash. This is always the second cause, and is repaired first.
+    AllDown,
 }
 
 /// Selects the kinds of both causes by the seed, and their hosts at random.
 pub(super) fn draw(seed: u64, rng: &mut impl Rng) -> [Cause; 2] {
     let mut free: Vec<_> = HOSTS.collect();
     free.shuffle(rng);
-    let first = Cause::new(seed % KINDS, &mut free);
+    let mut first = Cause::new(seed % KINDS, &mut free);
     let mut second = Cause::new((seed / KINDS + 7 * seed + 5) % KINDS, &mut free);
+    if first == Cause::AllDown {
+        std::mem::swap(&mut first, &mut second);
+    }
+    // A restart of all hosts would end or change the other causes.
+    if second == Cause::AllDown && first.parts().is_empty() {
+        first = Cause::WrongClock(free[0]);
+    }
     match (&first, &mut second) {
+        // Both causes would use the same map or actors, and have one alert.
+        (Cause::UnsavedMap(_), Cause::UnsavedMap(_))
+        | (Cause::FullMap(_), Cause::FullMap(_))
+        | (Cause::DifferingCopies(_), Cause::DifferingCopies(_))
+        | (Cause::LostState(_), Cause::LostState(_)) => second = Cause::Crash(free[0]),
         // With seven hosts, a second partition or a second cut-off host is a different fault: a larger partition.
         (Cause::Partition(_), Cause::Partition(_))
         | (Cause::Isolation(_), Cause::Isolation(_))
@@ -112,14 +133,34 @@ impl Cause {
             15 => Self::KeyRotation { on: host(), is_done: false, missed: None },
             16 => Self::ForceLeave { on: host(), of: host() },
             17 => Self::MistypedForceLeave { on: host() },
-            _ => Self::Drain(host()),
+            18 => Self::Drain(host()),
+            19 => Self::UnsavedMap(host()),
+            20 => Self::FullMap(host()),
+            21 => Self::DifferingCopies([host(), host()]),
+            22 => Self::LostState(host()),
+            23 => Self::ExpiringCertificate(host()),
+            _ => Self::AllDown,
+        }
+    }
+
+    /// Returns the parts of an application that this cause makes faulty, with their hosts.
+    pub(super) fn parts(&self) -> Vec<(usize, Part)> {
+        match *self {
+            Self::UnsavedMap(host) => vec![(host, Part::SavedMap)],
+            Self::FullMap(host) => vec![(host, Part::GrowingMap)],
+            Self::DifferingCopies([one, other]) => vec![(one, Part::Original), (other, Part::SmallCopy)],
+            Self::LostState(host) => vec![(host, Part::Carts)],
+            Self::ExpiringCertificate(host) => vec![(host, Part::Certificate)],
+            _ => Vec::new(),
         }
     }
 
     pub(super) async fn begin(mut self, site: &Site) -> Begun {
         let mut flapping = None;
         self.set_network(site, true);
+        self.parts().into_iter().for_each(|(host, part)| site.set_faulty(host, part, true));
         match &mut self {
+            Self::AllDown => site.stop().await,
             Self::Crash(host) => site.kill(*host).await,
             Self::Pause(host) => site.set_paused(*host, true),
             Self::WrongKey(host) => restart_with_key(site, *host, own_key(*host).parse().unwrap()).await,
@@ -195,7 +236,13 @@ impl Begun {
     /// Does what an operator would do to end the cause.
     pub(super) async fn repair(self, site: &Site) {
         self.cause.set_network(site, false);
+        self.cause.parts().into_iter().for_each(|(host, part)| site.set_faulty(host, part, false));
         match self.cause {
+            Cause::AllDown => {
+                for host in HOSTS {
+                    site.boot(host).await;
+                }
+            }
             Cause::Crash(host) => site.boot(host).await,
             Cause::Pause(host) => site.set_paused(host, false),
             Cause::WrongKey(host) => restart_with_key(site, host, site.common_key()).await,

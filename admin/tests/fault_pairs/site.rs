@@ -19,6 +19,7 @@ use actix_web::http::header::AUTHORIZATION;
 use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::secs;
 use memberlist_tests::wall_clock::WallClock;
 use serde::Deserialize;
@@ -28,6 +29,7 @@ use tracing::instrument::WithSubscriber;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::prelude::*;
 
+use super::application::{Installed, Part};
 use super::logs::Logs;
 
 /// The hosts of the cluster. Host 3 is at 10.0.0.3, and its node is called `n3`.
@@ -81,6 +83,7 @@ struct Host {
     keyring: MemoryStore,
     rejoin_file: MemoryStore,
     clock: WallClock,
+    parts: Vec<Installed>,
     process: Option<Rc<Process>>,
     is_paused: bool,
     starts: u64,
@@ -105,6 +108,11 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) async fn start(seed: u64) -> Self {
+        Self::start_with(seed, &[]).await
+    }
+
+    /// Starts the hosts, of which some also run parts of an application.
+    pub(super) async fn start_with(seed: u64, parts: &[(usize, Part)]) -> Self {
         let network = MemoryNetwork::new(seed);
         let host = |number| Host {
             name: format!("n{number}"),
@@ -112,6 +120,11 @@ impl Site {
             keyring: MemoryStore::new(),
             rejoin_file: MemoryStore::new(),
             clock: WallClock::new(&network),
+            parts: parts
+                .iter()
+                .filter(|(host, _)| *host == number)
+                .map(|(_, part)| Installed::new(*part))
+                .collect(),
             process: None,
             is_paused: false,
             starts: 0,
@@ -154,12 +167,17 @@ impl Site {
                 .seeds(HOSTS.map(|seed| addr(seed).to_string()).collect::<Vec<_>>())
                 .arbiter(Arbiter::current())
                 .rng_seed(self.seed * 10_000 + host.starts * 100 + number as u64);
+            let builder = host.parts.iter().fold(builder, |builder, part| part.configure(builder));
             host.process.is_none().then_some(builder)
         });
         let Some(builder) = builder else { return };
         let (node, tasks, lines) = (builder.start().await.unwrap(), TaskSet::start(), LogLines::default());
         let served = node.clone();
         let admin = tasks.run(async move { Admin::new(&served) }).await.unwrap().unwrap().with_logs(&lines);
+        for part in self.with(number, |host| host.parts.clone()) {
+            let node = node.clone();
+            tasks.run(async move { drop(spawn(part.run(node))) }).await.unwrap();
+        }
         let log = tracing::Dispatch::new(tracing_subscriber::registry().with(lines.layer()));
         // The log lines of two nodes with the same name cannot be told apart.
         let own_log = if number == SPARE { tracing::Dispatch::none() } else { log.clone() };
@@ -202,6 +220,12 @@ impl Site {
             host.process.iter().for_each(|process| process.tasks.set_paused(is_paused));
         });
         if is_paused { self.network.stop(addr(number)) } else { self.network.continue_process(addr(number)) }
+    }
+
+    pub(super) fn set_faulty(&self, host: usize, part: Part, is_faulty: bool) {
+        self.with(host, |host| {
+            host.parts.iter().find(|installed| installed.part == part).unwrap().is_faulty.set(is_faulty)
+        });
     }
 
     /// Sets the name that the host's next process uses.

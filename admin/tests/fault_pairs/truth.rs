@@ -40,6 +40,15 @@ impl Truth {
             observers: HOSTS.collect(),
             flapping: Vec::new(),
         };
+        if causes.contains(&Cause::AllDown) {
+            truth.observers.clear();
+            truth.alerts.push(Expected { identity: "AllDown".into(), is_required: true });
+            causes
+                .iter()
+                .filter(|cause| matches!(cause, Cause::LostState(_)))
+                .for_each(|cause| truth.add(cause));
+            return truth;
+        }
         for (at, cause) in causes.iter().enumerate() {
             truth.observers.retain(|host| !cut_off_by(cause).contains(host));
             if let Cause::Flapping(host) = cause {
@@ -91,8 +100,25 @@ impl Truth {
         self
     }
 
+    /// Adjusts the truth to a time at which the ten minutes of an alert about lost states may be over.
+    pub(super) fn later(mut self) -> Self {
+        self.alerts.iter_mut().for_each(|alert| alert.is_required &= alert.identity != "StatesLost");
+        self
+    }
+
     fn add(&mut self, cause: &Cause) {
+        let required = |identity: &str| Expected { identity: identity.to_owned(), is_required: true };
         let (finding, alert, culprits) = match cause {
+            Cause::UnsavedMap(host) => ("map_file", "MapNotSaved", vec![*host]),
+            Cause::FullMap(host) => ("map_full", "MapNearlyFull", vec![*host]),
+            // Of two copies, neither is known to be the wrong one.
+            Cause::DifferingCopies([original, copy]) => {
+                self.findings.push(required(&format!("map_differs n{original}")));
+                ("map_differs", "MapDiffers", vec![*copy])
+            }
+            // `doctor` reports the warning in the log, but only for a minute.
+            Cause::LostState(_) => return self.alerts.push(required("StatesLost")),
+            Cause::ExpiringCertificate(host) => ("certificate", "CertificateExpiring", vec![*host]),
             Cause::Crash(host) | Cause::Pause(host) => ("dead", "MemberDead", vec![*host]),
             // Peers cannot tell an isolated host from a dead one. Prometheus can, because it reaches the host.
             Cause::Isolation(host) => ("dead", "NodeAlone", vec![*host]),
@@ -111,12 +137,17 @@ impl Truth {
             | Cause::KeyRotation { .. }
             | Cause::ForceLeave { .. }
             | Cause::MistypedForceLeave { .. }
-            | Cause::Drain(_) => return,
+            | Cause::Drain(_)
+            | Cause::AllDown => return,
         };
         let names: String = culprits.iter().map(|host| format!(" n{host}")).collect();
         self.findings.push(Expected { identity: format!("{finding}{names}"), is_required: true });
-        // Neither side of a partition is at fault, so this alert has no label for a culprit.
-        let names = if matches!(cause, Cause::Partition(_)) { "" } else { &names };
+        // These alerts have no label for a culprit, because they concern a whole cluster or map.
+        let names = if matches!(cause, Cause::Partition(_) | Cause::FullMap(_) | Cause::DifferingCopies(_)) {
+            ""
+        } else {
+            &names
+        };
         self.alerts.push(Expected { identity: format!("{alert}{names}"), is_required: true });
     }
 }

@@ -13,7 +13,7 @@ const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 44] = [
+const DOCUMENTS: [&str; 45] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -35,6 +35,7 @@ const DOCUMENTS: [&str; 44] = [
     "docs/messages.md",
     "docs/metrics.md",
     "docs/networks.md",
+    "docs/on-call.md",
     "docs/operations.md",
     "docs/protocol.md",
     "docs/raft.md",

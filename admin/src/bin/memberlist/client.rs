@@ -30,8 +30,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between searches for the socket of an agent that has not started yet.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum size of a response, in bytes. Each member adds a few hundred bytes.
-const MAX_RESPONSE: usize = 64 << 20;
+/// Maximum size of a response, in bytes. It has room for the largest export of a map.
+const MAX_RESPONSE: usize = 128 << 20;
 
 /// The command-line options that select which running node to contact.
 #[derive(Args, Clone, Debug, Default)]
@@ -135,7 +135,7 @@ impl Client {
         self.ask(Method::POST, path, body.to_string().into()).await
     }
 
-    async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Value, Failure> {
+    pub(crate) async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Value, Failure> {
         let text = self.text(method, path, body).await?;
         serde_json::from_str(&text)
             .map_err(|_| Failure::NoNode(format!("{}: not a memberlist admin endpoint", self.address())))

@@ -14,8 +14,11 @@ use crate::client::{Client, Target};
 use crate::output::{Failure, names, print, print_object, sanitize, short_duration, table, text};
 use crate::settings::tag;
 
+mod data;
 mod doctor;
+mod jobs;
 mod keys;
+mod maps;
 mod members;
 mod raft;
 mod status;
@@ -129,6 +132,24 @@ pub(crate) enum NodeCommand {
     },
     /// Show or change the voters of a Raft group; exits with status 1 if there is no leader
     Raft(raft::Raft),
+    /// List the shared maps with their sizes, or show, change, back up and restore an exposed map
+    Maps(maps::Maps),
+    /// List the scheduled jobs with their last ten runs, or run, pause and resume a job
+    Jobs(jobs::Jobs),
+    /// Count the sessions, or end the sessions of a user
+    Sessions {
+        #[command(subcommand)]
+        end: Option<data::End>,
+    },
+    /// Count the keyed actors, or show which replica has a key
+    Actors {
+        /// Show only the actors with this name
+        name: Option<String>,
+        /// Show the replica that owns this key
+        key: Option<String>,
+    },
+    /// List the busiest topics, and the replicas that miss messages
+    Topics,
 }
 
 #[derive(Subcommand)]
@@ -240,6 +261,11 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         }
         NodeCommand::Keys(command) => keys(&node, command, json).await,
         NodeCommand::Raft(command) => raft::run(&node, command, json).await,
+        NodeCommand::Maps(command) => maps::run(&node, command, json).await,
+        NodeCommand::Jobs(command) => jobs::run(&node, command, json).await,
+        NodeCommand::Sessions { end } => data::sessions(&node, end, json).await,
+        NodeCommand::Actors { name, key } => data::actors(&node, name, key, json).await,
+        NodeCommand::Topics => data::topics(&node, json).await,
         NodeCommand::Label { label } => {
             let answer = node.post("/v1/label", &json!({ "label": label })).await?;
             print_rollout(&answer, json, &format!("the label {label:?}"), "")
@@ -255,6 +281,8 @@ async fn debug(node: &Client, json: bool) -> Result<(), Failure> {
         ("members", "/v1/members?compare=few"),
         ("doctor", "/v1/doctor"),
         ("keys", "/v1/keys"),
+        ("maps", "/v1/maps"),
+        ("actors", "/v1/actors"),
     ] {
         // If a section is unavailable, such as the keys of an unencrypted cluster, its error is printed
         // instead.

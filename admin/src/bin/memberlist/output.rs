@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+/// The width up to which a column is aligned, so that one long cell does not widen all rows.
+const MAX_PADDED: usize = 200;
+
 /// The reason why a command failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -71,17 +74,28 @@ pub(crate) fn print_object(
     json: bool,
     to_text: impl FnOnce(&Value) -> String,
 ) -> Result<(), Failure> {
-    if json { print(&object.to_string()) } else { print(&to_text(object)) }
+    if json { print_json(&object.to_string()) } else { print(&to_text(object)) }
+}
+
+/// Prints JSON text. The characters that JSON allows in a string, but that could control the terminal, are escaped.
+pub(crate) fn print_json(json: &str) -> Result<(), Failure> {
+    let mut out = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c > '~' && is_unsafe(c) { out += &format!("\\u{:04x}", u32::from(c)) } else { out.push(c) }
+    }
+    print(&out)
+}
+
+/// Returns whether a character is a control character or changes the direction of the text.
+fn is_unsafe(c: char) -> bool {
+    c.is_control() && c != '\n' || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Escapes control characters, so that a string from a node cannot control the terminal.
 pub(crate) fn sanitize(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        // Bidirectional formatting characters are escaped too.
-        let is_unsafe =
-            c.is_control() && c != '\n' || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if is_unsafe { out.extend(c.escape_default()) } else { out.push(c) }
+        if is_unsafe(c) { out.extend(c.escape_default()) } else { out.push(c) }
     }
     out
 }
@@ -105,15 +119,31 @@ pub(crate) fn short_duration(seconds: &Value) -> String {
     all.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
+/// Formats a number of bytes with a binary unit.
+pub(crate) fn size(bytes: &Value) -> String {
+    let bytes = bytes.as_u64().unwrap_or_default();
+    let unit = [("GiB", 30), ("MiB", 20), ("KiB", 10)].into_iter().find(|(_, bits)| bytes >> bits > 0);
+    unit.map_or_else(
+        || format!("{bytes} B"),
+        |(unit, bits)| format!("{:.1} {unit}", bytes as f64 / f64::from(1 << bits)),
+    )
+}
+
 /// Aligns rows in columns.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let mut widths = Vec::new();
     for row in rows {
         widths.resize(row.len().max(widths.len()), 0);
-        widths.iter_mut().zip(row).for_each(|(width, cell)| *width = cell.chars().count().max(*width));
+        widths
+            .iter_mut()
+            .zip(row)
+            .for_each(|(width, cell)| *width = cell.chars().count().min(MAX_PADDED).max(*width));
     }
     let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        let pad = |(cell, width): (&String, &usize)| {
+            cell.clone() + &" ".repeat(width.saturating_sub(cell.chars().count()))
+        };
+        let cells = row.iter().zip(&widths).map(pad);
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")

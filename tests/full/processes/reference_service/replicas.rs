@@ -50,6 +50,8 @@ impl Program {
 pub struct Deployment {
     pub program: Program,
     pub has_seeds: bool,
+    /// The value of `MEMBERLIST_KEY`.
+    pub keys: String,
     pub balancer: Balancer,
     hosts: Vec<String>,
     disks: Directory,
@@ -67,6 +69,7 @@ impl Deployment {
         Self {
             program: Program::Reference,
             has_seeds: true,
+            keys: KEY.to_owned(),
             balancer,
             hosts,
             disks: Directory::new(),
@@ -100,7 +103,7 @@ impl Deployment {
             .env("MEMBERLIST_NAME", &name)
             .env("MEMBERLIST_BIND", format!("{host}:{GOSSIP_PORT}"))
             .env("MEMBERLIST_JOIN", if self.has_seeds { seeds.join(",") } else { String::new() })
-            .env("MEMBERLIST_KEY", KEY)
+            .env("MEMBERLIST_KEY", &self.keys)
             .env("HTTP_ADDR", format!("{host}:{HTTP_PORT}"))
             .env("DATA_DIR", self.disks.file(&name))
             .env("MEMBERLIST_SOCKET", self.socket(identity))
@@ -122,12 +125,17 @@ impl Deployment {
         self.disks.file(&format!("web-{identity}.sock"))
     }
 
-    /// Runs the CLI against a replica, and returns its output.
-    pub fn command(&self, replica: &Replica, command: &str) -> String {
+    /// Returns the CLI with the environment of a replica.
+    pub fn cli(&self, replica: &Replica) -> Command {
         let mut cli = Command::new(programs::binary("memberlist"));
         cli.env_clear().env("MEMBERLIST_SOCKET", self.socket(replica.identity));
-        let output = cli.arg(command).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
+        cli
+    }
+
+    /// Runs the CLI against a replica, and returns its output. Spaces separate the arguments.
+    pub fn command(&self, replica: &Replica, arguments: &str) -> String {
+        let output = self.cli(replica).args(arguments.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{arguments}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
 

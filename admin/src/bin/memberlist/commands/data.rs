@@ -1,0 +1,134 @@
+//! The commands `sessions`, `actors` and `topics`, and the output that they share with `maps` and `jobs`.
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::escaped;
+use crate::client::Client;
+use crate::output::{Failure, names, print_object, table, text};
+
+pub(super) fn items<'a>(answer: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    answer[field].as_array().into_iter().flatten()
+}
+
+/// Formats the items in `field` as a table, or returns `none` if there are no items.
+pub(super) fn rows<const N: usize>(
+    (answer, field): (&Value, &str),
+    header: [&str; N],
+    none: &str,
+    row: impl Fn(&Value) -> [String; N],
+) -> String {
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    rows.extend(items(answer, field).map(|item| row(item).to_vec()));
+    with_gaps(if rows.len() > 1 { table(&rows) } else { none.to_owned() }, answer)
+}
+
+/// Adds a line about the members that a survey does not cover.
+pub(super) fn with_gaps(mut output: String, answer: &Value) -> String {
+    if items(answer, "missing").next().is_some() {
+        output += &format!("\nnot included, because they did not answer: {}", names(&answer["missing"]));
+    }
+    if let Some(count) = answer["unasked"].as_u64().filter(|count| *count > 0) {
+        output += &format!("\nnot included, because the cluster is too large: {count} members");
+    }
+    output
+}
+
+/// Removes all items except the one called `name`. Fails if it does not exist.
+pub(super) fn keep_named(answer: &mut Value, field: &str, name: &str) -> Result<(), Failure> {
+    let known: Value = items(answer, field).map(|item| item["name"].clone()).collect();
+    answer[field] = items(answer, field).filter(|item| item["name"] == name).cloned().collect();
+    if items(answer, field).next().is_some() {
+        return Ok(());
+    }
+    let known = Some(names(&known)).filter(|known| !known.is_empty()).unwrap_or_else(|| "none".to_owned());
+    Err(Failure::refused(with_gaps(format!("{name:?} is not among the {field} (known: {known})"), answer)))
+}
+
+/// Formats an object of counts by member, such as `web-1 3, web-2 4`.
+fn by_member(counts: &Value) -> String {
+    let counts = counts.as_object().into_iter().flatten();
+    counts.map(|(member, count)| format!("{} {count}", text(&json!(member)))).collect::<Vec<_>>().join(", ")
+}
+
+#[derive(Subcommand)]
+pub(crate) enum End {
+    /// End all sessions that have this value, on all replicas
+    End {
+        /// A field of the session and its value, such as user=ann. A field that starts with / is a JSON pointer
+        #[arg(value_name = "FIELD=VALUE", value_parser = filter)]
+        filter: (String, String),
+    },
+}
+
+fn filter(text: &str) -> Result<(String, String), &'static str> {
+    let parts = text.split_once('=').filter(|(field, value)| !field.is_empty() && !value.is_empty());
+    parts
+        .map(|(field, value)| (field.to_owned(), value.to_owned()))
+        .ok_or("expected FIELD=VALUE, such as user=ann")
+}
+
+pub(super) async fn sessions(node: &Client, end: Option<End>, json: bool) -> Result<(), Failure> {
+    let Some(End::End { filter: (field, value) }) = end else {
+        return print_object(&node.get("/v1/sessions").await?, json, |answer| {
+            rows((answer, "stores"), ["STORE", "SESSIONS", "FULL", "EVICTED"], "no session store", |store| {
+                let [sessions, full, evicted] =
+                    ["sessions", "percent_full", "evicted"].map(|key| store[key].to_string());
+                [text(&store["name"]), sessions, format!("{full} %"), evicted]
+            })
+        });
+    };
+    let answer = node.post("/v1/sessions/end", &json!({ "field": field, "value": value })).await?;
+    print_object(&answer, json, |answer| match answer["ended"].as_u64().unwrap_or_default() {
+        0 => format!("no session has this value in the field {field:?}"),
+        1 => "ended 1 session".to_owned(),
+        count => format!("ended {count} sessions"),
+    })
+}
+
+pub(super) async fn actors(
+    node: &Client,
+    name: Option<String>,
+    key: Option<String>,
+    json: bool,
+) -> Result<(), Failure> {
+    if let (Some(name), Some(key)) = (&name, key) {
+        let answer = node.get(&format!("/v1/actors/{}?key={}", escaped(name), escaped(&key))).await?;
+        return print_object(&answer, json, |answer| text(&answer["owner"]));
+    }
+    let mut answer = node.get("/v1/actors").await?;
+    name.map_or(Ok(()), |name| keep_named(&mut answer, "actors", &name))?;
+    print_object(&answer, json, |answer| {
+        rows((answer, "actors"), ["NAME", "KEYS", "AT RISK", "LOST", "HOSTS"], "no keyed actors", |group| {
+            let [keys, at_risk, lost] =
+                ["keys", "states_at_risk", "lost_states"].map(|key| group[key].to_string());
+            let lost = if group["lost_slots"] == 0 {
+                lost
+            } else {
+                format!("{lost} and {} slots", group["lost_slots"])
+            };
+            [text(&group["name"]), keys, at_risk, lost, by_member(&group["hosts"])]
+        })
+    })
+}
+
+pub(super) async fn topics(node: &Client, json: bool) -> Result<(), Failure> {
+    print_object(&node.get("/v1/topics").await?, json, |answer| {
+        let header = ["TOPIC", "KIND", "SUBSCRIBERS", "PER SECOND", "RECEIVED", "MISSED"];
+        rows((answer, "topics"), header, "no topic has subscribers", |topic| {
+            let name =
+                if topic["name"].is_null() { "(other topics)".to_owned() } else { text(&topic["name"]) };
+            let [subscribers, rate, received] =
+                ["subscribers", "per_second", "received"].map(|key| topic[key].to_string());
+            let missed = Some(by_member(&topic["missed"])).filter(|missed| !missed.is_empty());
+            [
+                name,
+                text(&topic["kind"]),
+                subscribers,
+                rate,
+                received,
+                missed.unwrap_or_else(|| "0".to_owned()),
+            ]
+        })
+    })
+}

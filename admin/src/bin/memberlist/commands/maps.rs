@@ -1,0 +1,184 @@
+//! The `maps` command.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use actix_memberlist_admin::internal::MAX_MAP_FILE;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use hyper::body::Bytes;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::data::{items, keep_named, rows};
+use super::escaped;
+use crate::client::Client;
+use crate::output::{Failure, names, print, print_json, print_object, size, table, text};
+
+#[derive(Args)]
+#[command(override_usage = "memberlist maps [OPTIONS] [NAME [COMMAND]]")]
+pub(crate) struct Maps {
+    /// Show the entries of this map, or only its size if the application does not expose it
+    name: Option<String>,
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Subcommand)]
+enum Action {
+    /// Print the value of a key
+    Get {
+        /// The key: a string, or JSON for other types
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+    },
+    /// Set a key on all replicas
+    Set {
+        /// The key: a string, or JSON for other types
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        /// The value: a string, or JSON for other types
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+    },
+    /// Delete a key on all replicas
+    Delete {
+        /// The key: a string, or JSON for other types
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+    },
+    /// Print all entries as a JSON object, which `import` restores
+    Export,
+    /// Set the entries of an exported file on all replicas; an invalid file changes nothing
+    Import {
+        /// Path of the file, or - for standard input
+        file: PathBuf,
+        /// Also delete the keys that the file lacks
+        #[arg(long)]
+        replace: bool,
+    },
+}
+
+/// The answer about one or all entries. A `Value` would round large numbers.
+#[derive(Deserialize)]
+struct Contents<'a> {
+    #[serde(borrow, default)]
+    entries: BTreeMap<String, &'a RawValue>,
+    value: Option<&'a RawValue>,
+}
+
+pub(super) async fn run(node: &Client, Maps { name, action }: Maps, json: bool) -> Result<(), Failure> {
+    let (name, action) = match (name, action) {
+        (Some(name), Some(action)) => (name, action),
+        (None, Some(_)) => {
+            return Err(Failure::usage("name the map first, as in `memberlist maps flags export`"));
+        }
+        (name, None) => return list(node, name, json).await,
+    };
+    let path = format!("/v1/maps/{}", escaped(&name));
+    let answer = match action {
+        Action::Get { key } => {
+            let value = |contents: Contents<'_>| contents.value.map_or_else(|| "null".to_owned(), value_text);
+            return show(node, &format!("{path}?key={}", escaped(&key)), json, value).await;
+        }
+        Action::Export => {
+            return print_json(&node.text(Method::GET, &format!("{path}/export"), Bytes::new()).await?);
+        }
+        Action::Set { key, value } => {
+            node.post(&format!("{path}/set"), &json!({ "key": key, "value": value })).await?
+        }
+        Action::Delete { key } => node.post(&format!("{path}/delete"), &json!({ "key": key })).await?,
+        Action::Import { file, replace } => {
+            let bytes =
+                read(&file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
+            node.ask(Method::POST, &format!("{path}/import?replace={replace}"), bytes.into()).await?
+        }
+    };
+    print_object(&answer, json, change)
+}
+
+async fn list(node: &Client, name: Option<String>, json: bool) -> Result<(), Failure> {
+    let mut answer = node.get("/v1/maps").await?;
+    if let Some(name) = name {
+        keep_named(&mut answer, "maps", &name)?;
+        if answer["maps"][0]["exposed"] == true {
+            return show(node, &format!("/v1/maps/{}", escaped(&name)), json, entries).await;
+        }
+    }
+    print_object(&answer, json, |answer| {
+        let header = ["NAME", "ENTRIES", "SIZE", "LIMIT", "FULL", "COPIES", "CONTENTS", ""];
+        rows((answer, "maps"), header, "no shared maps", |map| {
+            [
+                text(&map["name"]),
+                map["entries"].to_string(),
+                size(&map["bytes"]),
+                size(&map["budget"]),
+                format!("{} %", map["percent_full"]),
+                items(map, "holders").count().to_string(),
+                if map["exposed"] == true { "exposed" } else { "private" }.to_owned(),
+                names(&map["problems"]),
+            ]
+        })
+    })
+}
+
+async fn show(
+    node: &Client,
+    path: &str,
+    json: bool,
+    to_text: fn(Contents<'_>) -> String,
+) -> Result<(), Failure> {
+    let answer = node.text(Method::GET, path, Bytes::new()).await?;
+    let contents =
+        serde_json::from_str(&answer).map_err(|_| Failure::NoNode("the response is not a map".into()))?;
+    if json { print_json(&answer) } else { print(&to_text(contents)) }
+}
+
+fn entries(Contents { entries, .. }: Contents<'_>) -> String {
+    let mut rows = vec![vec!["KEY".to_owned(), "VALUE".to_owned()]];
+    rows.extend(entries.into_iter().map(|(key, value)| vec![text(&json!(key)), value_text(value)]));
+    if rows.len() > 1 { table(&rows) } else { "the map is empty".to_owned() }
+}
+
+/// Formats a value as `set` reads it: a string without quotes, and any other value as JSON.
+fn value_text(value: &RawValue) -> String {
+    text(&serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned()).into())
+}
+
+fn read(file: &Path) -> io::Result<Vec<u8>> {
+    let source: Box<dyn Read> =
+        if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
+    let mut bytes = Vec::new();
+    if source.take(MAX_MAP_FILE as u64 + 1).read_to_end(&mut bytes)? > MAX_MAP_FILE {
+        return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_MAP_FILE >> 20)));
+    }
+    Ok(bytes)
+}
+
+fn change(answer: &Value) -> String {
+    let keys = |field: &str| match answer[field].as_u64().unwrap_or_default() {
+        0 => None,
+        1 => Some("1 key".to_owned()),
+        count => Some(format!("{count} keys")),
+    };
+    let done = [
+        keys("written").map(|keys| format!("set {keys}")),
+        keys("removed").map(|keys| format!("deleted {keys}")),
+    ];
+    let done =
+        Some(done.into_iter().flatten().collect::<Vec<_>>().join(" and ")).filter(|done| !done.is_empty());
+    let copies: Value = [&answer["node"]].into_iter().chain(items(answer, "confirmed")).cloned().collect();
+    let mut lines = vec![
+        done.map_or_else(|| "nothing changed".to_owned(), |done| format!("{done} on {}", names(&copies))),
+    ];
+    if items(answer, "pending").next().is_some() {
+        lines.push(format!("unreachable or not synced, and updated later: {}", names(&answer["pending"])));
+    }
+    lines.extend(
+        keys("kept").map(|keys| format!("kept {keys} that the file lacks; --replace deletes such keys")),
+    );
+    lines.join("\n")
+}
