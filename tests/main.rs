@@ -24,6 +24,8 @@ mod overload;
 #[cfg(feature = "full")]
 mod partitions;
 #[cfg(feature = "full")]
+mod rate_limits;
+#[cfg(feature = "full")]
 mod scheduled_jobs;
 mod service_registry;
 mod supervision;

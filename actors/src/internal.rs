@@ -3,8 +3,8 @@
 //!
 //! Write a new hook as a function in this module, not as a hidden method of a public type.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 
 pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
@@ -19,8 +19,8 @@ pub use crate::api::shared_types::LocalCopy;
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;
-use crate::metrics::RegistryMetrics;
 pub use crate::metrics::topics::TopicCounters;
+use crate::metrics::{RateLimitMetrics, RegistryMetrics};
 pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::link_observer::LinkObserver;
 pub use crate::public_types::peer_message::{decode_value, encode_value};
@@ -111,6 +111,24 @@ pub fn serve_topic<M: PeerMessage<Result = ()>>(
 ) -> Result<Subscription, Stopped> {
     let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
     node.node().register(Registration::in_place(number, label, Some(gate), Box::new(call)))
+}
+
+/// Answers the requests for the handler `number` on the thread that reads them, which saves two thread switches.
+/// `respond` must return quickly, and gets no tracing span.
+///
+/// # Errors
+/// Returns [`Stopped`] if the node has stopped.
+pub fn respond_in_place<M: PeerMessage>(
+    node: &Cluster,
+    number: u64,
+    respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
+) -> Result<Subscription, Stopped> {
+    node.node().register(Registration::responder(number, respond))
+}
+
+/// Returns the metrics of the rate limiter called `name`.
+pub fn rate_limit_metrics(node: &Cluster, name: &str) -> Arc<Mutex<RateLimitMetrics>> {
+    node.node().counters.rate_limits.entry(name)
 }
 
 /// Sets the observer of the node's links, unless the node already has one.

@@ -37,7 +37,7 @@ use reasons::Reason;
 #[cfg(feature = "metrics")]
 pub use reporter::Reporter;
 pub use samples::{Described, Kind, Sample, Value, histograms};
-pub use services::{JobMetrics, KeyedMetrics, ScheduleMetrics};
+pub use services::{JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 pub use topics::{RegistryMetrics, TopicMetrics};
@@ -123,6 +123,7 @@ impl Counters {
             keyed: self.keyed.read(),
             jobs: self.jobs.read(),
             schedules: self.schedules.read(),
+            rate_limits: self.rate_limits.read(),
             topics: self.topics.read(),
             registry: *lock(&self.registry),
             longest_stall: self.recent_stalls.longest(Instant::now()),

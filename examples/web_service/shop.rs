@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use actix_memberlist::Cluster;
 use actix_memberlist_admin::ClusterData;
+use actix_memberlist_services::rate_limit::RateLimiter;
 use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::{KeyedError, NotHandled, Services};
 use actix_web::dev::HttpServiceFactory;
@@ -14,9 +15,8 @@ use actix_web::web::{self, Data};
 use crate::carts::{self, Carts};
 use crate::flags::{self, Flags};
 use crate::presence::{self, Lobby};
-use crate::rate_limit::{self, RateLimit};
 use crate::settings::Settings;
-use crate::{job, sessions};
+use crate::{job, rate_limit, sessions};
 
 /// Long enough for a request to wait until a crashed replica is declared dead and its keys have moved.
 pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -25,13 +25,13 @@ pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Shop {
     sessions: Data<ClusterSessionStore>,
     flags: Data<Flags>,
-    rate_limit: Data<RateLimit>,
+    rate_limit: RateLimiter,
     carts: Data<Carts>,
     lobby: Data<Lobby>,
 }
 
 impl Shop {
-    /// Starts every feature. Each of them adds its own readiness check to the node.
+    /// Starts every feature. Those that load state add their own readiness checks to the node.
     pub(crate) async fn start(node: &Cluster, settings: &Settings) -> Result<Self, Box<dyn Error>> {
         let data_dir = settings.data_dir.as_deref();
         let services = Services::start(node).await?;
@@ -43,7 +43,7 @@ impl Shop {
         Ok(Self {
             sessions: Data::new(sessions),
             flags: Data::new(flags),
-            rate_limit: Data::new(RateLimit::start(node, &services)?),
+            rate_limit: rate_limit::start(&services)?,
             carts: Data::new(Carts::start(node, &services)?),
             lobby: Data::new(Lobby::new(&services)),
         })
@@ -59,7 +59,6 @@ impl Shop {
         web::scope("")
             .app_data(self.sessions.clone())
             .app_data(self.flags.clone())
-            .app_data(self.rate_limit.clone())
             .app_data(self.carts.clone())
             .app_data(self.lobby.clone())
             .service((
@@ -69,7 +68,7 @@ impl Shop {
                 sessions::log_out_everywhere,
             ))
             .service((flags::set, flags::get))
-            .service(rate_limit::limited)
+            .service(rate_limit::route(&self.rate_limit))
             .service((carts::add, carts::list))
             .service((presence::connect, presence::list, presence::announce))
             .wrap(sessions::middleware(&self.sessions))

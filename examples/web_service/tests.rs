@@ -101,23 +101,27 @@ async fn logout_everywhere_ends_the_sessions_of_one_user(cluster: TestCluster) {
 }
 
 #[cluster_test]
-async fn rate_limit_counts_a_minute_from_the_first_request_across_a_deploy(cluster: TestCluster) {
+async fn rate_limit_holds_across_replicas_and_a_deploy(cluster: TestCluster) {
     cluster.start(3, app).await;
-    let client = Client::new(&cluster);
-    let window_ends = cluster.now() + Duration::from_secs(60);
-    for request in 0..100 {
-        client.ok(Method::GET, "/limited/ann", "").await;
-        if request == 50 {
-            cluster.rolling_deploy(app).await;
+    cluster.run_for(Duration::from_secs(1)).await;
+    let (client, began) = (Client::new(&cluster), cluster.now());
+    let count_allowed = async || {
+        let mut allowed = 0;
+        while client.status("/limited/ann").await != StatusCode::TOO_MANY_REQUESTS {
+            allowed += 1;
         }
-    }
-    let remaining = window_ends.duration_since(cluster.now()).expect("the deploy takes less than a minute");
-    cluster.run_for(remaining - Duration::from_secs(1)).await;
-    assert_eq!(client.status("/limited/ann").await, StatusCode::TOO_MANY_REQUESTS);
+        allowed
+    };
+    assert_eq!(count_allowed().await, 100);
     assert_eq!(client.status("/limited/bob").await, StatusCode::OK);
 
-    cluster.run_for(Duration::from_secs(2)).await;
-    assert_eq!(client.status("/limited/ann").await, StatusCode::OK);
+    cluster.rolling_deploy(app).await;
+    let allowed = count_allowed().await;
+    let regained = cluster.now().duration_since(began).expect("time passes").as_millis() / 600;
+    assert!(
+        regained < 100 && regained.abs_diff(allowed) <= 1,
+        "{allowed} were allowed, and {regained} were due"
+    );
 }
 
 #[cluster_test(seeds = 5)]

@@ -7,6 +7,7 @@ use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
 use crate::eligibility::NodeEligibility;
 use crate::keyed::Answers;
+use crate::rate_limit::NodeLimiters;
 use crate::registry::exchange;
 use crate::registry::extension::Extensions;
 use crate::registry::inner::Inner;
@@ -67,6 +68,8 @@ impl Services {
             Box::new(NodeTopics::default()),
             Box::new(NodeJobs::default()),
             Box::new(JobControls::default()),
+            // This must follow `NodeJobs`, which marks the node as leaving.
+            Box::new(NodeLimiters::default()),
             Box::new(Answers::default()),
             Box::new(NodeEligibility::default()),
         ]));

@@ -6,6 +6,7 @@ mod hashicorp_wire;
 mod metrics;
 #[cfg(unix)]
 mod processes;
+mod rate_limit_middleware;
 mod repository;
 mod security;
 mod sessions;

@@ -310,6 +310,7 @@ fn metrics_have_values_of_their_kind_with_their_labels() {
         (keyed.slots, keyed.events, keyed.lost_states) =
             ([("open", 1)].into(), [("moved", 1)].into(), [("panic", 1)].into());
         metrics.jobs.entry("sweep".into()).or_default().events.insert("started", 1);
+        metrics.rate_limits.entry("api".into()).or_default();
         let job = metrics.schedules.entry("billing".into()).or_default();
         (job.last_success, job.next_occurrence) = (Some(UNIX_EPOCH), Some(UNIX_EPOCH));
         (job.failures, job.skipped) = ([("error", 1)].into(), [("overrun", 1)].into());

@@ -159,10 +159,21 @@ impl Registration {
         gate: Option<Arc<FlowGate>>,
         call: Forward<M>,
     ) -> Self {
+        Self::function::<M>(move |number| HandlerRegistration::in_place(number, at, label, gate, call))
+    }
+
+    pub(crate) fn responder<M: PeerMessage>(
+        at: u64,
+        respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
+    ) -> Self {
+        Self::function::<M>(move |number| HandlerRegistration::responder(number, at, respond))
+    }
+
+    fn function<M: PeerMessage>(
+        registration: impl FnOnce(u64) -> HandlerRegistration + Send + 'static,
+    ) -> Self {
         peer_message::check::<M>();
-        let message = move |_: &Arc<NodeShared>, number| {
-            ToDelegates::Serve(HandlerRegistration::in_place(number, at, label, gate, call))
-        };
+        let message = move |_: &Arc<NodeShared>, number| ToDelegates::Serve(registration(number));
         let serves = Some((MessageType::of::<M>(), false));
         Self { purpose: M::KIND.to_owned(), serves, connected: Box::new(|| true), message: Box::new(message) }
     }

@@ -11,7 +11,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::pump::{self, HandlerLabel};
 use super::queue::{Handled, HandlerQueue};
-use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue};
+use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
 use super::{FlowGate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
@@ -150,6 +150,23 @@ impl HandlerRegistration {
                     core,
                     Route { number, name, of, queue: None, recipients: Some(recipients), deliver },
                 );
+                None
+            }),
+        )
+    }
+
+    /// Creates a registration for a function that answers requests on the thread that has read them.
+    pub(crate) fn responder<M: PeerMessage>(
+        number: u64,
+        at: u64,
+        respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
+    ) -> Self {
+        let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
+        let route = Route { number, name, of, queue: None, recipients: None, deliver: to_responder(respond) };
+        Self::new(
+            at,
+            Box::new(move |handlers, core| {
+                handlers.table.add(core, route);
                 None
             }),
         )

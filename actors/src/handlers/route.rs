@@ -38,7 +38,7 @@ pub(crate) struct Route {
     /// The handler's queue. `None` if the handler is a function inside this library, which is called
     /// directly.
     pub(super) queue: Option<Arc<dyn MessageQueue>>,
-    /// Set if the handler is a function.
+    /// Set if the handler is a function that forwards its messages.
     pub(super) recipients: Option<Arc<Recipients>>,
     pub(crate) deliver: Box<Deliver>,
 }
@@ -148,6 +148,28 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
         pause_if(route.gate().is_some_and(FlowGate::is_closed), arrived.paused, route.name);
         if let Some(answer) = arrived.answer {
             answer.send(HandlerResult::encode((), core.config.max_message_size));
+        }
+        Receipt::Taken
+    })
+}
+
+/// Returns a function that decodes an `M`, and responds immediately with the result of a library function.
+pub(super) fn to_responder<M: PeerMessage>(
+    respond: impl Fn(M) -> M::Result + Send + Sync + 'static,
+) -> Box<Deliver> {
+    Box::new(move |route, core, arrived| {
+        if arrived.from.id().is_none() {
+            return unserved(core, arrived);
+        }
+        if arrived.until.is_some_and(|until| is_late(until, now())) {
+            core.counters.drop(DropReason::Expired);
+            return refused(arrived.answer, Receipt::Taken);
+        }
+        let Some(result) = read(core, &route.of, arrived.from, &arrived.bytes, &respond) else {
+            return refused(arrived.answer, Receipt::Undecodable);
+        };
+        if let Some(answer) = arrived.answer {
+            answer.send(HandlerResult::encode(result, core.config.max_message_size));
         }
         Receipt::Taken
     })

@@ -1,4 +1,4 @@
-//! The metrics of keyed actors and jobs. The services crate writes them, and the node exports them.
+//! The metrics of keyed actors, jobs and rate limiters. The services crate writes them, and the node exports them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -81,6 +81,22 @@ pub struct ScheduleMetrics {
     pub is_paused: bool,
     /// When the current pause ends, if it has an end.
     pub paused_until: Option<SystemTime>,
+}
+
+/// The metrics of one rate limiter on one node. They are up to 250 ms old.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RateLimitMetrics {
+    /// The number of checks on this node that were allowed.
+    pub allowed: u64,
+    /// The number of checks on this node that were refused.
+    pub refused: u64,
+    /// The number of those checks that were decided without the key's owner, because it did not answer in time.
+    pub fallbacks: u64,
+    /// The number of keys that this node stores.
+    pub keys: u64,
+    /// The number of keys whose usage was forgotten, because the limiter was full or a handoff failed.
+    pub forgotten: u64,
 }
 
 #[derive(Debug, Default)]

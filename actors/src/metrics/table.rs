@@ -17,7 +17,7 @@ use super::histogram::{Buckets, ByteSizes, LongTimes, ShortTimes};
 use super::lanes::LaneCounters;
 use super::reasons::REASONS;
 use super::samples::{Described, Kind, Sample, ToSamples};
-use super::services::{ByName, JobMetrics, KeyedMetrics, ScheduleMetrics, part};
+use super::services::{ByName, JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics, part};
 use super::stalls::RecentStalls;
 use super::topics::{RegistryMetrics, TopicMetrics, TopicsByKind};
 use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, MapMetrics, Reason};
@@ -94,6 +94,8 @@ macro_rules! metrics_table {
             pub jobs: BTreeMap<Name, JobMetrics>,
             /// The jobs that this node schedules or has scheduled, by name.
             pub schedules: BTreeMap<Name, ScheduleMetrics>,
+            /// The rate limiters that this node has started, by name.
+            pub rate_limits: BTreeMap<Name, RateLimitMetrics>,
             /// The shared maps, sets, cells and counters that are open on this node, by name.
             pub maps: BTreeMap<Name, MapMetrics>,
             /// The topics that this node has used, by the `KIND` of their messages.
@@ -130,6 +132,7 @@ metrics_table! {
         pub(crate) keyed: ByName<KeyedMetrics>,
         pub(crate) jobs: ByName<JobMetrics>,
         pub(crate) schedules: ByName<ScheduleMetrics>,
+        pub(crate) rate_limits: ByName<RateLimitMetrics>,
         pub(crate) topics: TopicsByKind,
         pub(crate) registry: Mutex<Option<RegistryMetrics>>,
         pub(crate) recent_stalls: RecentStalls,
@@ -467,6 +470,16 @@ metrics_table! {
     = part(&metrics.schedules, |job| u64::from(job.is_record_ahead));
     { Gauge "memberlist_schedule_paused" "" ["name"] "1 while an operator has paused a scheduled job" }
     = part(&metrics.schedules, |job| u64::from(job.is_paused));
+    { Counter "memberlist_rate_limit_allowed" "" ["name"] "checks of a rate limiter that were allowed" }
+    = part(&metrics.rate_limits, |limiter| limiter.allowed);
+    { Counter "memberlist_rate_limit_refused" "" ["name"] "checks of a rate limiter that were refused" }
+    = part(&metrics.rate_limits, |limiter| limiter.refused);
+    { Counter "memberlist_rate_limit_fallbacks" "" ["name"] "checks of a rate limiter that were decided without the key's owner" }
+    = part(&metrics.rate_limits, |limiter| limiter.fallbacks);
+    { Gauge "memberlist_rate_limit_keys" "" ["name"] "keys that a rate limiter stores on this node" }
+    = part(&metrics.rate_limits, |limiter| limiter.keys);
+    { Counter "memberlist_rate_limit_forgotten" "" ["name"] "keys whose usage a rate limiter has forgotten" }
+    = part(&metrics.rate_limits, |limiter| limiter.forgotten);
     {
         Gauge "memberlist_map_entries" "" ["name"] "live entries of a shared map"
         Gauge "memberlist_map_tombstones" "" ["name"] "tombstones of a shared map"

@@ -68,5 +68,6 @@ pub use self::fenced::Fenced;
 pub(crate) use self::fenced_singleton::FencedCandidate;
 pub(crate) use self::host::OnLeave;
 pub use self::key::{ActorKey, FencingToken, MAX_KEY, StateOrigin, StopReason};
+pub(crate) use self::placement::{SLOTS, hash, slot_of, weight};
 pub(crate) use self::row::Fencing;
 pub use self::stats::KeyedStats;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 /// The number of slots (shards) into which each group of keyed actors is divided.
-pub(super) const SLOTS: u16 = 1024;
+pub(crate) const SLOTS: u16 = 1024;
 
 /// The maximum lease duration.
 pub(super) const MAX_LEASE: Duration = Duration::from_secs(86_400);
@@ -25,13 +25,13 @@ pub(super) const MAX_LEASE: Duration = Duration::from_secs(86_400);
 pub(super) type Slot = u16;
 
 /// Returns a hash of `text` that is identical on all nodes and in all versions of this library.
-pub(super) fn hash(text: &str) -> u64 {
+pub(crate) fn hash(text: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(text.as_bytes());
     hasher.finish()
 }
 
-pub(super) fn slot_of(key: &str) -> Slot {
+pub(crate) fn slot_of(key: &str) -> Slot {
     (hash(key) % u64::from(SLOTS)) as Slot
 }
 
@@ -64,7 +64,7 @@ pub(super) fn name_hash(host: &HostId) -> u64 {
 }
 
 /// Returns how strongly a slot prefers the host with the given [`name_hash`]. This is the SplitMix64 finalizer.
-pub(super) fn weight(name: u64, slot: Slot) -> u64 {
+pub(crate) fn weight(name: u64, slot: Slot) -> u64 {
     let mixed = name.wrapping_add(u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

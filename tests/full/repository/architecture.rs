@@ -37,7 +37,7 @@ const NODE: Rows = &[
 
 const SERVICES: Rows = &[
     &["start"],
-    &["scheduler"],
+    &["scheduler", "rate_limit"],
     &["keyed"],
     &["topic", "singleton", "lease_store", "session"],
     &["services", "eligibility"],

@@ -13,7 +13,7 @@ const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 45] = [
+const DOCUMENTS: [&str; 46] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -37,6 +37,7 @@ const DOCUMENTS: [&str; 45] = [
     "docs/networks.md",
     "docs/on-call.md",
     "docs/operations.md",
+    "docs/rate-limits.md",
     "docs/protocol.md",
     "docs/raft.md",
     "docs/registers.md",

@@ -23,6 +23,10 @@ pub struct Guide;
 pub struct ReplacingRedis;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/rate-limits.md")]
+pub struct RateLimits;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/sessions.md")]
 pub struct Sessions;
 

@@ -104,8 +104,10 @@ impl Client<'_> {
         assert!(kept > failures);
     }
 
-    /// In each round, four threads send 120 requests for each of several new users.
+    /// In each round, four threads send 120 requests for each of several new users. The exact number that is allowed
+    /// depends on the timing of moves and answers, so `rate_limits.rs` checks it in virtual time.
     pub fn exceed_rate_limits(&self) {
+        let mut has_refused = false;
         for round in self.rounds() {
             let count_allowed = || {
                 let mut allowed = [0; USERS];
@@ -120,9 +122,13 @@ impl Client<'_> {
                 [(); 4].map(|()| scope.spawn(count_allowed)).map(|thread| thread.join().unwrap())
             });
             for user in 0..USERS {
-                assert_eq!(counts.iter().map(|allowed| allowed[user]).sum::<usize>(), 100, "round {round}");
+                let allowed: usize = counts.iter().map(|allowed| allowed[user]).sum();
+                // At most six replicas share the limit.
+                assert!(allowed >= 100 / 6, "round {round}: {allowed}");
+                has_refused |= allowed < 120;
             }
         }
+        assert!(has_refused);
     }
 
     pub fn change_flags(&self) {

@@ -1,0 +1,183 @@
+//! Configures and starts a rate limiter.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use actix_memberlist::internal::{lock, respond_in_place, spawn_supervised};
+use actix_memberlist::{Cluster, Stopped};
+
+use super::gcra::{Limit, MAX_DEBT};
+use super::limiter::{RateLimiter, Running};
+use super::messages::{Check, Checked, Transfer};
+use super::owners::handler_number;
+use super::shard::Rules;
+use super::state::{Settings, State};
+use super::upkeep::{NodeLimiters, Upkeep};
+use crate::keyed::SLOTS;
+use crate::registry::entry::check_name;
+use crate::registry::error::ServicesError;
+use crate::services::Services;
+
+const DEFAULT_MAX_KEYS: usize = 1 << 20;
+
+/// The range of `max_keys`. At the maximum, the keys of one slot still fit into one message.
+const MAX_KEYS: (usize, usize) = (1 << 14, 1 << 23);
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The reason why a rate limiter could not start.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum RateLimiterError {
+    /// The rate, the burst or the timeout is invalid. The string gives the reason.
+    #[error("invalid rate limit: {0}")]
+    Invalid(&'static str),
+    /// This node already has a limiter with this name.
+    #[error("this node already has a rate limiter named {0:?}; clone that limiter, or choose another name")]
+    AlreadyStarted(String),
+    /// The name is invalid, the registry is full, or the node has stopped.
+    #[error(transparent)]
+    Services(#[from] ServicesError),
+}
+
+actix_memberlist::debug_as_display!(RateLimiterError);
+
+impl From<Stopped> for RateLimiterError {
+    fn from(stopped: Stopped) -> Self {
+        Self::Services(stopped.into())
+    }
+}
+
+/// A builder that configures and starts a [`RateLimiter`]. Created by [`Services::rate_limiter`].
+#[derive(Debug)]
+#[must_use = "the limiter does not exist until `start` is called"]
+pub struct RateLimiterBuilder {
+    services: Services,
+    name: Arc<str>,
+    requests: u32,
+    period: Duration,
+    burst: u32,
+    max_keys: usize,
+    timeout: Duration,
+    refuses_without_owner: bool,
+}
+
+impl Services {
+    /// Returns a builder for a rate limiter that allows each key `requests` in each `period`, summed over all
+    /// replicas that start a limiter with this name.
+    ///
+    /// The allowance returns evenly: with 100 requests a minute, a key gains one request every 0.6 s. The
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md) lists the
+    /// guarantees.
+    ///
+    /// ```
+    /// # use {actix_memberlist_services::Services, std::time::Duration};
+    /// # async fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
+    /// let logins = services.rate_limiter("logins", 10, Duration::from_secs(60)).start()?;
+    /// let decision = logins.check("ann").await;
+    /// if !decision.is_allowed {
+    ///     println!("try again in {:?}", decision.retry_after);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn rate_limiter(&self, name: &str, requests: u32, period: Duration) -> RateLimiterBuilder {
+        RateLimiterBuilder {
+            services: self.clone(),
+            name: name.into(),
+            requests,
+            period,
+            burst: requests,
+            max_keys: DEFAULT_MAX_KEYS,
+            timeout: DEFAULT_TIMEOUT,
+            refuses_without_owner: false,
+        }
+    }
+}
+
+impl RateLimiterBuilder {
+    /// Sets the number of requests that an idle key may make without a pause. The default is the number of requests
+    /// in one period.
+    pub fn burst(self, burst: u32) -> Self {
+        Self { burst, ..self }
+    }
+
+    /// Sets the number of keys in the whole cluster whose usage is remembered. The default is 1,048,576, and the
+    /// value is clamped to between 16,384 and 8,388,608.
+    ///
+    /// A key is stored only until its whole burst is available again. If the limiter is full, it forgets the keys
+    /// with the least usage, but never a key whose requests are being refused.
+    pub fn max_keys(self, keys: usize) -> Self {
+        Self { max_keys: keys.clamp(MAX_KEYS.0, MAX_KEYS.1), ..self }
+    }
+
+    /// Sets how long a check waits for the key's owner. The default is 50 ms. Raise it if the round-trip time between
+    /// replicas comes close to that.
+    ///
+    /// After the timeout, this replica decides from its share of the limit, which is the limit divided by the number
+    /// of replicas.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Refuses a request if the key's owner does not answer within the [timeout](Self::timeout), instead of deciding
+    /// from a share of the limit.
+    #[doc(alias = "fail closed")]
+    pub fn refuse_without_owner(self) -> Self {
+        Self { refuses_without_owner: true, ..self }
+    }
+
+    /// Starts the limiter. It works in any runtime, and needs no readiness check.
+    ///
+    /// # Errors
+    /// Returns a [`RateLimiterError`] if a setting or the name is invalid, the name is in use on this node, the
+    /// registry is full, or the node has stopped.
+    pub fn start(self) -> Result<RateLimiter, RateLimiterError> {
+        let (inner, settings) = (&self.services.inner, self.settings().map_err(RateLimiterError::Invalid)?);
+        check_name(&self.name).map_err(|why| ServicesError::text(&self.name, why))?;
+        let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+        let mut all = lock(&inner.extensions.get::<NodeLimiters>().0);
+        all.retain(|other| other.upgrade().is_some_and(|other| !other.is_stopped()));
+        if all.iter().filter_map(Weak::upgrade).any(|other| other.state.name == self.name) {
+            return Err(RateLimiterError::AlreadyStarted(self.name.to_string()));
+        }
+
+        let (state, number) = (Arc::new(State::new(self.name.clone(), settings)), handler_number(&self.name));
+        let (for_checks, for_transfers) = (Arc::downgrade(&state), Arc::downgrade(&state));
+        let answer =
+            move |check: Check| for_checks.upgrade().map_or(Checked::Gone, |state| state.answer(check));
+        let receive =
+            move |transfer: Transfer| for_transfers.upgrade().is_some_and(|state| state.receive(&transfer));
+        let _handlers = [respond_in_place(&node, number, answer)?, respond_in_place(&node, number, receive)?];
+        let upkeep = Arc::new(Upkeep::new(state.clone(), inner, &node));
+        all.push(Arc::downgrade(&upkeep));
+        drop(all);
+
+        let limiter = RateLimiter(Arc::new(Running { state, upkeep: upkeep.clone(), _handlers }));
+        upkeep.follow_hosts()?;
+        let upkeep = Arc::downgrade(&upkeep);
+        spawn_supervised(&node, "rate limiter", move || {
+            let upkeep = upkeep.upgrade();
+            Box::pin(async move {
+                if let Some(upkeep) = upkeep {
+                    upkeep.run().await;
+                }
+            })
+        })?;
+        Ok(limiter)
+    }
+
+    fn settings(&self) -> Result<Settings, &'static str> {
+        if self.requests == 0 || self.burst == 0 || self.period.is_zero() || self.timeout.is_zero() {
+            return Err("the requests, the period, the burst and the timeout must be more than zero");
+        }
+        let interval = self.period.as_nanos().div_ceil(self.requests.into());
+        let window = interval.saturating_mul(self.burst.into());
+        if window > MAX_DEBT.into() {
+            return Err("a whole burst would take more than ten years to become available again");
+        }
+        let limit = Limit { interval: interval as u64, window: window as u64 };
+        let rules = Rules { limit, capacity: self.max_keys.div_ceil(SLOTS.into()) };
+        Ok(Settings { rules, timeout: self.timeout, refuses_without_owner: self.refuses_without_owner })
+    }
+}

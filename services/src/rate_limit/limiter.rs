@@ -1,0 +1,137 @@
+//! The handle of a rate limiter, and the path of a check.
+
+use std::fmt;
+use std::hash::Hasher;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use actix_memberlist::{Peer, Subscription};
+use siphasher::sip::SipHasher13;
+
+use super::gcra::{Decision, Nanos};
+use super::messages::{Check, Checked};
+use super::owners::handler_number;
+use super::state::State;
+use super::table::{Debt, KeyId};
+use super::upkeep::Upkeep;
+use crate::keyed::slot_of;
+
+/// When to retry a request that was refused only because its owner did not answer.
+const RETRY_WITHOUT_OWNER: Duration = Duration::from_secs(1);
+
+/// A rate limit for each key, which holds across all replicas. Create it with
+/// [`Services::rate_limiter`](crate::Services::rate_limiter).
+///
+/// Clones share the limiter, and can be used on any thread. When the last clone is dropped, this replica passes its keys
+/// to the other replicas.
+#[derive(Clone)]
+#[doc(alias = "throttle", alias = "GCRA", alias = "token bucket")]
+pub struct RateLimiter(pub(super) Arc<Running>);
+
+pub(super) struct Running {
+    pub(super) state: Arc<State>,
+    pub(super) upkeep: Arc<Upkeep>,
+    pub(super) _handlers: [Subscription; 2],
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.upkeep.stop();
+    }
+}
+
+impl fmt::Debug for RateLimiter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("RateLimiter").field(&self.0.state.name).finish()
+    }
+}
+
+impl RateLimiter {
+    /// Counts one request for `key`, unless that would exceed the key's limit. A key can have any length.
+    ///
+    /// This never fails, and waits at most for the [timeout](super::RateLimiterBuilder::timeout). The future
+    /// requires a tokio runtime with timers.
+    pub async fn check(&self, key: &str) -> Decision {
+        self.check_cost(key, 1).await
+    }
+
+    /// Works like [`check`](Self::check) for a request that counts as `cost` requests. A cost of 0 counts nothing,
+    /// and a cost above the burst is always refused.
+    pub async fn check_cost(&self, key: &str, cost: u32) -> Decision {
+        let decision =
+            self.decide(Check { slot: slot_of(key), key: key_id(key), cost, is_redirected: false }).await;
+        let counters = &self.0.state.counters;
+        if decision.is_allowed { &counters.allowed } else { &counters.refused }.fetch_add(1, Relaxed);
+        decision
+    }
+
+    async fn decide(&self, check: Check) -> Decision {
+        let state = &self.0.state;
+        let Some(owner) = state.owners().of(check.slot).cloned() else { return state.decide(check).0 };
+        let began = state.now();
+        let has_charges = {
+            let shard = state.shard(check.slot);
+            if let Some(refusal) = shard.known_refusal(state.settings.rules, check.key, check.cost, began) {
+                return refusal;
+            }
+            shard.charges.debt(check.key, began) > 0
+        };
+        // An owner that does not know of those charges would allow the same requests again.
+        let answer = if has_charges { None } else { self.ask(owner, check, began).await };
+        answer.unwrap_or_else(|| self.fall_back(check))
+    }
+
+    /// Returns the decision of the owner, or `None` if it does not arrive in time.
+    async fn ask(&self, mut owner: Peer, mut check: Check, began: Nanos) -> Option<Decision> {
+        let state = &self.0.state;
+        let (rules, mut time_left) = (state.settings.rules, state.settings.timeout);
+        loop {
+            let name = match owner.ask(&check, time_left).await.ok()? {
+                Checked::Allowed { remaining } => {
+                    return Some(Decision { is_allowed: true, remaining, retry_after: Duration::ZERO });
+                }
+                Checked::Refused { remaining, retry_after, debt, limit } => {
+                    // The debt dates from after `began`, so this is a lower bound. It predicts the owner's decisions
+                    // only under the same limit.
+                    if limit == rules.limit {
+                        let debt =
+                            Debt { key: check.key, amount: debt.min(2 * limit.window), was_refused: false };
+                        state.shard(check.slot).debts.raise(debt, began, rules.capacity);
+                    }
+                    return Some(Decision { is_allowed: false, remaining, retry_after });
+                }
+                Checked::Elsewhere(name) if !check.is_redirected => name,
+                Checked::Elsewhere(_) | Checked::Gone => return None,
+            };
+            let node = self.0.upkeep.node()?;
+            let id = node.view().get(&name)?.id.clone();
+            if id == node.view().local().id {
+                return Some(state.decide(check).0);
+            }
+            (owner, check.is_redirected) = (node.peer(&id)?.at(handler_number(&state.name)), true);
+            time_left = state.settings.timeout.checked_sub(Duration::from_nanos(state.now() - began))?;
+        }
+    }
+
+    fn fall_back(&self, Check { slot, key, cost, .. }: Check) -> Decision {
+        let state = &self.0.state;
+        state.counters.fallbacks.fetch_add(1, Relaxed);
+        if state.settings.refuses_without_owner {
+            return Decision { is_allowed: false, remaining: 0, retry_after: RETRY_WITHOUT_OWNER };
+        }
+        let hosts = state.owners().count();
+        let decision = state.shard(slot).fall_back(state.settings.rules, hosts, key, cost, state.now());
+        if decision.is_allowed {
+            state.has_transfers.notify_one();
+        }
+        decision
+    }
+}
+
+/// This hash is part of the protocol. It is independent of the hash that selects the slot.
+fn key_id(key: &str) -> KeyId {
+    let mut hasher = SipHasher13::new_with_keys(1, 0);
+    hasher.write(key.as_bytes());
+    hasher.finish()
+}

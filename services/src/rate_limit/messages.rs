@@ -1,0 +1,66 @@
+//! The requests between the replicas of a rate limiter. They carry durations, so the replicas' clocks do not matter.
+
+use std::time::Duration;
+
+use actix::Message;
+use actix_memberlist::PeerMessage;
+use serde::{Deserialize, Serialize};
+
+use super::gcra::{Limit, Nanos};
+use super::table::{Debt, KeyId};
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Check {
+    pub(super) slot: u16,
+    pub(super) key: KeyId,
+    pub(super) cost: u32,
+    /// Set if the previous owner has named the receiver, which may not know yet that it owns the slot.
+    pub(super) is_redirected: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Checked {
+    Allowed {
+        remaining: u32,
+    },
+    Refused {
+        remaining: u32,
+        retry_after: Duration,
+        debt: Nanos,
+        limit: Limit,
+    },
+    /// The name of the node that owns the slot.
+    Elsewhere(String),
+    /// The receiver's limiter has been dropped.
+    Gone,
+}
+
+impl Message for Check {
+    type Result = Checked;
+}
+
+impl PeerMessage for Check {
+    const KIND: &'static str = "services.rate-limit.check/1";
+}
+
+/// Passes debts to the owner of their slots. The result is false if the receiver's limiter is closing.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Transfer {
+    pub(super) limit: Limit,
+    pub(super) slots: Vec<SlotTransfer>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct SlotTransfer {
+    pub(super) slot: u16,
+    pub(super) debts: Vec<Debt>,
+    pub(super) charges: Vec<Debt>,
+}
+
+impl Message for Transfer {
+    type Result = bool;
+}
+
+impl PeerMessage for Transfer {
+    const KIND: &'static str = "services.rate-limit.transfer/1";
+}

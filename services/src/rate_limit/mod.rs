@@ -1,0 +1,28 @@
+//! A rate limiter whose limit holds across all replicas, with middleware for actix-web and tower.
+//!
+//! Start with [`Services::rate_limiter`](crate::Services::rate_limiter). The
+//! [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md) has examples, and
+//! lists the guarantees.
+
+#[cfg(feature = "rate-limit-actix-web")]
+mod actix;
+mod builder;
+mod client_address;
+mod gcra;
+mod limiter;
+mod messages;
+mod owners;
+mod shard;
+mod state;
+mod table;
+#[cfg(feature = "rate-limit-tower")]
+mod tower;
+mod upkeep;
+
+pub use self::builder::{RateLimiterBuilder, RateLimiterError};
+pub use self::client_address::{ClientAddress, InvalidProxy};
+pub use self::gcra::Decision;
+pub use self::limiter::RateLimiter;
+#[cfg(feature = "rate-limit-tower")]
+pub use self::tower::{RateLimitLayer, RateLimitService};
+pub(crate) use self::upkeep::NodeLimiters;

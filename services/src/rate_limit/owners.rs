@@ -1,0 +1,78 @@
+//! The owner of each slot of a rate limiter.
+
+use std::sync::Arc;
+
+use actix_memberlist::{Cluster, NodeId, Peer};
+
+use crate::keyed::{SLOTS, hash, weight};
+use crate::registry::entry::{Entry, HOST, Record, Role};
+use crate::registry::state::State;
+
+/// The label of the registry entry with which a replica offers to own slots. Versions up to 0.1.3 ignore it.
+const LABEL: &str = "rate limiter";
+
+pub(super) fn offer(name: &Arc<str>) -> Record {
+    Record { name: name.clone(), kind: HOST.into(), label: Some(LABEL.into()), role: Role::Hub }
+}
+
+fn offers<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
+    state.registry.of_name(name).filter(|entry| entry.kind() == HOST && entry.label() == LABEL)
+}
+
+/// Returns the registration number of this node's offer.
+pub(super) fn own_offer(state: &State, name: &str) -> Option<u64> {
+    offers(state, name).find(|entry| entry.node == state.id).map(|entry| entry.number)
+}
+
+/// Returns the nodes that offer to own slots, sorted.
+pub(super) fn hosts(state: &State, name: &str) -> Vec<NodeId> {
+    let mut hosts: Vec<_> = offers(state, name).map(|entry| entry.node.clone()).collect();
+    hosts.sort();
+    hosts.dedup();
+    hosts
+}
+
+/// Returns the number under which all replicas serve the limiter `name`.
+pub(super) fn handler_number(name: &str) -> u64 {
+    hash(name).max(1)
+}
+
+/// A table that is computed once for each change of the hosts, so that a check needs only a lookup.
+#[derive(Default)]
+pub(super) struct Owners {
+    /// Each host, with its peer handle unless it is this node.
+    hosts: Vec<(NodeId, Option<Peer>)>,
+    /// The index of each slot's host. Empty if there is no host.
+    by_slot: Vec<usize>,
+}
+
+impl Owners {
+    /// Returns the `hosts` that are this node or its peers.
+    pub(super) fn reachable(node: &Cluster, name: &str, hosts: Vec<NodeId>) -> Vec<(NodeId, Option<Peer>)> {
+        let own = node.view().local().id.clone();
+        let with_peer = |id: NodeId| {
+            let peer = node.peer(&id).filter(|_| id != own).map(|peer| peer.at(handler_number(name)));
+            (peer.is_some() || id == own).then_some((id, peer))
+        };
+        hosts.into_iter().filter_map(with_peer).collect()
+    }
+
+    pub(super) fn new(hosts: Vec<(NodeId, Option<Peer>)>) -> Self {
+        let names: Vec<_> = hosts.iter().map(|(id, _)| hash(id.name())).collect();
+        let owner = |slot| (0..names.len()).max_by_key(|index| weight(names[*index], slot));
+        Self { by_slot: (0..SLOTS).filter_map(owner).collect(), hosts }
+    }
+
+    pub(super) fn has_exactly(&self, hosts: &[(NodeId, Option<Peer>)]) -> bool {
+        self.hosts.iter().map(|(id, _)| id).eq(hosts.iter().map(|(id, _)| id))
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.hosts.len() as u64
+    }
+
+    /// Returns the peer that owns a slot, or `None` if this node decides for that slot.
+    pub(super) fn of(&self, slot: u16) -> Option<&Peer> {
+        self.hosts[*self.by_slot.get(usize::from(slot))?].1.as_ref()
+    }
+}

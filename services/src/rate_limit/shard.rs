@@ -1,0 +1,92 @@
+//! What one replica knows about the keys of one slot.
+
+use super::gcra::{Decision, Limit, Nanos};
+use super::table::{Debt, KeyId, Table};
+
+/// The settings that all shards of a limiter share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules {
+    pub(super) limit: Limit,
+    /// The maximum number of keys in a table.
+    pub(super) capacity: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Shard {
+    /// On the slot's owner, the debts of all keys. Elsewhere, lower bounds for the debts of some keys.
+    pub(super) debts: Table,
+    /// Whether `debts` has requests that no other replica knows of.
+    pub(super) has_own_debts: bool,
+    /// Counts the changes that set `has_own_debts`.
+    pub(super) revision: u64,
+    /// The debts under this replica's share of the limit, for the requests that it allowed without the owner. Only
+    /// time repays them, because an owner that is always a little late would otherwise renew the share.
+    pub(super) share: Table,
+    /// The debts that those requests cause under the whole limit, until the owner has added them to its own.
+    pub(super) charges: Table,
+}
+
+impl Shard {
+    /// Decides as the slot's owner. Also returns the key's debt afterwards.
+    pub(super) fn decide(&mut self, rules: Rules, key: KeyId, cost: u32, now: Nanos) -> (Decision, Nanos) {
+        self.settle_locally(rules, now);
+        let (decision, amount) = rules.limit.decide(self.debts.debt(key, now), cost);
+        self.debts.raise(Debt { key, amount, was_refused: !decision.is_allowed }, now, rules.capacity);
+        (self.has_own_debts, self.revision) = (true, self.revision + 1);
+        (decision, amount)
+    }
+
+    /// Returns the refusal that the owner would certainly give, because a debt never falls faster than time passes.
+    pub(super) fn known_refusal(&self, rules: Rules, key: KeyId, cost: u32, now: Nanos) -> Option<Decision> {
+        Some(rules.limit.decide(self.debts.own_debt(key, now)?, cost).0)
+            .filter(|decision| !decision.is_allowed)
+    }
+
+    /// Decides from this replica's share of the limit.
+    pub(super) fn fall_back(
+        &mut self,
+        rules: Rules,
+        hosts: u64,
+        key: KeyId,
+        cost: u32,
+        now: Nanos,
+    ) -> Decision {
+        let (decision, amount) = rules.limit.share(hosts, cost).decide(self.share.debt(key, now), cost);
+        self.share.raise(Debt { key, amount, was_refused: !decision.is_allowed }, now, rules.capacity);
+        if decision.is_allowed {
+            let amount = self.charges.debt(key, now) + rules.limit.interval * u64::from(cost);
+            self.charges.raise(Debt { key, amount, was_refused: false }, now, rules.capacity);
+        }
+        decision
+    }
+
+    /// Adds the charges to the debts, because this replica now decides for the slot.
+    pub(super) fn settle_locally(&mut self, rules: Rules, now: Nanos) {
+        if self.charges.len() > 0 {
+            let charges: Vec<_> = self.charges.debts(now).collect();
+            self.charges.clear();
+            self.merge(rules, rules.limit, &[], &charges, now);
+        }
+    }
+
+    /// Takes the maximum with the `debts` of a previous owner, and adds the `charges` of a replica that decided alone.
+    /// Both are measured under the sender's limit `theirs`.
+    pub(super) fn merge(
+        &mut self,
+        rules: Rules,
+        theirs: Limit,
+        debts: &[Debt],
+        charges: &[Debt],
+        now: Nanos,
+    ) {
+        let Rules { limit, capacity } = rules;
+        for debt in debts {
+            self.debts.raise(Debt { amount: limit.convert(debt.amount, theirs), ..*debt }, now, capacity);
+        }
+        for charge in charges {
+            let amount = self.debts.debt(charge.key, now) + limit.convert(charge.amount, theirs);
+            self.debts.raise(Debt { amount: amount.min(2 * limit.window), ..*charge }, now, capacity);
+        }
+        (self.has_own_debts, self.revision) = (true, self.revision + 1);
+    }
+}

@@ -1,0 +1,157 @@
+//! A bounded table of the keys of one slot that are in debt.
+//!
+//! It is a sorted list, because that needs 16 bytes for a key, and a slot has only a thousandth of all keys.
+
+use serde::{Deserialize, Serialize};
+
+use super::gcra::Nanos;
+
+/// A hash of a key. Together with the slot it has 74 bits, so nobody can find a key that collides with a given key.
+pub(super) type KeyId = u64;
+
+/// The debt of a key at some moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Debt {
+    pub(super) key: KeyId,
+    pub(super) amount: Nanos,
+    /// Whether a request was refused since the key last had no debt. Such a key is never evicted.
+    pub(super) was_refused: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Entry {
+    key: KeyId,
+    /// The time at which the debt is repaid. The highest bit is [`REFUSED`].
+    word: u64,
+}
+
+const REFUSED: u64 = 1 << 63;
+
+impl Entry {
+    fn repaid_at(self) -> Nanos {
+        self.word & !REFUSED
+    }
+
+    fn debt(self, now: Nanos) -> Debt {
+        let amount = self.repaid_at().saturating_sub(now);
+        Debt { key: self.key, amount, was_refused: amount > 0 && self.word & REFUSED != 0 }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    entries: Vec<Entry>,
+    /// When the debt of the keys without an entry is repaid. They share one debt while refused keys fill the table,
+    /// because a client could otherwise switch off the limit of a key by filling its slot.
+    overflow: Nanos,
+    /// The number of keys that were dropped for lack of room, since the caller last reset it.
+    pub(super) forgotten: u64,
+}
+
+impl Table {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    fn find(&self, key: KeyId) -> Result<usize, usize> {
+        self.entries.binary_search_by_key(&key, |entry| entry.key)
+    }
+
+    pub(super) fn debt(&self, key: KeyId, now: Nanos) -> Nanos {
+        self.own_debt(key, now).unwrap_or(self.overflow.saturating_sub(now))
+    }
+
+    /// Returns the debt of a key that has an entry with a debt.
+    pub(super) fn own_debt(&self, key: KeyId, now: Nanos) -> Option<Nanos> {
+        self.find(key).ok().map(|index| self.entries[index].debt(now).amount).filter(|amount| *amount > 0)
+    }
+
+    pub(super) fn debts(&self, now: Nanos) -> impl Iterator<Item = Debt> {
+        self.entries.iter().map(move |entry| entry.debt(now)).filter(|debt| debt.amount > 0)
+    }
+
+    /// Raises the debt of a key to `debt`. The table holds at most `capacity` keys.
+    pub(super) fn raise(&mut self, debt: Debt, now: Nanos, capacity: usize) {
+        if debt.amount == 0 {
+            return;
+        }
+        let mut place = self.find(debt.key);
+        if place.is_err() && self.len() >= capacity {
+            self.make_room(now, capacity);
+            place = self.find(debt.key);
+        }
+        let word = |amount, was_refused| (now + amount) | if was_refused { REFUSED } else { 0 };
+        match place {
+            Ok(index) => {
+                let old = self.entries[index].debt(now);
+                self.entries[index].word =
+                    word(old.amount.max(debt.amount), old.was_refused || debt.was_refused);
+            }
+            Err(_) if self.len() >= capacity => self.overflow = self.overflow.max(now + debt.amount),
+            Err(index) => {
+                if self.len() == self.entries.capacity() {
+                    self.entries.reserve_exact(self.len().clamp(1, capacity - self.len()));
+                }
+                self.entries
+                    .insert(index, Entry { key: debt.key, word: word(debt.amount, debt.was_refused) });
+            }
+        }
+    }
+
+    /// Frees an eighth of the table, so that a flood of new keys does not search it each time. The keys with the
+    /// smallest debts go first, because forgetting them admits the fewest extra requests.
+    fn make_room(&mut self, now: Nanos, capacity: usize) {
+        self.entries.retain(|entry| entry.repaid_at() > now);
+        let excess = self.len().saturating_sub(capacity - capacity.div_ceil(8));
+        let evictable = self.entries.iter().filter(|entry| entry.word & REFUSED == 0);
+        let mut evictable: Vec<_> = evictable.map(|entry| (entry.word, entry.key)).collect();
+        let Some(last) = excess.min(evictable.len().div_ceil(2)).checked_sub(1) else { return };
+        let (_, &mut highest, _) = evictable.select_nth_unstable(last);
+        self.entries.retain(|entry| (entry.word, entry.key) > highest);
+        self.forgotten += last as u64 + 1;
+    }
+
+    /// Drops the keys without a debt, and frees their memory.
+    pub(super) fn sweep(&mut self, now: Nanos) {
+        self.entries.retain(|entry| entry.repaid_at() > now);
+        self.entries.shrink_to(2 * self.len());
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.entries = Vec::new();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn debt(key: KeyId, amount: Nanos, was_refused: bool) -> Debt {
+        Debt { key, amount, was_refused }
+    }
+
+    #[test]
+    fn flood_evicts_the_smallest_debts_and_never_a_refused_key() {
+        let mut table = Table::default();
+        table.raise(debt(0, 20_000, true), 0, 100);
+        table.raise(debt(1, 90_000, false), 0, 100);
+        for key in 2..10_000_u64 {
+            table.raise(debt(key.wrapping_mul(0x9e37_79b9_7f4a_7c15), 30_000, false), key, 100);
+            assert!(table.entries.capacity() <= 100);
+        }
+        assert_eq!([0, 1].map(|key| table.debt(key, 10_000)), [10_000, 80_000]);
+        assert_eq!(table.forgotten as usize + table.len(), 10_000);
+    }
+
+    #[test]
+    fn table_of_refused_keys_gives_other_keys_one_shared_debt() {
+        let mut table = Table::default();
+        (0..8).for_each(|key| table.raise(debt(key, 50, true), 0, 8));
+        table.raise(debt(8, 50, true), 49, 8);
+        assert_eq!(([7, 8, 9].map(|key| table.debt(key, 49)), table.own_debt(8, 49)), ([1, 50, 50], None));
+        table.raise(debt(8, 50, false), 50, 8);
+        assert_eq!((table.debts(50).collect::<Vec<_>>(), table.forgotten), (vec![debt(8, 50, false)], 0));
+        table.sweep(100);
+        assert_eq!(table.entries.capacity(), 0);
+    }
+}

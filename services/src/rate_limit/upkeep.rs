@@ -1,0 +1,338 @@
+//! The background work of a rate limiter: it follows the hosts, passes debts to their owners, and frees memory.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::{
+    LogLimiter, SortedMap, SortedSet, ignore_poison, lock, now, rate_limit_metrics, stops_alone,
+};
+use actix_memberlist::metrics::RateLimitMetrics;
+use actix_memberlist::{BeforeLeave, Cluster, NodeId, Peer};
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use super::messages::{SlotTransfer, Transfer};
+use super::owners::{self, Owners};
+use super::state::State;
+use crate::eligibility::{self, Standing};
+use crate::keyed::SLOTS;
+use crate::registry::entry::Ended;
+use crate::registry::error::ServicesError;
+use crate::registry::extension::Extension;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
+use crate::singleton::node_jobs::NodeJobs;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// The slots whose repaid keys are dropped in one interval, so that each slot has its turn every four seconds.
+const SWEPT_SLOTS: u16 = 64;
+
+/// The number of keys from which a transfer takes no further slot. The receiver merges them in about a millisecond.
+const TRANSFER_KEYS: usize = 4096;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The minimum time between two searches for due transfers, so that a flood of fallbacks does not occupy the node's thread.
+const TRANSFER_PAUSE: Duration = Duration::from_millis(10);
+
+/// The longest time by which the last transfers delay a leave.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the last owner waits for a peer to take its place. A starting replica does so as soon as it finds no owner.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The rate limiters of a node.
+#[derive(Default)]
+pub(crate) struct NodeLimiters(pub(super) Mutex<Vec<Weak<Upkeep>>>);
+
+impl Extension for NodeLimiters {
+    fn before_leave(&self, _: NodeId, leave: BeforeLeave) -> BoxFuture<'_, ()> {
+        let all: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+        // The leave itself needs time too.
+        let deadline = now() + (leave.deadline.saturating_duration_since(now()) / 2).min(HANDOFF_TIMEOUT);
+        Box::pin(async move { drop(join_all(all.iter().map(|upkeep| upkeep.hand_off(deadline))).await) })
+    }
+}
+
+pub(super) struct Upkeep {
+    pub(super) state: Arc<State>,
+    inner: Weak<Inner>,
+    /// Held while the hosts are updated, so that this replica never has two offers. True once the limiter has been
+    /// dropped and its offer has ended, because any later offer belongs to a new limiter of the same name.
+    has_ended: Mutex<bool>,
+    is_stopped: AtomicBool,
+    /// Ends the transfers in flight, which may be waiting for a previous owner.
+    owners_changed: Notify,
+    metrics: Arc<Mutex<RateLimitMetrics>>,
+    warnings: LogLimiter,
+}
+
+impl Upkeep {
+    pub(super) fn new(state: Arc<State>, inner: &Arc<Inner>, node: &Cluster) -> Self {
+        let (has_ended, is_stopped, owners_changed) = Default::default();
+        let (metrics, warnings) =
+            (rate_limit_metrics(node, &state.name), LogLimiter::new(1, Duration::from_secs(60)));
+        Self { state, inner: Arc::downgrade(inner), has_ended, is_stopped, owners_changed, metrics, warnings }
+    }
+
+    pub(super) fn node(&self) -> Option<Cluster> {
+        self.inner.upgrade()?.node.upgrade()
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Relaxed)
+    }
+
+    pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Relaxed);
+        let _ = self.follow_hosts();
+    }
+
+    /// Runs until the limiter is dropped.
+    pub(super) async fn run(&self) {
+        let Some(mut changes) =
+            self.inner.upgrade().map(|inner| inner.write().host_changes(&self.state.name))
+        else {
+            return;
+        };
+        let follow = async {
+            loop {
+                if let Err(error) = self.follow_hosts()
+                    && self.warnings.allow("offer", now()).is_some()
+                {
+                    tracing::warn!(name = &*self.state.name, %error, "this replica cannot own keys of a rate limiter");
+                }
+                tokio::select! {
+                    biased;
+                    Ok(()) = changes.changed() => {}
+                    () = sleep(INTERVAL) => {}
+                }
+            }
+        };
+        let until_dropped = async {
+            self.sweep().await;
+            self.hand_off(now() + HANDOFF_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            () = until_dropped => {}
+            () = follow => {}
+            () = self.keep_transferring() => {}
+        }
+    }
+
+    /// Offers or withdraws this replica as an owner, and updates the owners of the slots.
+    pub(super) fn follow_hosts(&self) -> Result<(), ServicesError> {
+        let Some((inner, node)) = self.inner.upgrade().zip(self.node().filter(Cluster::is_running)) else {
+            return Ok(());
+        };
+        let (name, mut has_ended) = (&self.state.name, lock(&self.has_ended));
+        let competitors = |state: &_| {
+            let mut hosts = owners::hosts(state, name);
+            hosts.retain(|host| *host != node.view().local().id);
+            hosts
+        };
+        let is_stopped = self.is_stopped();
+        let is_closing = is_stopped || NodeJobs::of(&inner).is_leaving(&node);
+        self.state.is_closing.store(is_closing, Relaxed);
+        let should_offer = !is_closing && eligibility::standing(&inner, competitors) != Standing::Outranked;
+        let own_offer = owners::own_offer(&inner.read(), name).filter(|_| !*has_ended);
+        *has_ended = is_stopped;
+        let mut result = Ok(());
+        match own_offer {
+            Some(number) if !should_offer => inner.end(number, Ended::Stopped),
+            None if should_offer => {
+                // The registry must not own a registration, which would keep the registry alive.
+                let offer =
+                    Registration::enter(&inner, owners::offer(name), Arc::new(|| true), None, |_, _| {
+                        Ok(None)
+                    });
+                result = offer.map(Registration::detach);
+            }
+            _ => {}
+        }
+        let hosts = owners::hosts(&inner.read(), name);
+        let hosts = Owners::reachable(&node, name, hosts);
+        if !self.state.owners().has_exactly(&hosts) {
+            let owners = Owners::new(hosts);
+            *ignore_poison(self.state.owners.write()) = owners;
+            self.state.has_transfers.notify_one();
+            self.owners_changed.notify_one();
+        }
+        result
+    }
+
+    /// Runs one transfer at a time for each owner, so that a silent owner does not delay the transfers to the others.
+    async fn keep_transferring(&self) {
+        let (mut running, mut busy) = (FuturesUnordered::new(), SortedSet::new());
+        let mut wake = Box::pin(self.next_transfer());
+        loop {
+            tokio::select! {
+                biased;
+                () = self.owners_changed.notified() => (running, busy) = Default::default(),
+                Some(owner) = running.next() => {
+                    busy.remove(&owner);
+                }
+                () = &mut wake => {
+                    wake.set(self.next_transfer());
+                    for (id, owner, slots) in self.due_transfers() {
+                        if busy.insert(id.clone()) {
+                            running.push(async move {
+                                self.transfer_to(&owner, &slots).await;
+                                id
+                            });
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    async fn next_transfer(&self) {
+        sleep(TRANSFER_PAUSE).await;
+        let _ = timeout(INTERVAL, self.state.has_transfers.notified()).await;
+    }
+
+    /// Returns the slots that have debts or charges for another owner, by owner.
+    fn due_transfers(&self) -> Vec<(NodeId, Peer, Vec<u16>)> {
+        let mut by_owner = SortedMap::<NodeId, (Peer, Vec<u16>)>::default();
+        for slot in 0..SLOTS {
+            let (owners, mut shard) = (self.state.owners(), self.state.shard(slot));
+            match owners.of(slot) {
+                None => shard.settle_locally(self.state.settings.rules, self.state.now()),
+                Some(owner) if shard.has_own_debts || shard.charges.len() > 0 => {
+                    by_owner
+                        .entry(owner.id().clone())
+                        .or_insert_with(|| (owner.clone(), Vec::new()))
+                        .1
+                        .push(slot);
+                }
+                Some(_) => {}
+            }
+        }
+        by_owner.into_iter().map(|(id, (owner, slots))| (id, owner, slots)).collect()
+    }
+
+    /// Stops at the first failure. The remaining slots stay due.
+    async fn transfer_to(&self, owner: &Peer, mut slots: &[u16]) {
+        while !slots.is_empty() {
+            let mut transfer = Transfer { limit: self.state.settings.rules.limit, slots: Vec::new() };
+            let (mut keys, mut revisions) = (0, Vec::new());
+            while keys < TRANSFER_KEYS
+                && let Some(&slot) = slots.split_off_first()
+            {
+                let (shard, now) = (self.state.shard(slot), self.state.now());
+                let debts = if shard.has_own_debts { shard.debts.debts(now).collect() } else { Vec::new() };
+                revisions.push(shard.revision);
+                let part = SlotTransfer { slot, debts, charges: shard.charges.debts(now).collect() };
+                keys += part.debts.len() + part.charges.len();
+                transfer.slots.push(part);
+            }
+            if keys > 0 && !matches!(owner.ask(&transfer, TRANSFER_TIMEOUT).await, Ok(true)) {
+                return;
+            }
+            for (part, revision) in transfer.slots.iter().zip(revisions) {
+                let mut shard = self.state.shard(part.slot);
+                if shard.has_own_debts && shard.revision == revision {
+                    shard.has_own_debts = false;
+                    shard.debts.clear();
+                }
+                // Charges that were added in the meantime are dropped, so that a busy key returns to its owner.
+                shard.charges.clear();
+            }
+        }
+    }
+
+    /// Passes all debts on before the limiter ends, and counts those that no replica has taken.
+    async fn hand_off(&self, deadline: Instant) {
+        let successor_deadline = now() + SUCCESSOR_TIMEOUT;
+        let awaits_successor = || {
+            let has_peers = self.node().is_some_and(|node| node.view().alive_count() > 1);
+            has_peers && now() < successor_deadline && self.own_keys() > 0
+        };
+        let pass_on = async {
+            while self.follow_hosts().is_ok() && (!self.due_transfers().is_empty() || awaits_successor()) {
+                self.state.has_transfers.notify_one();
+                sleep(TRANSFER_PAUSE).await;
+            }
+        };
+        let _ = timeout_at(deadline.into(), pass_on).await;
+        let keys = self.own_keys();
+        (0..SLOTS).for_each(|slot| self.state.shard(slot).has_own_debts = false);
+        lock(&self.metrics).forgotten += keys;
+        if keys > 0 && self.node().is_some_and(|node| !stops_alone(&node)) {
+            let name = &*self.state.name;
+            tracing::info!(
+                name,
+                keys,
+                "no replica has taken over keys of a rate limiter; their usage is forgotten"
+            );
+        }
+    }
+
+    /// Returns the number of keys whose debts only this replica knows.
+    fn own_keys(&self) -> u64 {
+        let count = |slot| {
+            let shard = self.state.shard(slot);
+            if shard.has_own_debts { shard.debts.debts(self.state.now()).count() as u64 } else { 0 }
+        };
+        (0..SLOTS).map(count).sum()
+    }
+
+    /// Drops repaid keys and updates the metrics, until the limiter is dropped.
+    async fn sweep(&self) {
+        for first in (0..SLOTS).step_by(SWEPT_SLOTS.into()).cycle() {
+            sleep(INTERVAL).await;
+            let (mut keys, mut forgotten, now) = (0, 0, self.state.now());
+            for slot in 0..SLOTS {
+                let shard = &mut *self.state.shard(slot);
+                if !shard.has_own_debts {
+                    // The table has only remembered refusals, which the owner can repeat.
+                    shard.debts.forgotten = 0;
+                }
+                for table in [&mut shard.debts, &mut shard.share, &mut shard.charges] {
+                    if (first..first + SWEPT_SLOTS).contains(&slot) {
+                        table.sweep(now);
+                    }
+                    keys += table.len() as u64;
+                    forgotten += std::mem::take(&mut table.forgotten);
+                }
+            }
+            let is_stopped = self.is_stopped();
+            self.report(if is_stopped { 0 } else { keys }, forgotten);
+            if is_stopped {
+                return;
+            }
+        }
+    }
+
+    fn report(&self, keys: u64, forgotten: u64) {
+        let (counters, name) = (&self.state.counters, &*self.state.name);
+        let fallbacks = counters.fallbacks.swap(0, Relaxed);
+        let mut metrics = lock(&self.metrics);
+        metrics.allowed += counters.allowed.swap(0, Relaxed);
+        metrics.refused += counters.refused.swap(0, Relaxed);
+        (metrics.keys, metrics.fallbacks, metrics.forgotten) =
+            (keys, metrics.fallbacks + fallbacks, metrics.forgotten + forgotten);
+        drop(metrics);
+        if fallbacks > 0 && self.warnings.allow("fallback", now()).is_some() {
+            tracing::info!(
+                name,
+                fallbacks,
+                "a rate limiter decided without the owner of a key, which did not answer in time"
+            );
+        }
+        if forgotten > 0 && self.warnings.allow("full", now()).is_some() {
+            tracing::warn!(
+                name,
+                forgotten,
+                "a rate limiter is full and forgets the usage of keys; raise max_keys if the keys are genuine"
+            );
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! The rate limiter on stable hosts, in deploys, in faults and under floods.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use actix_memberlist::Cluster;
+use actix_memberlist::metrics::RateLimitMetrics;
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::testing::memory::Link;
+use actix_memberlist_services::Services;
+use actix_memberlist_services::rate_limit::{RateLimiter, RateLimiterBuilder};
+use futures_util::future::join_all;
+use memberlist_tests::{ms, secs};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep, sleep_until};
+
+const BURST: u32 = 12;
+
+/// With this period, no allowance returns during a test.
+const YEAR: Duration = secs(365 * 86_400);
+
+fn app(
+    requests: u32,
+    period: Duration,
+    configure: fn(RateLimiterBuilder) -> RateLimiterBuilder,
+) -> impl AsyncFn(Cluster) -> RateLimiter + Copy {
+    async move |node| {
+        configure(Services::start(&node).await.unwrap().rate_limiter("api", requests, period))
+            .start()
+            .unwrap()
+    }
+}
+
+async fn start(cluster: &TestCluster, count: usize, app: impl AsyncFn(Cluster) -> RateLimiter + 'static) {
+    cluster.start(count, app).await;
+    sleep(secs(5)).await;
+}
+
+fn keys() -> Vec<String> {
+    (0..40).map(|number| format!("user-{number}")).collect()
+}
+
+fn ready_limiters(cluster: &TestCluster) -> Vec<RateLimiter> {
+    cluster.replicas().iter().filter(|replica| replica.is_ready()).map(|replica| replica.app()).collect()
+}
+
+/// Checks each key once on each limiter, concurrently, and adds up the allowed requests.
+async fn check_all(limiters: &[RateLimiter], allowed: &mut BTreeMap<String, u32>) {
+    let check = async |limiter: &RateLimiter, key: String| (limiter.check(&key).await.is_allowed, key);
+    let checks = limiters.iter().flat_map(|limiter| keys().into_iter().map(|key| check(limiter, key)));
+    let began = Instant::now();
+    for (is_allowed, key) in join_all(checks).await {
+        *allowed.entry(key).or_default() += u32::from(is_allowed);
+    }
+    assert!(began.elapsed() <= ms(55), "a check took {:?}", began.elapsed());
+}
+
+/// Sends requests for all keys until `event` has ended, and for `afterwards`. Returns the range of the numbers of
+/// allowed requests.
+async fn flood_during(
+    cluster: &TestCluster,
+    event: impl Future<Output = ()>,
+    afterwards: Duration,
+) -> (u32, u32) {
+    let mut allowed = BTreeMap::new();
+    let flood = async {
+        loop {
+            check_all(&ready_limiters(cluster), &mut allowed).await;
+            sleep(ms(20)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = async { event.await; sleep(afterwards).await } => {}
+        _ = flood => {}
+    }
+    (*allowed.values().min().unwrap(), *allowed.values().max().unwrap())
+}
+
+/// Returns the number of requests that each key is allowed from now on, as a range.
+async fn allowance(cluster: &TestCluster) -> (u32, u32) {
+    flood_during(cluster, async {}, secs(2)).await
+}
+
+fn total(cluster: &TestCluster, metric: fn(&RateLimitMetrics) -> u64) -> u64 {
+    cluster.all_replicas().iter().map(|replica| metric(&replica.node().metrics().rate_limits["api"])).sum()
+}
+
+#[test]
+fn concurrent_callers_get_the_decisions_of_a_single_process() {
+    const INTERVAL: u64 = 700;
+    const WINDOW: u64 = BURST as u64 * INTERVAL;
+    for seed in 0..4 {
+        TestCluster::run(seed, async |cluster| {
+            start(&cluster, 4, app(10, ms(10 * INTERVAL), |builder| builder.burst(BURST))).await;
+            let (limiters, mut rng) = (ready_limiters(&cluster), Xoshiro256PlusPlus::seed_from_u64(seed));
+            // Opening a link would delay the first request by more than the tolerance below.
+            check_all(&limiters, &mut BTreeMap::new()).await;
+            // The reference: the time at which each key's whole burst is available again, in milliseconds.
+            let (origin, mut now, mut full_at, mut refusals) = (Instant::now(), 0, [0_u64; 8], 0);
+            for _ in 0..2000 {
+                now += rng.random_range(10..200);
+                sleep_until(origin + ms(now)).await;
+                let (key, callers) = (rng.random_range(0..8), rng.random_range(1..6));
+                let has_mixed_costs = key >= 4;
+                let cost = if has_mixed_costs { rng.random_range(0..4) } else { key as u32 };
+                // A request reaches its owner a little later, which must not decide the result.
+                let phase = full_at[key].wrapping_sub(now).wrapping_add(10 * WINDOW) % INTERVAL;
+                if now < full_at[key] + 10 && !(10..INTERVAL - 10).contains(&phase) {
+                    continue;
+                }
+                let mut expected = Vec::new();
+                for _ in 0..callers {
+                    let wanted = full_at[key].max(now) + u64::from(cost) * INTERVAL;
+                    let wait = (wanted - now).saturating_sub(WINDOW);
+                    full_at[key] = if wait == 0 { wanted } else { full_at[key] };
+                    expected.push((wait == 0, (WINDOW - full_at[key].saturating_sub(now)) / INTERVAL, wait));
+                }
+                let name = key.to_string();
+                let checks = (0..callers).map(|_| limiters[rng.random_range(0..4)].check_cost(&name, cost));
+                let mut decisions = join_all(checks).await;
+                decisions.sort_by_key(|decision| (decision.is_allowed, decision.remaining));
+                expected.sort_unstable();
+                for (decision, (is_allowed, remaining, wait)) in decisions.iter().zip(expected) {
+                    let (found, retry_after) = (u64::from(decision.remaining), decision.retry_after);
+                    assert!(
+                        decision.is_allowed == is_allowed
+                            && found >= remaining
+                            && retry_after < ms(wait + 10),
+                        "{decision:?} at {now}, not {remaining} and {wait} ms"
+                    );
+                    // A remembered refusal does not know of the cheaper requests that were allowed since.
+                    if is_allowed || !has_mixed_costs {
+                        assert!(
+                            found == remaining && retry_after + ms(10) > ms(wait),
+                            "{decision:?} at {now}"
+                        );
+                    }
+                    refusals += u32::from(!is_allowed);
+                }
+            }
+            assert!(refusals > 1000 && total(&cluster, |metrics| metrics.fallbacks) == 0, "{refusals}");
+        });
+    }
+}
+
+#[test]
+fn flood_of_refused_requests_causes_no_traffic() {
+    TestCluster::run(1, async |cluster| {
+        start(&cluster, 3, app(BURST, YEAR, |builder| builder)).await;
+        assert_eq!(allowance(&cluster).await, (BURST, BURST));
+        cluster.partition(&[0], &[1, 2]);
+        let (limiter, began) = (cluster.app::<RateLimiter>(0), Instant::now());
+        for key in keys() {
+            assert!(!limiter.check(&key).await.is_allowed && !limiter.check_cost(&key, 5).await.is_allowed);
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    });
+}
+
+#[test]
+fn deploys_keep_the_usage_of_idle_keys_and_can_change_the_limit() {
+    for seed in 0..6 {
+        TestCluster::run(seed, async |cluster| {
+            start(&cluster, 3, app(BURST, YEAR, |builder| builder)).await;
+            for _ in 0..3 {
+                check_all(&ready_limiters(&cluster), &mut BTreeMap::new()).await;
+            }
+            cluster.deploy(&cluster.random_deploy(), app(BURST, YEAR, |builder| builder)).await;
+            cluster.rolling_deploy(app(30, 2 * YEAR, |builder| builder)).await;
+            sleep(secs(1)).await;
+            assert_eq!(allowance(&cluster).await, (30 - 9, 30 - 9), "seed {seed}");
+            assert_eq!(total(&cluster, |metrics| metrics.forgotten), 0);
+        });
+    }
+}
+
+#[test]
+fn move_or_crash_under_a_flood_admits_at_most_one_extra_burst() {
+    for (seed, event) in (0..).zip(["join", "leave", "drain", "crash", "pause"].repeat(3)) {
+        TestCluster::run(seed, async |cluster| {
+            let app = app(BURST, YEAR, |builder| builder);
+            start(&cluster, 3 + seed as usize / 5, app).await;
+            // With a single caller, no other replica knows that the keys are exhausted.
+            for _ in 0..BURST {
+                check_all(&[cluster.app(0)], &mut BTreeMap::new()).await;
+            }
+            let happen = async {
+                match event {
+                    "join" => cluster.start(1, app).await,
+                    "leave" => drop(cluster.terminate(1, secs(10)).await),
+                    "drain" => cluster.drain(1).await,
+                    "crash" => cluster.kill(1).await,
+                    _ => cluster.pause(1, secs(20)).await,
+                }
+            };
+            let (_, extra) = flood_during(&cluster, happen, secs(10)).await;
+            assert!(extra <= BURST, "{event}, seed {seed}: {extra}");
+            assert!(event != "crash" || extra > 0);
+        });
+    }
+}
+
+#[test]
+fn replica_without_the_owner_decides_from_its_share_or_refuses_and_counts_that() {
+    for refuses in [false, true] {
+        TestCluster::run(1, async |cluster| {
+            let configure =
+                if refuses { RateLimiterBuilder::refuse_without_owner } else { |builder| builder };
+            start(&cluster, 3, app(BURST, YEAR, configure)).await;
+            cluster.partition(&[0], &[1, 2]);
+            let (limiter, mut allowed) = ([cluster.app(0)], BTreeMap::new());
+            for _ in 0..BURST {
+                check_all(&limiter, &mut allowed).await;
+            }
+            let share = if refuses { 0 } else { BURST / 3 };
+            let remote = allowed.values().filter(|count| **count == share).count() as u64;
+            assert!(
+                remote > 0 && allowed.values().all(|count| [share, BURST].contains(count)),
+                "{allowed:?}"
+            );
+
+            cluster.heal();
+            sleep(secs(10)).await;
+            assert_eq!(total(&cluster, |metrics| metrics.fallbacks), remote * u64::from(BURST));
+            assert_eq!(
+                allowance(&cluster).await,
+                (0, BURST - share),
+                "the owners count the shares afterwards"
+            );
+        });
+    }
+}
+
+#[test]
+fn owner_that_is_always_late_does_not_renew_the_shares() {
+    TestCluster::run(1, async |cluster| {
+        start(&cluster, 3, app(BURST, YEAR, |builder| builder)).await;
+        cluster.network().set_default(Link { latency: ms(30)..ms(31), ..Link::default() });
+        let (least, most) = allowance(&cluster).await;
+        assert!(
+            least >= BURST && most <= 2 * BURST && total(&cluster, |metrics| metrics.fallbacks) > 0,
+            "{least} to {most}"
+        );
+    });
+}
+
+#[test]
+fn each_side_of_a_partition_admits_at_most_one_burst() {
+    TestCluster::run(1, async |cluster| {
+        start(&cluster, 4, app(BURST, YEAR, |builder| builder)).await;
+        cluster.partition(&[0, 1], &[2, 3]);
+        let partition = async {
+            sleep(secs(60)).await;
+            cluster.heal();
+        };
+        let (least, most) = flood_during(&cluster, partition, secs(60)).await;
+        assert!(least >= BURST && most <= 2 * BURST, "{least} to {most}");
+    });
+}
+
+#[test]
+fn flood_of_keys_stays_within_the_limit_and_does_not_reset_a_refused_client() {
+    const KEYS: u64 = if cfg!(debug_assertions) { 300_000 } else { 10_000_000 };
+    TestCluster::run(1, async |cluster| {
+        // With a burst of one, each new key has a larger debt than the refused client.
+        start(&cluster, 1, app(1, secs(3600), |builder| builder.max_keys(1 << 16))).await;
+        let limiter: RateLimiter = cluster.app(0);
+        assert!(limiter.check("ann").await.is_allowed && !limiter.check("ann").await.is_allowed);
+        sleep(secs(1)).await;
+        for key in 0..KEYS {
+            assert!(limiter.check(&key.to_string()).await.is_allowed);
+        }
+        assert!(!limiter.check("ann").await.is_allowed);
+        sleep(secs(1)).await;
+        let (keys, forgotten) =
+            (total(&cluster, |metrics| metrics.keys), total(&cluster, |metrics| metrics.forgotten));
+        assert!(keys <= 1 << 16 && keys + forgotten == KEYS + 1, "{keys} and {forgotten}");
+        sleep(secs(3605)).await;
+        assert_eq!(total(&cluster, |metrics| metrics.keys), 0);
+    });
+}
+
+#[test]
+fn invalid_settings_are_refused_and_a_dropped_limiter_frees_its_name_and_its_keys() {
+    TestCluster::run(1, async |cluster| {
+        start(&cluster, 1, app(BURST, YEAR, |builder| builder)).await;
+        cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
+        let services: Services = cluster.app(1);
+        let error = |builder: RateLimiterBuilder| builder.start().unwrap_err().to_string();
+        assert!(error(services.rate_limiter("api", 0, YEAR)).contains("more than zero"));
+        assert!(error(services.rate_limiter("api", 1, Duration::MAX)).contains("ten years"));
+        assert!(error(services.rate_limiter("", 1, YEAR)).contains("empty"));
+
+        let second = services.rate_limiter("api", BURST, YEAR).start().unwrap();
+        assert!(error(services.rate_limiter("api", 1, YEAR)).contains("already"));
+        sleep(secs(2)).await;
+        drop(second);
+        sleep(secs(2)).await;
+        check_all(&[cluster.app(0)], &mut BTreeMap::new()).await;
+        sleep(secs(1)).await;
+        let metrics = cluster.node(0).metrics().rate_limits.remove("api").unwrap();
+        assert_eq!((metrics.keys, metrics.allowed, metrics.fallbacks), (40, 40, 0));
+
+        drop(services.rate_limiter("api", BURST, YEAR).start().unwrap());
+        let third = services.rate_limiter("api", BURST, YEAR).start().unwrap();
+        sleep(secs(2)).await;
+        let mut allowed = BTreeMap::new();
+        for _ in 0..BURST {
+            check_all(&[cluster.app(0), third.clone()], &mut allowed).await;
+        }
+        assert!(allowed.values().all(|count| *count == BURST - 1), "each key was used once: {allowed:?}");
+    });
+}
