@@ -49,6 +49,13 @@
 //! uses the default settings, and runs both with and without encryption.
 //!
 //! ```text
+//! cargo run --release -p memberlist-measure -- --workload web --nodes 3 --seconds 2
+//! ```
+//!
+//! `web` compares the requests per second of one actix-web service on this library and on Redis. It requires
+//! `redis-server` and `wrk`.
+//!
+//! ```text
 //! cargo run --release -p memberlist-measure -- --workload keyed --count 200000
 //! cargo run --release -p memberlist-measure -- --workload keyed_leave --entries 200000
 //! ```
@@ -94,6 +101,7 @@ mod sessions;
 mod shared_map;
 mod stalls;
 mod versus_redis;
+mod web;
 
 use common::access::Access;
 use messages::{Mode, Placement};
@@ -103,7 +111,7 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for each step.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|keyed|keyed_leave|sessions|stalls|bulk (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large|redis|web|keyed|keyed_leave|sessions|stalls|bulk (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
@@ -195,7 +203,8 @@ fn options() -> Result<Options, lexopt::Error> {
             other => return Err(other.unexpected()),
         }
     }
-    let known = ["converge", "steady", "broadcast", "leave", "crash", "all", versus_redis::WORKLOAD];
+    let known =
+        ["converge", "steady", "broadcast", "leave", "crash", "all", versus_redis::WORKLOAD, web::WORKLOAD];
     let known = [
         &known[..],
         &messages::WORKLOADS,
@@ -213,14 +222,16 @@ fn options() -> Result<Options, lexopt::Error> {
     );
     #[cfg(not(target_os = "linux"))]
     let children = [receiver::WORKLOAD, shared_map::flush::HOLDER_WORKLOAD];
-    let children = [&children[..], &versus_redis::CHILD_WORKLOADS, &[kept_states::HOST_WORKLOAD]].concat();
+    let children =
+        [&children[..], &versus_redis::CHILD_WORKLOADS, &[kept_states::HOST_WORKLOAD, web::REPLICA_WORKLOAD]]
+            .concat();
     if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
         return Err(format!("unknown workload {:?}; expected one of {known:?}", options.workload).into());
     }
     if options.nodes < 2 {
         return Err("--nodes must be at least 2".into());
     }
-    let has_rounds = options.workload == versus_redis::WORKLOAD
+    let has_rounds = [versus_redis::WORKLOAD, web::WORKLOAD].contains(&&*options.workload)
         || kept_states::WORKLOADS.contains(&&*options.workload)
         || stalls::WORKLOADS.contains(&&*options.workload);
     if has_rounds && (options.rounds == 0 || options.count == 0) {
@@ -277,6 +288,9 @@ async fn run(options: &Options) -> Result<bool, Error> {
     }
     if options.workload == shared_map::flush::HOLDER_WORKLOAD {
         return shared_map::flush::hold(options).await.map(|()| true);
+    }
+    if [web::WORKLOAD, web::REPLICA_WORKLOAD].contains(&&*options.workload) {
+        return web::run(options).await.map(|()| true);
     }
     if stalls::WORKLOADS.contains(&&*options.workload) {
         return stalls::run(options).await;

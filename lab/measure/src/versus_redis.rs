@@ -17,6 +17,8 @@ use crate::{Error, Options, TIMEOUT, print, round};
 mod library;
 mod redis;
 
+pub(crate) use self::redis::start_plain_server as start_redis_server;
+
 pub(crate) const WORKLOAD: &str = "redis";
 
 /// The workload names for the child processes.
@@ -84,8 +86,9 @@ async fn run_rounds(options: &Options) -> Result<(), Error> {
 }
 
 /// Returns the medians of one figure, and the median and range of the ratios within a round.
-fn compare(ours: &[Figures], theirs: &[Figures], index: usize) -> Value {
-    let median_of = |rounds: &[Figures]| median(&mut rounds.iter().map(|all| all[index]).collect::<Vec<_>>());
+pub(crate) fn compare<const N: usize>(ours: &[[f64; N]], theirs: &[[f64; N]], index: usize) -> Value {
+    let median_of =
+        |rounds: &[[f64; N]]| median(&mut rounds.iter().map(|all| all[index]).collect::<Vec<_>>());
     let mut ratios: Vec<_> =
         ours.iter().zip(theirs).map(|(ours, theirs)| ours[index] / theirs[index]).collect();
     let ratio = median(&mut ratios);

@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -64,8 +64,9 @@ impl Address {
 
     async fn connection(&self) -> Result<MultiplexedConnection, Error> {
         let stream = self.connect().await?;
-        let (connection, driver) =
-            MultiplexedConnection::new(&RedisConnectionInfo::default(), stream).await?;
+        // The connection borrows its settings for as long as it runs.
+        static SETTINGS: LazyLock<RedisConnectionInfo> = LazyLock::new(RedisConnectionInfo::default);
+        let (connection, driver) = MultiplexedConnection::new(&SETTINGS, stream).await?;
         tokio::spawn(driver);
         Ok(connection)
     }
@@ -121,6 +122,11 @@ impl Redis {
         self.subscriber.wait().await?;
         Ok(self.server.kill().await?)
     }
+}
+
+/// Starts a server without encryption that works in `directory`, and returns its port.
+pub(crate) async fn start_plain_server(directory: &Path) -> Result<(Child, u16), Error> {
+    start_server(directory, false).await.map(|(server, address)| (server, address.port))
 }
 
 /// Starts `redis-server` on a free port, and waits until it accepts connections.
