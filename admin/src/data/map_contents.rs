@@ -18,7 +18,7 @@ use super::map_file::{self, MAX_FILE};
 /// How long a change waits for the other holders and for the map's file.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What an import does with the keys that its file lacks.
+/// The treatment of the keys that an imported file lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Import {

@@ -1,4 +1,4 @@
-//! What one replica knows about the keys of one slot.
+//! One replica's record of the keys of one slot.
 
 use super::gcra::{Decision, Limit, Nanos};
 use super::table::{Debt, KeyId, Table};

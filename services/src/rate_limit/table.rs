@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::gcra::Nanos;
 
-/// A hash of a key. Together with the slot it has 74 bits, so nobody can find a key that collides with a given key.
+/// A hash of a key. Together with the slot it has 74 bits, so a collision with a given key is infeasible to find.
 pub(super) type KeyId = u64;
 
 /// The debt of a key at some moment.

@@ -167,7 +167,7 @@ impl Upkeep {
         result
     }
 
-    /// Runs one transfer at a time for each owner, so that a silent owner does not delay the transfers to the others.
+    /// Runs one transfer at a time for each owner, so that a silent owner does not delay the other transfers.
     async fn keep_transferring(&self) {
         let (mut running, mut busy) = (FuturesUnordered::new(), SortedSet::new());
         let mut wake = Box::pin(self.next_transfer());

@@ -44,7 +44,7 @@ pub enum Moment {
     AfterRun(Duration),
 }
 
-/// What happens while the job is paused.
+/// The event that happens while the job is paused.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum DuringPause {
     Deploy,
