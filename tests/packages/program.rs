@@ -49,7 +49,12 @@ async fn keyed_actors(a: &Services, b: &Services) -> Outcome {
     let keys: Vec<_> = (0..32).map(|user| format!("user-{user}")).collect();
     // Until each node knows that its peer hosts carts, carts can move and lose their items.
     let begun = Instant::now();
-    while !keys.iter().all(|key| at_a.at(key).node().is_some_and(|node| Some(node) == at_b.at(key).node())) {
+    let owners = |carts: &Keyed| keys.iter().map(|key| carts.at(key).node()).collect::<Option<Vec<_>>>();
+    // The nodes also agree while both know of the same single host.
+    let is_settled = |owners_at_a: Vec<_>| {
+        owners_at_a.iter().any(|owner| *owner != owners_at_a[0]) && owners(&at_b) == Some(owners_at_a)
+    };
+    while !owners(&at_a).is_some_and(is_settled) {
         assert!(begun.elapsed() < LIMIT, "the nodes do not agree where the carts are");
         actix::clock::sleep(Duration::from_millis(10)).await;
     }
