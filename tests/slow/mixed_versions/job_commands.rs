@@ -8,7 +8,7 @@ use memberlist_full_tests::agents::{Agents, NEWS, name};
 
 use super::released;
 
-fn pause_is_refused_until_the_released_replica_has_stopped(release: &'static str) {
+fn pause_is_refused_until_the_released_replica_has_left(release: &'static str) {
     // The released program competes for the name `job`, as a scheduled job of that name does.
     let mut agents = Agents::default();
     agents.start(0, &released("replica", release), None, &[]);
@@ -32,9 +32,10 @@ fn pause_is_refused_until_the_released_replica_has_stopped(release: &'static str
             .detach();
         assert_eq!(services.pause_job("job", None).await.map(|job| job.is_paused), refusal);
 
-        drop(agents);
+        agents.tell(0, r#"{"command":"leave"}"#);
         actix::clock::timeout(NEWS, pause_until(&|result| result == Ok(true))).await.unwrap();
     });
+    assert!(agents.end(0).success());
 }
 
-since_0_1_3!(pause_is_refused_until_the_released_replica_has_stopped,);
+since_0_1_3!(pause_is_refused_until_the_released_replica_has_left,);
