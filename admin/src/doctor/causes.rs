@@ -132,10 +132,17 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
     let flapping = blamed(found, &[Kind::Probation, Kind::Flapping]);
     let partitioned = blamed(found, &[Kind::Cut]);
     let refusals = found.iter().filter(|(_, found)| found.about == Kind::Refused);
-    let named_hosts: BTreeSet<_> = refusals.flat_map(|(_, found)| found.involves.clone()).collect();
+    let named_hosts: BTreeSet<_> = refusals.clone().flat_map(|(_, found)| found.involves.clone()).collect();
+    let refusals: BTreeSet<_> = refusals
+        .flat_map(|located| culprits(located).iter().map(|member| (located.0.clone(), member.clone())))
+        .collect();
+    let refuses = |node: &String, member: &String| refusals.contains(&(node.clone(), member.clone()));
     let is_lossy =
         found.iter().any(|(_, found)| matches!(found.about, Kind::Reach | Kind::Loss | Kind::UdpFallback));
-    found.retain(|located @ (_, finding)| {
+    found.retain(|located @ (at, finding)| {
+        let is_refused_only_there = |member| {
+            refuses(at, member) && !finding.reporters.iter().any(|reporter| refuses(reporter, member))
+        };
         let blames_only = |members: &BTreeSet<_>| {
             !culprits(located).is_empty() && culprits(located).iter().all(|name| members.contains(name))
         };
@@ -150,6 +157,8 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
             Kind::Refused => !finding.involves.is_empty() || !blames_only(&named_hosts),
             // A member whose traffic is refused is running, but looks dead. So may a partitioned member.
             Kind::Dead | Kind::Unreachable => !blames_only(&refused) && !blames_only(&partitioned),
+            // A refusal blames the refused member. The view shows that the other nodes accept that member.
+            Kind::Views if finding.involves.iter().any(is_refused_only_there) => true,
             about if about.can_be_side_effect() => {
                 !blames_only(&disturbed) && !finding.involves.iter().any(|name| disturbed.contains(name))
             }
@@ -267,6 +276,14 @@ pub(super) mod tests {
         let about = |kind, name| ("n1", finding(kind, "").blaming(&[name]));
         assert_eq!(remaining([about(Kind::Dead, "n4"), about(Kind::Refused, "n4")]), ["refused n1"]);
         assert_eq!(remaining([about(Kind::Dead, "n3"), about(Kind::Refused, "n4")]).len(), 2);
+    }
+
+    #[test]
+    fn view_of_a_node_is_reported_if_only_that_node_refuses_a_member() {
+        let refusal = |at| (at, finding(Kind::Refused, "").blaming(&["n7"]).involving(&["10.0.0.7"]));
+        let view = || ("n6", finding(Kind::Views, "").involving(&["n7"]).reported_by(&["n1"]));
+        assert_eq!(remaining([refusal("n6"), view()]), ["refused n6", "views n6"]);
+        assert_eq!(remaining([refusal("n6"), refusal("n1"), view()]), ["refused n6"]);
     }
 
     #[test]
