@@ -126,9 +126,8 @@ impl Run {
         let asked = truth.observers.iter().map(async |host| (host, self.site.findings(*host).await));
         let mut last_wrong = None;
         for (host, findings) in futures_util::future::join_all(asked).await {
-            let found = findings.iter().map(|finding| truth.expected_identity(finding.identity()));
             let found: Vec<_> =
-                found.filter(|found| !(truth.has_fresh_warnings && found.starts_with("log "))).collect();
+                findings.iter().map(|finding| truth.expected_identity(finding.identity())).collect();
             if !Expected::are_met(&truth.findings, &found) && last_wrong.as_ref() != Some(&found) {
                 let lines = findings.iter().map(|finding| format!("\n           {finding}"));
                 self.story.fail(format!("doctor on n{host} finds:{}", lines.collect::<String>()));

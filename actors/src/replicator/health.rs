@@ -72,7 +72,7 @@ impl Replication {
         let refused = merged.without_room + merged.oversized + merged.deferred + merged.expired;
         let (name, peer) = (&*self.replica.name, logs::node(from));
         let line = LogLine::MapRefused.of(self.subject_with(from));
-        log!(self.node, line, warn, name, %peer, refused, %reason, "writes to a shared value were refused");
+        log!(self.node, line, warn[SharedMap], name, %peer, refused, %reason, "writes to a shared value were refused");
     }
 
     pub(super) fn subject(&self) -> Subject {

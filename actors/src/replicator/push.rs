@@ -289,7 +289,7 @@ impl Replication {
         if reason != MissingReason::Timeout {
             let (name, peer, line) =
                 (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
-            log!(self.node, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
+            log!(self.node, line, warn[SharedMap], name, %peer, %reason, "a holder refused writes to a shared value");
         }
     }
 }

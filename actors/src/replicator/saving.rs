@@ -120,7 +120,7 @@ impl Replication {
         lock(&self.replica.health).save_failures += 1;
         let (name, path, line) =
             (&*self.replica.name, file.store.place(), LogLine::MapNotSaved.of(self.subject()));
-        log!(self.node, line, warn, name, path, error, "cannot save a shared value; retrying");
+        log!(self.node, line, warn[SharedMap], name, path, error, "cannot save a shared value; retrying");
     }
 
     pub(super) async fn save(&self, file: &FileState) -> Result<(), ThreadError> {

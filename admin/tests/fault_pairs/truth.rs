@@ -29,8 +29,6 @@ pub(super) struct Truth {
     pub observers: Vec<usize>,
     /// The hosts that are still flapping.
     flapping: Vec<usize>,
-    /// Whether the remaining cause has just begun again. `doctor` also reports its log lines in the first minute.
-    pub has_fresh_warnings: bool,
 }
 
 impl Truth {
@@ -41,7 +39,6 @@ impl Truth {
             alerts: Vec::new(),
             observers: HOSTS.collect(),
             flapping: Vec::new(),
-            has_fresh_warnings: false,
         };
         if causes.contains(&Cause::AllDown) {
             truth.observers.clear();
@@ -96,7 +93,6 @@ impl Truth {
         for (now, before) in [(&mut self.findings, &before.findings), (&mut self.alerts, &before.alerts)] {
             now.iter_mut().for_each(|expected| expected.is_required &= before.contains(expected));
         }
-        self.has_fresh_warnings = before.alerts.iter().any(|alert| alert.identity == "AllDown");
         // A host that has just returned has not yet seen a member fail repeatedly.
         if self.findings.iter().any(|expected| expected.identity.starts_with("flapping")) {
             self.observers.retain(|host| before.observers.contains(host));

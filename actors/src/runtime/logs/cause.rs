@@ -25,7 +25,7 @@ pub enum LogCause {
     Unreachable,
     /// This node's TLS certificate is invalid or expires soon.
     Certificate,
-    /// A shared map is nearly full, or its replicas on different nodes differ.
+    /// A shared map is nearly full or cannot be saved, or its replicas on different nodes differ.
     SharedMap,
     /// A scheduled job's stored record has a timestamp that is ahead of this node's clock.
     JobRecord,
