@@ -203,6 +203,35 @@ fn move_or_crash_under_a_flood_admits_at_most_one_extra_burst() {
 }
 
 #[test]
+fn successor_of_a_crashed_owner_does_not_repeat_what_the_shares_have_allowed() {
+    for seed in 0..3 {
+        TestCluster::run(seed, async |cluster| {
+            start(&cluster, 4, app(BURST, YEAR, |builder| builder)).await;
+            for _ in 0..BURST {
+                check_all(&[cluster.app(0)], &mut BTreeMap::new()).await;
+            }
+            cluster.kill(1).await;
+            // The flood uses up the shares before the crash is known, and goes on while the owners change.
+            let (limiters, end) = (ready_limiters(&cluster), Instant::now() + secs(1));
+            let flood = async |limiter: &RateLimiter, key: &str| {
+                let mut allowed = 0;
+                while Instant::now() < end {
+                    let decisions = join_all((0..4).map(|_| limiter.check(key))).await;
+                    allowed += decisions.iter().filter(|decision| decision.is_allowed).count();
+                    sleep(ms(2)).await;
+                }
+                allowed
+            };
+            let flood_everywhere = async |key: String| {
+                join_all(limiters.iter().map(|limiter| flood(limiter, &key))).await.iter().sum::<usize>()
+            };
+            let extra = join_all(keys().into_iter().take(12).map(flood_everywhere)).await;
+            assert_eq!(extra.iter().max(), Some(&(BURST as usize)), "seed {seed}: {extra:?}");
+        });
+    }
+}
+
+#[test]
 fn replica_without_the_owner_decides_from_its_share_or_refuses_and_counts_that() {
     for refuses in [false, true] {
         TestCluster::run(1, async |cluster| {

@@ -68,7 +68,17 @@ impl RateLimiter {
 
     async fn decide(&self, check: Check) -> Decision {
         let state = &self.0.state;
-        let Some(owner) = state.owners().of(check.slot).cloned() else { return state.decide(check).0 };
+        let (owner, orphaned_until) = {
+            let owners = state.owners();
+            (owners.of(check.slot).cloned(), owners.orphaned_until(check.slot))
+        };
+        // The successor of a crashed owner may not know yet what the replicas have allowed from their shares.
+        let is_orphaned = orphaned_until.is_some_and(|end| state.now() < end);
+        let share = (is_orphaned && !state.settings.refuses_without_owner).then(|| self.take_share(check));
+        if share.is_some_and(|share| !share.is_allowed) {
+            return self.fall_back(check, share);
+        }
+        let Some(owner) = owner else { return state.decide(check).0 };
         let began = state.now();
         let has_charges = {
             let shard = state.shard(check.slot);
@@ -79,7 +89,7 @@ impl RateLimiter {
         };
         // An owner that does not know of those charges would allow the same requests again.
         let answer = if has_charges { None } else { self.ask(owner, check, began).await };
-        answer.unwrap_or_else(|| self.fall_back(check))
+        answer.unwrap_or_else(|| self.fall_back(check, share))
     }
 
     /// Returns the decision of the owner, or `None` if it does not arrive in time.
@@ -114,18 +124,25 @@ impl RateLimiter {
         }
     }
 
-    fn fall_back(&self, Check { slot, key, cost, .. }: Check) -> Decision {
+    /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.
+    fn fall_back(&self, check: Check, share: Option<Decision>) -> Decision {
         let state = &self.0.state;
         state.counters.fallbacks.fetch_add(1, Relaxed);
         if state.settings.refuses_without_owner {
             return Decision { is_allowed: false, remaining: 0, retry_after: RETRY_WITHOUT_OWNER };
         }
-        let hosts = state.owners().count();
-        let decision = state.shard(slot).fall_back(state.settings.rules, hosts, key, cost, state.now());
+        let decision = share.unwrap_or_else(|| self.take_share(check));
         if decision.is_allowed {
+            state.shard(check.slot).charge(state.settings.rules, check.key, check.cost, state.now());
             state.has_transfers.notify_one();
         }
         decision
+    }
+
+    fn take_share(&self, Check { slot, key, cost, .. }: Check) -> Decision {
+        let state = &self.0.state;
+        let hosts = state.owners().count();
+        state.shard(slot).take_share(state.settings.rules, hosts, key, cost, state.now())
     }
 }
 

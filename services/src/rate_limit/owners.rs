@@ -2,14 +2,19 @@
 
 use std::sync::Arc;
 
-use actix_memberlist::{Cluster, NodeId, Peer};
+use actix_memberlist::{Cluster, MemberState, NodeId, Peer, View};
 
+use super::gcra::Nanos;
 use crate::keyed::{SLOTS, hash, weight};
 use crate::registry::entry::{Entry, HOST, Record, Role};
 use crate::registry::state::State;
 
 /// The label of the registry entry with which a replica offers to own slots. Versions up to 0.1.3 ignore it.
 const LABEL: &str = "rate limiter";
+
+/// How long the slots of a crashed owner count as orphaned. In this time, all replicas learn of the crash and report
+/// their charges to the new owners.
+const ORPHANED_FOR: Nanos = 500_000_000;
 
 pub(super) fn offer(name: &Arc<str>) -> Record {
     Record { name: name.clone(), kind: HOST.into(), label: Some(LABEL.into()), role: Role::Hub }
@@ -44,6 +49,8 @@ pub(super) struct Owners {
     hosts: Vec<(NodeId, Option<Peer>)>,
     /// The index of each slot's host. Empty if there is no host.
     by_slot: Vec<usize>,
+    /// The end of the time in which each slot is orphaned, if it ever was.
+    orphaned_until: Vec<Option<Nanos>>,
 }
 
 impl Owners {
@@ -57,10 +64,28 @@ impl Owners {
         hosts.into_iter().filter_map(with_peer).collect()
     }
 
-    pub(super) fn new(hosts: Vec<(NodeId, Option<Peer>)>) -> Self {
+    /// Returns the table that replaces this one.
+    pub(super) fn next(&self, hosts: Vec<(NodeId, Option<Peer>)>, view: &View, now: Nanos) -> Self {
         let names: Vec<_> = hosts.iter().map(|(id, _)| hash(id.name())).collect();
         let owner = |slot| (0..names.len()).max_by_key(|index| weight(names[*index], slot));
-        Self { by_slot: (0..SLOTS).filter_map(owner).collect(), hosts }
+        let has_crashed = |(id, _): &(NodeId, _)| {
+            let state = view.get(id.name()).filter(|member| member.id == *id).map(|member| member.state);
+            !matches!(state, Some(MemberState::Alive | MemberState::Left))
+                && hosts.iter().all(|(host, _)| host != id)
+        };
+        let have_crashed: Vec<_> = self.hosts.iter().map(has_crashed).collect();
+        let orphaned_until = (0..SLOTS).zip(&self.by_slot).map(|(slot, host)| {
+            if have_crashed[*host] { Some(now + ORPHANED_FOR) } else { self.orphaned_until(slot) }
+        });
+        Self {
+            orphaned_until: orphaned_until.collect(),
+            by_slot: (0..SLOTS).filter_map(owner).collect(),
+            hosts,
+        }
+    }
+
+    pub(super) fn orphaned_until(&self, slot: u16) -> Option<Nanos> {
+        *self.orphaned_until.get(usize::from(slot))?
     }
 
     pub(super) fn has_exactly(&self, hosts: &[(NodeId, Option<Peer>)]) -> bool {

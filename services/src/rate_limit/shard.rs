@@ -19,10 +19,10 @@ pub(super) struct Shard {
     pub(super) has_own_debts: bool,
     /// Counts the changes that set `has_own_debts`.
     pub(super) revision: u64,
-    /// The debts under this replica's share of the limit, for the requests that it allowed without the owner. Only
+    /// The debts under this replica's share of the limit, for the requests that had to fit into that share. Only
     /// time repays them, because an owner that is always a little late would otherwise renew the share.
     pub(super) share: Table,
-    /// The debts that those requests cause under the whole limit, until the owner has added them to its own.
+    /// The debts under the whole limit for the requests that were allowed without the owner, until the owner has them.
     pub(super) charges: Table,
 }
 
@@ -43,7 +43,7 @@ impl Shard {
     }
 
     /// Decides from this replica's share of the limit.
-    pub(super) fn fall_back(
+    pub(super) fn take_share(
         &mut self,
         rules: Rules,
         hosts: u64,
@@ -53,11 +53,13 @@ impl Shard {
     ) -> Decision {
         let (decision, amount) = rules.limit.share(hosts, cost).decide(self.share.debt(key, now), cost);
         self.share.raise(Debt { key, amount, was_refused: !decision.is_allowed }, now, rules.capacity);
-        if decision.is_allowed {
-            let amount = self.charges.debt(key, now) + rules.limit.interval * u64::from(cost);
-            self.charges.raise(Debt { key, amount, was_refused: false }, now, rules.capacity);
-        }
         decision
+    }
+
+    /// Records a request that was allowed without the owner.
+    pub(super) fn charge(&mut self, rules: Rules, key: KeyId, cost: u32, now: Nanos) {
+        let amount = self.charges.debt(key, now) + rules.limit.interval * u64::from(cost);
+        self.charges.raise(Debt { key, amount, was_refused: false }, now, rules.capacity);
     }
 
     /// Adds the charges to the debts, because this replica now decides for the slot.

@@ -159,7 +159,7 @@ impl Upkeep {
         let hosts = owners::hosts(&inner.read(), name);
         let hosts = Owners::reachable(&node, name, hosts);
         if !self.state.owners().has_exactly(&hosts) {
-            let owners = Owners::new(hosts);
+            let owners = self.state.owners().next(hosts, &node.view(), self.state.now());
             *ignore_poison(self.state.owners.write()) = owners;
             self.state.has_transfers.notify_one();
             self.owners_changed.notify_one();
