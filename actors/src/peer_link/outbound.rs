@@ -40,6 +40,12 @@ const MAX_UNACKED_ANSWERS: u64 = 256;
 /// Total size of the unacknowledged answers that triggers an immediate acknowledgement, in bytes.
 const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
 
+/// How long the acknowledgement of small answers waits for the next message. On a quiet link, a shorter delay
+/// would add a third packet to each request.
+const SMALL_ANSWER_ACK_DELAY: Duration = Duration::from_secs(1);
+/// Total size up to which unacknowledged answers count as small, in bytes.
+const SMALL_ANSWER_BYTES: usize = 4 << 10;
+
 /// Interval at which an active connection requests a new reading of the peer's clock.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -224,7 +230,9 @@ impl LinkEnd for SendingEnd {
             Frame::Answer { number, lane, question, how, payload } => {
                 self.answers.0 = self.link.answered(&self.node, number, (lane, question), how, payload)?;
                 self.unacknowledged += payload.len();
-                self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + ACK_DELAY);
+                let is_small = self.unacknowledged <= SMALL_ANSWER_BYTES;
+                let due = (at + if is_small { SMALL_ANSWER_ACK_DELAY } else { ACK_DELAY }).into();
+                self.answers_due = Some(self.answers_due.map_or(due, |earlier| earlier.min(due)));
             }
             Frame::Pong(token) => {
                 if let Some((sent, since)) = self.ping.take()
