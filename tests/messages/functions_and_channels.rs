@@ -47,6 +47,8 @@ fn request_on_a_quiet_link_needs_no_packet_after_its_response() {
     with_cluster(1, Config::lan(), 2, async |world| {
         world.nodes[1].serve(handler_fn(async |Double(n)| 2 * n)).unwrap().detach();
         let (peer, sent) = (world.peer(0, 1), || world.nodes[0].metrics().stream_bytes_sent);
+        // The streams that follow a join would be counted too.
+        sleep(secs(10)).await;
         for n in 0..5 {
             assert_eq!(peer.ask(&Double(n), secs(1)).await, Ok(2 * n));
             let before = sent();
