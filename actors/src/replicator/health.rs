@@ -10,6 +10,7 @@ use super::job::Turn;
 use super::replication::Replication;
 use super::writes::Merged;
 use crate::metrics::DropReason;
+use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, Subject, log, logs};
 
 /// How long a peer's copy of the map must differ from this node's copy before a warning is logged.
@@ -72,7 +73,12 @@ impl Replication {
         let refused = merged.without_room + merged.oversized + merged.deferred + merged.expired;
         let (name, peer) = (&*self.replica.name, logs::node(from));
         let line = LogLine::MapRefused.of(self.subject_with(from));
-        log!(self.node, line, warn[SharedMap], name, %peer, refused, %reason, "writes to a shared value were refused");
+        // Only a full map has a finding of its own in `doctor`.
+        if reason == MissingReason::Full {
+            log!(self.node, line, warn[SharedMap], name, %peer, refused, %reason, "writes to a shared value were refused");
+        } else {
+            log!(self.node, line, warn, name, %peer, refused, %reason, "writes to a shared value were refused");
+        }
     }
 
     pub(super) fn subject(&self) -> Subject {
