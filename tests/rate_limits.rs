@@ -204,29 +204,34 @@ fn move_or_crash_under_a_flood_admits_at_most_one_extra_burst() {
 
 #[test]
 fn successor_of_a_crashed_owner_does_not_repeat_what_the_shares_have_allowed() {
-    for seed in 0..3 {
+    const FLOOD: Duration = secs(6);
+    for (seed, (period, is_silent)) in (0..).zip([(YEAR, false), (secs(1), false), (FLOOD, true)]) {
         TestCluster::run(seed, async |cluster| {
-            start(&cluster, 4, app(BURST, YEAR, |builder| builder)).await;
-            for _ in 0..BURST {
-                check_all(&[cluster.app(0)], &mut BTreeMap::new()).await;
-            }
-            cluster.kill(1).await;
+            start(&cluster, 4, app(BURST, period, |builder| builder)).await;
+            let (limiters, end) = ([0, 2, 3].map(|replica| cluster.app(replica)), Instant::now() + FLOOD);
+            // No request is refused yet, so only the owners know that the keys are exhausted.
+            join_all((0..BURST).map(|_| async { check_all(&limiters[..1], &mut BTreeMap::new()).await }))
+                .await;
             // The flood uses up the shares before the crash is known, and goes on while the owners change.
-            let (limiters, end) = (ready_limiters(&cluster), Instant::now() + secs(1));
             let flood = async |limiter: &RateLimiter, key: &str| {
                 let mut allowed = 0;
                 while Instant::now() < end {
                     let decisions = join_all((0..4).map(|_| limiter.check(key))).await;
-                    allowed += decisions.iter().filter(|decision| decision.is_allowed).count();
-                    sleep(ms(2)).await;
+                    allowed += decisions.iter().filter(|decision| decision.is_allowed).count() as u32;
+                    sleep(ms(4)).await;
                 }
                 allowed
             };
             let flood_everywhere = async |key: String| {
-                join_all(limiters.iter().map(|limiter| flood(limiter, &key))).await.iter().sum::<usize>()
+                join_all(limiters.iter().map(|limiter| flood(limiter, &key))).await.iter().sum::<u32>()
             };
-            let extra = join_all(keys().into_iter().take(12).map(flood_everywhere)).await;
-            assert_eq!(extra.iter().max(), Some(&(BURST as usize)), "seed {seed}: {extra:?}");
+            let crash =
+                async { if is_silent { cluster.pause(1, FLOOD).await } else { cluster.kill(1).await } };
+            let (allowed, ()) =
+                tokio::join!(join_all(keys().into_iter().take(12).map(flood_everywhere)), crash);
+            let usual = BURST * (FLOOD.as_secs() / period.as_secs()) as u32;
+            let most = allowed.iter().max().unwrap();
+            assert!((usual + 1..=usual + BURST).contains(most), "seed {seed}: {allowed:?}");
         });
     }
 }
@@ -260,6 +265,17 @@ fn replica_without_the_owner_decides_from_its_share_or_refuses_and_counts_that()
             );
         });
     }
+}
+
+#[test]
+fn cost_above_the_burst_is_refused_without_the_owner_too() {
+    TestCluster::run(1, async |cluster| {
+        start(&cluster, 3, app(BURST, YEAR, |builder| builder)).await;
+        cluster.partition(&[0], &[1, 2]);
+        let limiter: RateLimiter = cluster.app(0);
+        let decisions = join_all(keys().iter().map(|key| limiter.check_cost(key, BURST + 1))).await;
+        assert!(decisions.iter().all(|decision| decision.retry_after == Duration::MAX), "{decisions:?}");
+    });
 }
 
 #[test]

@@ -87,8 +87,8 @@ impl RateLimiter {
             }
             shard.charges.debt(check.key, began) > 0
         };
-        // An owner that does not know of those charges would allow the same requests again.
-        let answer = if has_charges { None } else { self.ask(owner, check, began).await };
+        // An owner that does not know of those charges would allow the same requests again, unless the share applies.
+        let answer = if has_charges && share.is_none() { None } else { self.ask(owner, check, began).await };
         answer.unwrap_or_else(|| self.fall_back(check, share))
     }
 
@@ -133,7 +133,8 @@ impl RateLimiter {
         }
         let decision = share.unwrap_or_else(|| self.take_share(check));
         if decision.is_allowed {
-            state.shard(check.slot).charge(state.settings.rules, check.key, check.cost, state.now());
+            let hosts = state.owners().count();
+            state.shard(check.slot).charge(state.settings.rules, hosts, check.key, check.cost, state.now());
             state.has_transfers.notify_one();
         }
         decision

@@ -1,6 +1,6 @@
 //! One replica's record of the keys of one slot.
 
-use super::gcra::{Decision, Limit, Nanos};
+use super::gcra::{Decision, Limit, MAX_DEBT, Nanos};
 use super::table::{Debt, KeyId, Table};
 
 /// The settings that all shards of a limiter share.
@@ -22,8 +22,11 @@ pub(super) struct Shard {
     /// The debts under this replica's share of the limit, for the requests that had to fit into that share. Only
     /// time repays them, because an owner that is always a little late would otherwise renew the share.
     pub(super) share: Table,
-    /// The debts under the whole limit for the requests that were allowed without the owner, until the owner has them.
+    /// The debts for the requests that were allowed without the owner, until the owner has them. They are multiplied
+    /// by `charge_scale`, because time repays only this replica's share of the rate.
     pub(super) charges: Table,
+    /// The number of hosts at the time of the first charge.
+    charge_scale: u64,
 }
 
 impl Shard {
@@ -51,21 +54,34 @@ impl Shard {
         cost: u32,
         now: Nanos,
     ) -> Decision {
+        let (without_debt, _) = rules.limit.decide(0, cost);
+        if !without_debt.is_allowed {
+            return without_debt;
+        }
         let (decision, amount) = rules.limit.share(hosts, cost).decide(self.share.debt(key, now), cost);
         self.share.raise(Debt { key, amount, was_refused: !decision.is_allowed }, now, rules.capacity);
         decision
     }
 
     /// Records a request that was allowed without the owner.
-    pub(super) fn charge(&mut self, rules: Rules, key: KeyId, cost: u32, now: Nanos) {
-        let amount = self.charges.debt(key, now) + rules.limit.interval * u64::from(cost);
+    pub(super) fn charge(&mut self, rules: Rules, hosts: u64, key: KeyId, cost: u32, now: Nanos) {
+        if self.charges.len() == 0 {
+            self.charge_scale = hosts.max(1);
+        }
+        let price = rules.limit.interval.saturating_mul(cost.into()).saturating_mul(self.charge_scale);
+        let amount = self.charges.debt(key, now).saturating_add(price).min(2 * MAX_DEBT);
         self.charges.raise(Debt { key, amount, was_refused: false }, now, rules.capacity);
+    }
+
+    /// Returns the charges as debts under the whole limit.
+    pub(super) fn charged_debts(&self, now: Nanos) -> Vec<Debt> {
+        self.charges.debts(now).map(|debt| Debt { amount: debt.amount / self.charge_scale, ..debt }).collect()
     }
 
     /// Adds the charges to the debts, because this replica now decides for the slot.
     pub(super) fn settle_locally(&mut self, rules: Rules, now: Nanos) {
         if self.charges.len() > 0 {
-            let charges: Vec<_> = self.charges.debts(now).collect();
+            let charges = self.charged_debts(now);
             self.charges.clear();
             self.merge(rules, rules.limit, &[], &charges, now);
         }

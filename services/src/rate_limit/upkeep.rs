@@ -229,7 +229,7 @@ impl Upkeep {
                 let (shard, now) = (self.state.shard(slot), self.state.now());
                 let debts = if shard.has_own_debts { shard.debts.debts(now).collect() } else { Vec::new() };
                 revisions.push(shard.revision);
-                let part = SlotTransfer { slot, debts, charges: shard.charges.debts(now).collect() };
+                let part = SlotTransfer { slot, debts, charges: shard.charged_debts(now) };
                 keys += part.debts.len() + part.charges.len();
                 transfer.slots.push(part);
             }
