@@ -212,7 +212,7 @@ fn successor_of_a_crashed_owner_does_not_repeat_what_the_shares_have_allowed() {
             // No request is refused yet, so only the owners know that the keys are exhausted.
             join_all((0..BURST).map(|_| async { check_all(&limiters[..1], &mut BTreeMap::new()).await }))
                 .await;
-            // The flood uses up the shares before the crash is known, and goes on while the owners change.
+            // The flood uses up the shares before the crash is known, and continues while the owners change.
             let flood = async |limiter: &RateLimiter, key: &str| {
                 let mut allowed = 0;
                 while Instant::now() < end {
