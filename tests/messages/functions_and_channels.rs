@@ -43,25 +43,6 @@ fn function_gets_one_message_after_the_other_in_order() {
 }
 
 #[test]
-fn request_on_a_quiet_link_needs_no_packet_after_its_response() {
-    with_cluster(1, Config::lan(), 2, async |world| {
-        world.nodes[1].serve(handler_fn(async |Double(n)| 2 * n)).unwrap().detach();
-        let (peer, sent) = (world.peer(0, 1), || world.nodes[0].metrics().stream_bytes_sent);
-        // The streams that follow a join would be counted too.
-        sleep(secs(10)).await;
-        for n in 0..5 {
-            assert_eq!(peer.ask(&Double(n), secs(1)).await, Ok(2 * n));
-            let before = sent();
-            sleep(ms(100)).await;
-            assert_eq!(sent(), before);
-        }
-        let before = sent();
-        sleep(secs(1)).await;
-        assert!(sent() > before, "the last response is acknowledged without a further request");
-    });
-}
-
-#[test]
 fn concurrent_function_runs_up_to_its_limit() {
     with_cluster(2, Config::lan(), 2, async |world| {
         let handler = concurrent_handler_fn(10, async |Double(n)| {

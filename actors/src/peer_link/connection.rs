@@ -244,7 +244,7 @@ fn handle_extension_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), St
 }
 
 /// Returns whether `due`, the deadline for sending delayed acknowledgements, has passed. To avoid resetting
-/// the timer for every frame, a timer that fires too early is kept.
+/// the timer for every frame, one timer covers all frames that are due within one [`ACK_DELAY`].
 fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'_>) -> bool {
     let Some(due) = due else { return false };
     if delay.is_elapsed() || delay.deadline() > due {

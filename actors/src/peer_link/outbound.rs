@@ -40,14 +40,6 @@ const MAX_UNACKED_ANSWERS: u64 = 256;
 /// Total size of the unacknowledged answers that triggers an immediate acknowledgement, in bytes.
 const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
 
-/// How long the acknowledgement of small answers waits for the next message. On a quiet link, a shorter delay
-/// would add a third packet to each request.
-const SMALL_ANSWER_ACK_DELAY: Duration = Duration::from_secs(1);
-/// Total size up to which unacknowledged answers count as small, in bytes.
-const SMALL_ANSWER_BYTES: usize = 4 << 10;
-/// Number of small answers whose acknowledgement can wait. The smallest answer queue has room for one more.
-const MAX_SMALL_ANSWERS: u64 = 3;
-
 /// Interval at which an active connection requests a new reading of the peer's clock.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -232,8 +224,7 @@ impl LinkEnd for SendingEnd {
             Frame::Answer { number, lane, question, how, payload } => {
                 self.answers.0 = self.link.answered(&self.node, number, (lane, question), how, payload)?;
                 self.unacknowledged += payload.len();
-                let due = (at + self.answer_ack_delay()).into();
-                self.answers_due = Some(self.answers_due.map_or(due, |earlier| earlier.min(due)));
+                self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + ACK_DELAY);
             }
             Frame::Pong(token) => {
                 if let Some((sent, since)) = self.ping.take()
@@ -310,12 +301,7 @@ impl LinkEnd for SendingEnd {
             self.ping(out);
         }
         let (clock, types, mut room) = (self.clock.as_ref(), &mut self.types, [0; MAX_KIND]);
-        let (due, received) = (&mut self.answers_due, self.answers.0);
         self.link.next(Carrier::Main, cx.waker(), |lane, number, message| {
-            // This comes first, so that the peer has room for the next answer.
-            if due.take().is_some() {
-                begin(&Frame::Answered(received), 0, out.frames());
-            }
             types.before(message, |of| of.write(out.frames()));
             if self.sends_traces
                 && let Some(context) = message.trace()
@@ -330,10 +316,8 @@ impl LinkEnd for SendingEnd {
             || self.unacknowledged >= MAX_UNACKED_ANSWER_BYTES;
         let is_due = |due: &mut tokio::time::Instant| many || !out.is_empty() || due.into_std() <= at;
         if self.answers_due.take_if(is_due).is_some() {
-            begin(&Frame::Answered(received), 0, out.frames());
-        }
-        if self.answers_due.is_none() {
-            (self.answers.1, self.unacknowledged) = (received, 0);
+            (self.answers.1, self.unacknowledged) = (self.answers.0, 0);
+            begin(&Frame::Answered(self.answers.0), 0, out.frames());
         }
         Ok(())
     }
@@ -375,14 +359,6 @@ impl LinkEnd for SendingEnd {
 }
 
 impl SendingEnd {
-    /// Returns how long the received answers may stay in the peer's queue, where they must not keep another answer out.
-    fn answer_ack_delay(&self) -> Duration {
-        let room = self.node.config.peer_queue_bytes.saturating_sub(self.node.config.max_message_size);
-        let are_small = self.answers.0 - self.answers.1 <= MAX_SMALL_ANSWERS
-            && self.unacknowledged <= SMALL_ANSWER_BYTES.min(room);
-        if are_small { SMALL_ANSWER_ACK_DELAY } else { ACK_DELAY }
-    }
-
     /// Fails the messages that flow control has held back for too long.
     fn end_pauses(&mut self, at: Instant) {
         if self.pauses_end.is_some_and(|end| end <= at) {
