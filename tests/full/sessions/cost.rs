@@ -17,6 +17,8 @@ fn total_cost(sessions: usize, rounds: usize) -> (u64, usize) {
                 let keys = join_all((0..150).map(|_| login(&a, "ann"))).await;
                 join_all(keys[100..].iter().map(|key| async { a.delete(key).await.unwrap() })).await;
             }
+            // A pull that began during the setup would otherwise count as traffic of the operations.
+            tokio::time::sleep(Duration::from_secs(2)).await;
             let tap = Tap::default();
             cluster.network().tap(tap.clone());
             // A tap records only new streams.
