@@ -286,10 +286,16 @@ impl Replication {
 
     fn log_refusal(&self, id: &NodeId, reason: MissingReason) {
         // Timeouts are not logged here. A holder that stays unresponsive is reported as differing.
-        if reason != MissingReason::Timeout {
-            let (name, peer, line) =
-                (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
+        if reason == MissingReason::Timeout {
+            return;
+        }
+        let (name, peer, line) =
+            (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
+        // Only a full map has a finding of its own in `doctor`.
+        if reason == MissingReason::Full {
             log!(self.node, line, warn[SharedMap], name, %peer, %reason, "a holder refused writes to a shared value");
+        } else {
+            log!(self.node, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
         }
     }
 }
