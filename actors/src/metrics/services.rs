@@ -91,7 +91,8 @@ pub struct RateLimitMetrics {
     pub allowed: u64,
     /// The number of checks on this node that were refused.
     pub refused: u64,
-    /// The number of those checks that were decided without the key's owner, because it did not answer in time.
+    /// The number of those checks that were decided without the key's owner, because it did not answer in time or
+    /// had just crashed.
     pub fallbacks: u64,
     /// The number of keys that this node stores.
     pub keys: u64,

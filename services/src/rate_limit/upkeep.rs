@@ -324,7 +324,7 @@ impl Upkeep {
             tracing::info!(
                 name,
                 fallbacks,
-                "a rate limiter decided without the owner of a key, which did not answer in time"
+                "a rate limiter decided without the owner of a key, which was late or had just crashed"
             );
         }
         if forgotten > 0 && self.warnings.allow("full", now()).is_some() {
