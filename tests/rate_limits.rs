@@ -268,14 +268,42 @@ fn replica_without_the_owner_decides_from_its_share_or_refuses_and_counts_that()
 }
 
 #[test]
-fn cost_above_the_burst_is_refused_without_the_owner_too() {
+fn cost_above_the_burst_is_refused_without_asking_the_owner() {
+    for configure in [RateLimiterBuilder::refuse_without_owner, |builder| builder] {
+        TestCluster::run(1, async |cluster| {
+            start(&cluster, 3, app(BURST, YEAR, configure)).await;
+            cluster.partition(&[0], &[1, 2]);
+            let (limiter, began) = (cluster.app::<RateLimiter>(0), Instant::now());
+            let decisions = join_all(keys().iter().map(|key| limiter.check_cost(key, BURST + 1))).await;
+            assert!(decisions.iter().all(|decision| decision.retry_after == Duration::MAX), "{decisions:?}");
+            assert_eq!(began.elapsed(), Duration::ZERO);
+        });
+    }
+}
+
+#[test]
+fn longer_timeout_waits_for_a_distant_owner() {
     TestCluster::run(1, async |cluster| {
-        start(&cluster, 3, app(BURST, YEAR, |builder| builder)).await;
-        cluster.partition(&[0], &[1, 2]);
+        start(&cluster, 3, app(BURST, YEAR, |builder| builder.timeout(ms(500)))).await;
+        cluster.network().set_default(Link { latency: ms(30)..ms(31), ..Link::default() });
         let limiter: RateLimiter = cluster.app(0);
-        let decisions = join_all(keys().iter().map(|key| limiter.check_cost(key, BURST + 1))).await;
-        assert!(decisions.iter().all(|decision| decision.retry_after == Duration::MAX), "{decisions:?}");
+        let decisions = join_all(keys().iter().map(|key| limiter.check(key))).await;
+        assert!(decisions.iter().all(|decision| decision.remaining == BURST - 1), "{decisions:?}");
     });
+}
+
+#[test]
+fn new_owner_answers_without_waiting_for_the_old_one() {
+    for seed in 0..3 {
+        TestCluster::run(seed, async |cluster| {
+            // No key is exhausted, so every check goes to an owner.
+            let app = app(1_000_000, YEAR, |builder| builder);
+            start(&cluster, 3, app).await;
+            flood_during(&cluster, cluster.start(1, app), secs(5)).await;
+            assert!(cluster.node(3).metrics().rate_limits["api"].keys > 0);
+            assert_eq!(total(&cluster, |metrics| metrics.fallbacks), 0, "seed {seed}");
+        });
+    }
 }
 
 #[test]

@@ -40,8 +40,9 @@ impl Shard {
     }
 
     /// Returns the refusal that the owner would certainly give, because a debt never falls faster than time passes.
+    /// A cost above the burst is refused whatever the debt.
     pub(super) fn known_refusal(&self, rules: Rules, key: KeyId, cost: u32, now: Nanos) -> Option<Decision> {
-        Some(rules.limit.decide(self.debts.own_debt(key, now)?, cost).0)
+        Some(rules.limit.decide(self.debts.own_debt(key, now).unwrap_or(0), cost).0)
             .filter(|decision| !decision.is_allowed)
     }
 
@@ -106,5 +107,21 @@ impl Shard {
             self.debts.raise(Debt { amount: amount.min(2 * limit.window), ..*charge }, now, capacity);
         }
         (self.has_own_debts, self.revision) = (true, self.revision + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_keeps_the_higher_debt_of_each_key_and_adds_charges() {
+        let rules = Rules { limit: Limit { interval: 100, window: 1000 }, capacity: 8 };
+        let (mut shard, debt) = (Shard::default(), |key, amount| Debt { key, amount, was_refused: false });
+        for key in 0..3 {
+            assert!(shard.decide(rules, key, 3, 0).0.is_allowed);
+        }
+        shard.merge(rules, rules.limit, &[debt(0, 100), debt(1, 700), debt(3, 200)], &[debt(2, 100)], 0);
+        assert_eq!([0, 1, 2, 3].map(|key| shard.debts.debt(key, 0)), [300, 700, 400, 200]);
     }
 }

@@ -154,4 +154,16 @@ mod tests {
         table.sweep(100);
         assert_eq!(table.entries.capacity(), 0);
     }
+
+    #[test]
+    fn key_takes_at_most_32_bytes_while_the_table_grows_and_after_a_sweep() {
+        let (mut table, bytes) =
+            (Table::default(), |table: &Table| table.entries.capacity() * size_of::<Entry>());
+        for key in 1..=1000 {
+            table.raise(debt(key, key, false), 0, 1024);
+            assert!(bytes(&table) <= 32 * table.len());
+        }
+        table.sweep(990);
+        assert!(table.len() == 10 && bytes(&table) <= 32 * 10);
+    }
 }
