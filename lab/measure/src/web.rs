@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 use crate::versus_redis::{compare, start_child, start_redis_server};
-use crate::{Error, Options, print};
+use crate::{Error, Options, print, round};
 
 mod replica;
 
@@ -48,16 +48,28 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     if options.workload == REPLICA_WORKLOAD {
         return replica::run().await;
     }
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let (mut ours, mut theirs, mut fallback_percent) = (Vec::new(), Vec::new(), 0.0_f64);
     for _ in 0..options.rounds {
-        ours.push(measure(options, None).await?);
+        let replicas = start(options, None).await?;
+        ours.push(measure(options, &replicas).await?);
+        for replica in &replicas {
+            fallback_percent = fallback_percent.max(replica.fallback_percent().await?);
+        }
+        stop(replicas).await?;
+
         let directory = TempDir::new()?;
         let (mut server, port) = start_redis_server(directory.path()).await?;
-        theirs.push(measure(options, Some(port)).await?);
+        let replicas = start(options, Some(port)).await?;
+        theirs.push(measure(options, &replicas).await?);
+        stop(replicas).await?;
         server.kill().await?;
     }
     for (index, route) in ROUTES.iter().enumerate() {
-        let head = json!({ "workload": WORKLOAD, "replicas": options.nodes, "route": route });
+        let mut head = json!({ "workload": WORKLOAD, "replicas": options.nodes, "route": route });
+        if *route == "limit" {
+            // A check that is decided without its owner is cheaper, so many of them would flatter the result.
+            head["max_fallback_percent"] = round(fallback_percent).into();
+        }
         print(head, (true, compare(&ours, &theirs, index)));
     }
     Ok(())
@@ -70,8 +82,7 @@ struct Replica {
     directory: TempDir,
 }
 
-/// Returns the requests per second for each route.
-async fn measure(options: &Options, redis_port: Option<u16>) -> Result<[f64; ROUTES.len()], Error> {
+async fn start(options: &Options, redis_port: Option<u16>) -> Result<Vec<Replica>, Error> {
     let (mut replicas, mut seed) = (Vec::new(), String::new());
     for number in 0..options.nodes {
         let configure = |command: &mut Command| {
@@ -85,7 +96,18 @@ async fn measure(options: &Options, redis_port: Option<u16>) -> Result<[f64; ROU
     }
     sleep(SETTLING_TIME).await;
     try_join_all(replicas.iter().map(Replica::write_script)).await?;
+    Ok(replicas)
+}
 
+async fn stop(replicas: Vec<Replica>) -> Result<(), Error> {
+    for mut replica in replicas {
+        replica.process.kill().await?;
+    }
+    Ok(())
+}
+
+/// Returns the requests per second for each route.
+async fn measure(options: &Options, replicas: &[Replica]) -> Result<[f64; ROUTES.len()], Error> {
     let connections = (CONNECTIONS / options.nodes).max(1);
     let rate = async |route, seconds| {
         let counts =
@@ -97,9 +119,6 @@ async fn measure(options: &Options, redis_port: Option<u16>) -> Result<[f64; ROU
     let mut rates = [0.0; ROUTES.len()];
     for (route, result) in ROUTES.iter().zip(&mut rates) {
         *result = rate(route, options.seconds).await?;
-    }
-    for replica in &mut replicas {
-        replica.process.kill().await?;
     }
     Ok(rates)
 }
@@ -114,11 +133,25 @@ impl Replica {
         Ok(std::fs::write(self.directory.path().join("requests.lua"), script)?)
     }
 
+    /// Returns the whole response, with its headers.
+    async fn get(&self, route: &str) -> Result<String, Error> {
+        let (mut stream, mut response) = (TcpStream::connect(&self.http_addr).await?, String::new());
+        let request = format!("GET /{route} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
+    }
+
+    /// Returns the percentage of the rate limiter's checks that were decided without the key's owner.
+    async fn fallback_percent(&self) -> Result<f64, Error> {
+        let response = self.get("fallback-percent").await?;
+        let percent = response.lines().last().and_then(|body| body.parse().ok());
+        Ok(percent.ok_or_else(|| format!("the replica has not reported its fallbacks: {response}"))?)
+    }
+
     /// Returns the cookie of a new session.
     async fn log_in(&self) -> Result<String, Error> {
-        let (mut stream, mut response) = (TcpStream::connect(&self.http_addr).await?, String::new());
-        stream.write_all(b"GET /login HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await?;
-        stream.read_to_string(&mut response).await?;
+        let response = self.get("login").await?;
         let cookie = response.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
         Ok(cookie.ok_or_else(|| format!("a login has failed: {response}"))?.to_owned())
     }

@@ -57,14 +57,21 @@ async fn with_cluster(listener: TcpListener) -> Result<(Server, String), Error> 
             .then(|| decision.remaining.to_string())
             .ok_or_else(|| ErrorTooManyRequests("refused"))
     };
+    let fallback_percent = async |node: Data<Cluster>| {
+        let limiter = node.metrics().rate_limits.remove("users").unwrap_or_default();
+        (100.0 * limiter.fallbacks as f64 / limiter.allowed.max(1) as f64).to_string()
+    };
+    let node_addr = node.view().local().addr.to_string();
     let app = move || {
         App::new()
             .app_data(Data::new(limiter.clone()))
+            .app_data(Data::new(node.clone()))
             .wrap(ClusterSessionMiddleware::new(&store).configure(|builder| builder.cookie_secure(false)))
             .configure(session_routes)
             .route("/limit/{user}", web::get().to(limit))
+            .route("/fallback-percent", web::get().to(fallback_percent))
     };
-    Ok((HttpServer::new(app).workers(1).listen(listener)?.run(), node.view().local().addr.to_string()))
+    Ok((HttpServer::new(app).workers(1).listen(listener)?.run(), node_addr))
 }
 
 async fn with_redis(listener: TcpListener, port: &str) -> Result<Server, Error> {
