@@ -394,10 +394,11 @@ impl GracefulShutdown {
 
 /// Begins the shutdown if necessary, and returns the time at which it began.
 fn begin(node: &Cluster, progress: &Latest<Progress>) -> Instant {
-    node.node().begin_shutdown();
-    node.node().replicas.begin_shutdown();
     let (mut began, mut is_first) = (now(), false);
     progress.modify(|progress| {
+        // This happens under the lock, so that `has_begun` is true for any thread that sees the readiness end.
+        node.node().begin_shutdown();
+        node.node().replicas.begin_shutdown();
         is_first = progress.began.is_none();
         began = *progress.began.get_or_insert(began);
     });
