@@ -339,8 +339,9 @@ fn mixed_cluster_works_with_protocol_version_5() {
 fn the_longest_message_arrives_and_a_longer_one_is_refused() {
     run_interop(async {
         for (key, longest) in [(0, 20 << 20), (32, (20 << 20) - 47)] {
-            // With the `lan` profile, the Go program's stream timeout is ten seconds instead of one.
-            let config = Config { compress_streams: false, ..config() };
+            // With the `lan` profile, each side's stream timeout is ten seconds instead of one.
+            let config =
+                Config { compress_streams: false, tcp_timeout: Config::lan().tcp_timeout, ..config() };
             let options = ClusterOptions::new("", key, "-profile lan", config);
             let node = Node::start("rust", &options).await;
             let mut partner = GoNode::start("go", &options.flags).await;
