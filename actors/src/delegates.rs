@@ -31,7 +31,7 @@ use crate::user_messages::broadcasts::is_gossiped;
 
 mod admission;
 mod questions;
-mod shared_states;
+pub(crate) mod shared_states;
 
 /// Maximum number of this node's previous instance IDs to remember. The node uses these IDs to recognize
 /// broadcasts that it sent before rejoining. Broadcasts from older instances have stopped circulating.

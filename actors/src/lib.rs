@@ -101,6 +101,8 @@ mod node_state;
 mod peer_link;
 pub mod prelude;
 mod public_types;
+#[cfg(test)]
+mod released;
 mod replicator;
 mod runtime;
 mod security;

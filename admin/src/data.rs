@@ -12,7 +12,7 @@ mod map_file;
 mod maps;
 mod serving;
 mod sessions;
-mod survey;
+pub(crate) mod survey;
 mod topics;
 
 pub use self::actors::ActorStatus;

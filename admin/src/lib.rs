@@ -15,6 +15,8 @@ pub mod internal;
 mod logs;
 mod page;
 mod refused;
+#[cfg(test)]
+mod released;
 mod reports;
 mod round_trips;
 mod routes;

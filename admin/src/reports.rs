@@ -40,14 +40,14 @@ const MAX_RELAY_ATTEMPTS: usize = 2;
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.report/1", lane = Urgent)]
-struct AskReport;
+pub(crate) struct AskReport;
 
 /// Asks a peer to collect the reports of the named nodes on the requester's behalf. This saves the requester
 /// from connecting to each node.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.reports/1", lane = Urgent)]
-struct AskReports {
+pub(crate) struct AskReports {
     of: Vec<String>,
 }
 
@@ -56,7 +56,7 @@ struct AskReports {
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
-struct AskStates {
+pub(crate) struct AskStates {
     of: Option<String>,
 }
 
@@ -64,7 +64,7 @@ struct AskStates {
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Instances")]
 #[peer_message(kind = "memberlist.instances/1", lane = Urgent)]
-struct AskInstances;
+pub(crate) struct AskInstances;
 
 /// The instance number and the address of each member, by name.
 pub(crate) type Instances = BTreeMap<String, (u64, String)>;
@@ -73,7 +73,7 @@ pub(crate) type Instances = BTreeMap<String, (u64, String)>;
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.rtt/1", lane = Urgent)]
-struct AskRoundTrip {
+pub(crate) struct AskRoundTrip {
     to: String,
 }
 

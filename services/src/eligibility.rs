@@ -23,7 +23,7 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::registry::state::State;
 
-const LABELS: [(Eligibility, &str); 4] = [
+pub(crate) const LABELS: [(Eligibility, &str); 4] = [
     (Eligibility::Drained, "drained"),
     (Eligibility::Stopping, "stopping"),
     (Eligibility::Starting, "starting"),

@@ -34,6 +34,8 @@ mod lease_store;
 pub mod prelude;
 pub mod rate_limit;
 mod registry;
+#[cfg(test)]
+mod released;
 mod scheduler;
 mod services;
 #[cfg(feature = "session-store")]

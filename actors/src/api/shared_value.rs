@@ -309,7 +309,7 @@ fn run<T: SharedValue>(
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound = "T: SharedValue")]
-struct Change<T>(T);
+pub(crate) struct Change<T>(T);
 
 impl<T: SharedValue> Message for Change<T> {
     type Result = ();

@@ -16,7 +16,7 @@ use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
 
 /// The reserved shared-state key under which schemas are sent during a push/pull. Its value is a map with one
 /// entry per typed shared state. Each entry contains the state's key and the state's schema.
-const SCHEMAS: &str = "memberlist.schemas/1";
+pub(crate) const SCHEMAS: &str = "memberlist.schemas/1";
 
 impl Delegates {
     /// Collects all shared states from the application, concurrently.

@@ -15,7 +15,8 @@ use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::{
-    Announce, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance, Limits, LookUp, Push, Receipt,
+    Announce, Checksums, Confirm, Fetch, Fetched, GetLimits, Greet, Greeting, Instance, Limits, LookUp, Push,
+    Receipt,
 };
 use crate::metrics::DropReason;
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
@@ -200,7 +201,7 @@ impl Handler<Export> for Replicator {
 
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
         let open = self.maps().into_iter().filter(|map| map.replica.is_open());
-        let checksums: Vec<_> = open.map(|map| (map.name(), map.checksum())).collect();
+        let checksums: Checksums = open.map(|map| (map.name(), map.checksum())).collect();
         let mut bytes = Vec::new();
         // Strings and numbers can always be encoded.
         let _ = native::encode_payload(&checksums, &mut bytes);
@@ -212,7 +213,7 @@ impl Handler<Merge> for Replicator {
     type Result = ();
 
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
-        let Ok(checksums) = native::decode_payload::<Vec<(String, u64)>>(&merge.state) else {
+        let Ok(checksums) = native::decode_payload::<Checksums>(&merge.state) else {
             return self.node.counters.drop(DropReason::Undecodable);
         };
         for (name, checksum) in checksums {

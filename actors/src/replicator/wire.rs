@@ -238,3 +238,6 @@ pub(crate) enum Receipt {
     Refused(MissingReason),
     NotOpen,
 }
+
+/// The name and the checksum of each open map, which nodes exchange in every push/pull.
+pub(crate) type Checksums = Vec<(String, u64)>;

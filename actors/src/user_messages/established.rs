@@ -26,7 +26,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "bool")]
-pub(super) struct IsEstablished;
+pub(crate) struct IsEstablished;
 
 impl PeerMessage for IsEstablished {
     const KIND: &'static str = "memberlist.established/1";

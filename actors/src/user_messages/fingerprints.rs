@@ -31,7 +31,7 @@ use crate::send_queues::link::{MessageKind, OutboundMessage};
 
 /// The message KIND that is used to request a schema from a peer. The request's payload identifies a message
 /// type by its KIND and type fingerprint. The response is the schema of that type.
-pub(super) const DESCRIBE: &str = "memberlist.describe/1";
+pub(crate) const DESCRIBE: &str = "memberlist.describe/1";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 

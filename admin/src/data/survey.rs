@@ -31,12 +31,12 @@ pub struct Survey<T> {
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.data/1")]
-pub(super) struct AskData {
+pub(crate) struct AskData {
     pub(super) subject: String,
 }
 
 /// The status of one item, on one node or merged from several nodes.
-pub(super) trait Status: Serialize + DeserializeOwned {
+pub(crate) trait Status: Serialize + DeserializeOwned {
     const SUBJECT: &str;
 
     /// Returns the items of one node.

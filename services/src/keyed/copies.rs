@@ -30,6 +30,8 @@ mod store;
 
 pub(super) use self::copy::Format;
 pub(super) use self::history::{Version, writer_id};
+#[cfg(test)]
+pub(super) use self::messages::Backup;
 pub(super) use self::messages::{Claim, Claimed, Verdict};
 pub(super) use self::recovery::{Progress, Recovery, Surroundings};
 pub(super) use self::server::StoreServer;

@@ -262,7 +262,7 @@ pub(super) struct HostUpdate {
 
 /// Wraps any value, so that the message codec can encode it.
 #[derive(Serialize, Deserialize)]
-struct Value<T>(T);
+pub(super) struct Value<T>(T);
 
 impl<T> Message for Value<T> {
     type Result = ();

@@ -50,6 +50,8 @@ mod messages;
 mod permit;
 mod placement;
 mod pump;
+#[cfg(test)]
+pub(crate) mod released;
 mod reporter;
 mod row;
 mod runner;

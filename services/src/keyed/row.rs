@@ -14,7 +14,7 @@ use super::placement::Placement;
 use crate::lease_store::{LeaseStore, LeaseStoreError, Throttled};
 
 /// The version of the placement encoding. It is stored as the first byte of each value in the lease store.
-const FORMAT: u8 = 1;
+pub(super) const FORMAT: u8 = 1;
 
 /// An object-safe version of [`LeaseStore`].
 trait DynLeaseStore {

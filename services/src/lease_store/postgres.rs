@@ -253,3 +253,13 @@ fn invalid(why: String) -> io::Error {
 fn failure(why: String) -> LeaseStoreError {
     format!("PostgreSQL: {why}").into()
 }
+
+#[cfg(test)]
+mod released {
+    #[test]
+    fn table_is_that_of_each_release() {
+        let mut catalog = memberlist_catalog::Catalog::default();
+        catalog.entry("table of the lease store").constant("definition", super::CREATE);
+        catalog.assert_compatible("postgres");
+    }
+}

@@ -148,7 +148,7 @@ impl RateLimiter {
 }
 
 /// This hash is part of the protocol. It is independent of the hash that selects the slot.
-fn key_id(key: &str) -> KeyId {
+pub(super) fn key_id(key: &str) -> KeyId {
     let mut hasher = SipHasher13::new_with_keys(1, 0);
     hasher.write(key.as_bytes());
     hasher.finish()

@@ -12,6 +12,8 @@ mod gcra;
 mod limiter;
 mod messages;
 mod owners;
+#[cfg(test)]
+pub(crate) mod released;
 mod shard;
 mod state;
 mod table;

@@ -26,6 +26,8 @@ use super::replica::{Change, Event as Happened, NodeVersion, Registry, Transitio
 
 mod known;
 mod past_claims;
+#[cfg(test)]
+pub(crate) mod released;
 mod upkeep;
 
 pub use self::known::NotKnown;

@@ -26,6 +26,8 @@ mod monitor;
 mod pause;
 mod plan;
 mod record;
+#[cfg(test)]
+pub(crate) mod released;
 mod run;
 mod schedule;
 mod status;

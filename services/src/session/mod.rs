@@ -33,6 +33,8 @@ mod id;
 mod key;
 mod options;
 mod record;
+#[cfg(test)]
+mod released;
 mod revocations;
 mod scan;
 mod sessions;

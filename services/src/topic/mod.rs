@@ -43,6 +43,8 @@ mod publisher;
 mod publishers;
 mod reach;
 mod recent;
+#[cfg(test)]
+pub(crate) mod released;
 mod sequence;
 mod stats;
 mod subscriber;

@@ -1,0 +1,66 @@
+//! The node's internal messages, compared with those of each release.
+
+use memberlist_catalog::{Catalog, message};
+use memberlist_protocol::wire::schema::Schema;
+use memberlist_protocol::wire::shared_state;
+use serde::{Deserialize, Serialize};
+
+use crate::api::shared_value::Change;
+use crate::delegates::shared_states::SCHEMAS;
+use crate::replicator::{Replicator, legacy, wire};
+use crate::user_messages::established::IsEstablished;
+use crate::user_messages::fingerprints::DESCRIBE;
+use crate::{MessageType, PeerMessage, SharedState, SharedValue};
+
+/// A value of an application, whose description has each kind of shape.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Votes {
+    counts: Vec<(String, u32)>,
+    outcome: Option<Result<bool, i64>>,
+}
+
+impl SharedValue for Votes {
+    const KEY: &'static str = "votes/1";
+
+    fn merge(&mut self, _: Self) {}
+}
+
+#[test]
+fn node_messages_are_compatible_with_each_release() {
+    let mut catalog = Catalog::default();
+    message!(catalog, IsEstablished);
+    add_maps(&mut catalog);
+    add_shared_values(&mut catalog);
+
+    catalog.assert_lists_all_kinds("actors/src");
+    catalog.assert_compatible("node");
+}
+
+fn add_maps(catalog: &mut Catalog) {
+    message!(catalog, legacy::Changes);
+    message!(catalog, legacy::HandOver);
+    message!(catalog, legacy::Pull);
+    message!(catalog, wire::Announce);
+    message!(catalog, wire::Compare);
+    message!(catalog, wire::Confirm);
+    message!(catalog, wire::Fetch);
+    message!(catalog, wire::FetchKept);
+    message!(catalog, wire::GetLimits);
+    message!(catalog, wire::Greet);
+    message!(catalog, wire::LookUp);
+    message!(catalog, wire::Push);
+    catalog.entry(<Replicator as SharedState>::KEY).value::<wire::Checksums>("state");
+}
+
+fn add_shared_values(catalog: &mut Catalog) {
+    message!(catalog, Change<Votes>, "change of a shared value");
+
+    // The name is the path of the type, which comparisons ignore.
+    let of = MessageType::of::<Change<Votes>>();
+    let schema = Schema { name: "Votes".into(), ..of.schema().clone() }.to_bytes();
+    let tagged_kind = of.tagged_kind().unwrap();
+    catalog.entry(DESCRIBE).bytes("request", tagged_kind.as_bytes()).bytes("response", &schema);
+
+    let (schemas, _) = shared_state::encode(&[(<Votes as SharedValue>::KEY, schema.into())], usize::MAX);
+    catalog.entry(SCHEMAS).bytes("state", &schemas);
+}

@@ -1,0 +1,91 @@
+//! What the hosts of keyed actors exchange, for the comparison with each release.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use actix::Message;
+use actix_memberlist::{Json, MessageType, NodeId, PeerMessage};
+use memberlist_catalog::{Catalog, message};
+use serde::{Deserialize, Serialize};
+
+use super::copies::{Backup, Claim};
+use super::hosts::{Hosting, offer_record, store_record};
+use super::late_state::Collect;
+use super::messages::{
+    Answer, Deliver, EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease, Value,
+};
+use super::placement::{HostId, Placement, hash, slot_of, weight};
+use super::row::FORMAT;
+use super::state_types::{KeptState, KeyOnly};
+use crate::registry::entry::{HOST, OFFER};
+
+/// A request of an application. It has another lane than the default, which its envelope must adopt.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u32")]
+#[peer_message(kind = "add/1", lane = Bulk)]
+struct Add(String);
+
+/// A kept state of an application, with the types for which JSON has more than one possible form.
+#[derive(Serialize, Deserialize)]
+struct Cart {
+    items: BTreeMap<u32, String>,
+    coupon: Option<String>,
+    total: f64,
+    id: u128,
+    payment: Result<(), Duration>,
+}
+
+pub(crate) fn add(catalog: &mut Catalog) {
+    message!(catalog, Deliver<Add>, "envelope of a keyed request")
+        .constant("is envelope", <Deliver<Add>>::IS_ENVELOPE);
+    message!(catalog, Answer);
+    message!(catalog, Backup);
+    message!(catalog, Claim);
+    message!(catalog, Collect);
+    message!(catalog, EarlyRelease);
+    message!(catalog, HostUpdate);
+    message!(catalog, KeyOnly);
+    message!(catalog, Release);
+    message!(catalog, StatesRefused);
+    message!(catalog, TypedRelease);
+    message!(catalog, Value<u32>);
+
+    add_kept_state(catalog);
+    add_placement(catalog);
+}
+
+fn add_kept_state(catalog: &mut Catalog) {
+    let cart = Cart {
+        items: [(1, "thé \"vert\"\n".to_owned())].into(),
+        coupon: None,
+        total: 0.1 + 0.2,
+        id: u128::MAX,
+        payment: Err(Duration::from_millis(1500)),
+    };
+    message!(catalog, Json<KeptState>)
+        .with_samples("message", &[Json(KeptState)])
+        .value::<Json<Cart>>("state")
+        .with_samples("state", &[Json(cart)]);
+}
+
+fn add_placement(catalog: &mut Catalog) {
+    catalog
+        .entry("placement")
+        .constant("format in the lease store", FORMAT)
+        .constant("slot of user-42", slot_of("user-42"))
+        .constant("weight of node-a for slot 7", weight(hash("node-a"), 7))
+        .value::<Placement>("value");
+
+    let name = "cart".into();
+    catalog
+        .entry(HOST)
+        .constant("label of a best-effort host", Hosting::ByView.record(&name).label)
+        .constant("label of a fenced host", Hosting::Fenced.record(&name).label)
+        .constant("label of a fenced job", Hosting::Job.record(&name).label)
+        .constant("label of a store", store_record(&name, false).label)
+        .constant("label of a closing store", store_record(&name, true).label);
+
+    let host = HostId::new(&NodeId::new("node-a", 1), 2);
+    let offer = offer_record(&name, &host, Duration::from_secs(3));
+    catalog.entry(OFFER).constant("label of host 2 with a lease of 3 s", offer.label);
+}

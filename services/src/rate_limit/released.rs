@@ -1,0 +1,19 @@
+//! What rate limiters exchange, for the comparison with each release.
+
+use actix_memberlist::{MessageType, PeerMessage};
+use memberlist_catalog::{Catalog, message};
+
+use super::limiter::key_id;
+use super::messages::{Check, Transfer};
+use super::owners::offer;
+
+pub(crate) fn add(catalog: &mut Catalog) {
+    message!(catalog, Check).constant("key ID of user-42", key_id("user-42"));
+    message!(catalog, Transfer);
+
+    let record = offer(&"api".into());
+    catalog
+        .entry("registry entry of a rate limiter")
+        .constant("kind", record.kind)
+        .constant("label", record.label);
+}

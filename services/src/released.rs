@@ -1,0 +1,28 @@
+//! The internal messages of the services, compared with those of each release.
+
+use memberlist_catalog::Catalog;
+
+use crate::registry::entry::{INELIGIBLE, JOB, RETAINS, STANDBY};
+use crate::{eligibility, keyed, rate_limit, registry, scheduler, topic};
+
+#[test]
+fn services_messages_are_compatible_with_each_release() {
+    let mut catalog = Catalog::default();
+    keyed::released::add(&mut catalog);
+    rate_limit::released::add(&mut catalog);
+    registry::exchange::released::add(&mut catalog);
+    scheduler::released::add(&mut catalog);
+    topic::released::add(&mut catalog);
+
+    // The KINDs of registry entries that have no fixed labels.
+    for kind in [JOB, RETAINS, STANDBY] {
+        catalog.entry(kind);
+    }
+    let ineligible = catalog.entry(INELIGIBLE);
+    for (eligibility, label) in eligibility::LABELS {
+        ineligible.constant(&format!("label {label}"), eligibility);
+    }
+
+    catalog.assert_lists_all_kinds("services/src");
+    catalog.assert_compatible("services");
+}

@@ -1,0 +1,21 @@
+//! The entries of the session store's shared values, compared with those of each release.
+
+use memberlist_catalog::Catalog;
+
+use super::allow_lists::{Part, token};
+use super::id::{Hash, hash};
+use super::record::{Record, Slot};
+use super::revocations::Revocation;
+
+const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires":3,"keep_until":4,
+    "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true}"#;
+
+#[test]
+fn session_entries_are_compatible_with_each_release() {
+    let mut catalog = Catalog::default();
+    catalog.entry("session").value::<(Hash, Slot)>("key").json::<Record>("value", &[RECORD]);
+    catalog.entry("revocation").value::<Revocation>("key");
+    catalog.entry("allow list").constant("token of the key abc", token(hash("abc"))).value::<Part>("value");
+
+    catalog.assert_compatible("sessions");
+}
