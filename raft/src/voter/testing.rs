@@ -1,8 +1,11 @@
-//! Voter internals, exposed for this package's tests and benchmark.
+//! Voter internals, exposed for tests and for this package's benchmark.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use actix_memberlist::PeerMessage;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 pub use {openraft, redb};
 
 use super::disk::{Opener, Owner};
@@ -10,10 +13,13 @@ pub use super::log::Log;
 pub use super::machine::Machine;
 pub use super::records::{SnapshotMeta, Vote};
 pub use super::rpc::{Append, Appended, Ballot, Heartbeat, Install, RequestVote};
+use super::rpc::{HasSeenGroup, Transfer};
 use super::session::Store;
+use super::stored_types::StoredTypes;
 pub use super::types::{Command, Node, Types};
 use super::{Codec, Timing, Voter, VoterBuilder, VoterError, compaction, file, supervisor};
 pub use crate::encoding::{decode, encode};
+use crate::messages::{Call, Describe, Inquiry};
 use crate::state_machine::StateMachine;
 
 impl VoterBuilder {
@@ -70,4 +76,30 @@ pub fn config() -> openraft::Config {
 /// Compacts the log whenever it exceeds the default size. Never returns.
 pub async fn compact(raft: &openraft::Raft<Types, Machine>, log: &Log, machine: &Machine) -> ! {
     compaction::compact(raft, log, machine, compaction::LOG_SIZE).await
+}
+
+/// Receives the private types that voters send and store.
+pub trait TypeVisitor {
+    /// Receives a message type.
+    fn message<M: PeerMessage>(&mut self);
+
+    /// Receives the type of a record in a voter's file.
+    fn record<T: Serialize + DeserializeOwned>(&mut self, name: &str);
+}
+
+/// Passes each message type and record type to `visitor`, for the comparison with each release.
+pub fn visit_types(visitor: &mut impl TypeVisitor) {
+    visitor.message::<Append>();
+    visitor.message::<Call>();
+    visitor.message::<Describe>();
+    visitor.message::<HasSeenGroup>();
+    visitor.message::<Heartbeat>();
+    visitor.message::<Inquiry>();
+    visitor.message::<Install>();
+    visitor.message::<RequestVote>();
+    visitor.message::<Transfer>();
+
+    // The other records are also parts of messages.
+    visitor.record::<Owner>("owner of a file");
+    visitor.record::<StoredTypes>("types in a file");
 }

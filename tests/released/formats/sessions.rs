@@ -1,0 +1,111 @@
+//! The files of the session store, with the cookies that belong to them.
+
+use std::fs;
+
+use actix_memberlist::{Cluster, ClusterBuilder, Key};
+use actix_memberlist_services::session::{ClusterSessionMiddleware, ClusterSessionStore, SessionOptions};
+use actix_session::Session;
+use actix_web::cookie::Cookie;
+use actix_web::test::{TestRequest, call_service, init_service, read_body};
+use actix_web::{App, web};
+use memberlist_tests::directory::Directory;
+
+use super::maps::{assert_same_form, written_at};
+use super::{Files, TIMEOUT, in_real_time, lone_node, lone_node_at};
+
+const SESSIONS: &str = "actix-session.sessions";
+const REVOKED: &str = "actix-session.revoked";
+const STORE: [&str; 4] = [SESSIONS, REVOKED, "actix-session.allowed", "actix-session.cookie-key"];
+
+/// The cookie of `ann`, who is logged in, and that of `bob`, who has logged out.
+const COOKIES: &str = "cookies.txt";
+
+struct Shop {
+    node: Cluster,
+    store: ClusterSessionStore,
+}
+
+impl Shop {
+    async fn start(builder: ClusterBuilder, cluster_key: u8, directory: &Directory) -> Self {
+        let node = builder.key(Key::from_bytes(&[cluster_key; 32]).unwrap()).start().await.unwrap();
+        let options = SessionOptions::new().persist(directory.path());
+        let store = ClusterSessionStore::open_with(&node, options).await.unwrap();
+        Self { node, store }
+    }
+
+    /// Returns the user at the start of the request, and the cookie that the response sets.
+    async fn request(&self, action: &str, cookie: Option<&str>) -> (String, Option<String>) {
+        let app = App::new().wrap(ClusterSessionMiddleware::new(&self.store));
+        let app = init_service(app.route("/{action}", web::get().to(handle))).await;
+        let mut request = TestRequest::get().uri(&format!("/{action}"));
+        if let Some(cookie) = cookie {
+            request = request.insert_header(("cookie", cookie));
+        }
+
+        let response = call_service(&app, request.to_request()).await;
+        assert!(response.status().is_success(), "{}", response.status());
+        let set = |cookie: Cookie<'_>| cookie.stripped().encoded().to_string();
+        let cookie = response.response().cookies().next().map(set);
+        (String::from_utf8(read_body(response).await.to_vec()).unwrap(), cookie)
+    }
+
+    /// Leaving saves all files.
+    async fn leave(self) {
+        self.node.leave(TIMEOUT).await.unwrap();
+        self.node.shutdown().await;
+    }
+}
+
+async fn handle(session: Session, action: web::Path<String>) -> String {
+    let user = session.get("user").unwrap();
+    match action.as_str() {
+        "me" => {}
+        "logout" => session.purge(),
+        name => session.insert("user", name).unwrap(),
+    }
+    user.unwrap_or_default()
+}
+
+async fn write() -> Directory {
+    let before_logout = Directory::new();
+    let shop = Shop::start(lone_node(), 1, &before_logout).await;
+    let ann = shop.request("ann", None).await.1.unwrap();
+    let bob = shop.request("bob", None).await.1.unwrap();
+    shop.leave().await;
+
+    let written = Directory::new();
+    for name in STORE {
+        fs::copy(before_logout.file(name), written.file(name)).unwrap();
+    }
+    let time = written_at(&fs::read(written.file(SESSIONS)).unwrap());
+    let shop = Shop::start(lone_node_at(time), 1, &written).await;
+    assert_eq!(shop.request("logout", Some(&bob)).await.0, "bob");
+    shop.leave().await;
+
+    // With the older records, only the file of revocations keeps `bob` logged out.
+    fs::copy(before_logout.file(SESSIONS), written.file(SESSIONS)).unwrap();
+    written.write(COOKIES, format!("{ann}\n{bob}\n"));
+    written
+}
+
+#[test]
+fn session_files_of_each_release_keep_logins_and_logouts() {
+    in_real_time(async {
+        let current = write().await;
+        for files in Files::of_all(&current, &[&STORE[..], &[COOKIES]].concat()) {
+            for name in STORE {
+                assert_same_form(&fs::read(current.file(name)).unwrap(), &files.bytes(name));
+            }
+
+            // With another cluster key, the cookie key can only come from its file.
+            let copy = files.copy(&STORE);
+            let shop = Shop::start(lone_node_at(written_at(&files.bytes(REVOKED))), 2, &copy).await;
+            let mut users = Vec::new();
+            for cookie in files.text(COOKIES).lines() {
+                users.push(shop.request("me", Some(cookie)).await.0);
+            }
+            assert_eq!(users, ["ann", ""]);
+            shop.leave().await;
+        }
+    });
+}
