@@ -142,20 +142,23 @@ fn recipient_keeps_its_actor_alive() {
     });
 }
 
-#[test]
-fn actor_needs_an_arbiter_to_start_from_another_thread() {
-    // Runs in real time because the test uses two threads.
-    System::new().block_on(async {
-        let arbiter = Arbiter::new();
-        let handle = arbiter.handle();
-        let elsewhere = std::thread::spawn(move || {
-            let bare = std::panic::catch_unwind(|| Target::default().start());
-            (bare.is_err(), Target::start_in_arbiter(&handle, |_| Target::default()))
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn actor_needs_an_arbiter_to_start_from_another_thread() {
+        System::new().block_on(async {
+            let arbiter = Arbiter::new();
+            let handle = arbiter.handle();
+            let elsewhere = std::thread::spawn(move || {
+                let bare = std::panic::catch_unwind(|| Target::default().start());
+                (bare.is_err(), Target::start_in_arbiter(&handle, |_| Target::default()))
+            });
+            let (bare, lone) = elsewhere.join().expect("the thread catches the panic");
+            assert!(bare);
+            assert_eq!(timeout(secs(60), lone.send(Number(4))).await, Ok(Ok(4)));
+            arbiter.stop();
+            arbiter.join().expect("the arbiter stops");
         });
-        let (bare, lone) = elsewhere.join().expect("the thread catches the panic");
-        assert!(bare);
-        assert_eq!(timeout(secs(60), lone.send(Number(4))).await, Ok(Ok(4)));
-        arbiter.stop();
-        arbiter.join().expect("the arbiter stops");
-    });
+    }
 }

@@ -14,7 +14,7 @@ use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::application::TOKEN;
+use crate::TOKEN;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Plan {

@@ -10,7 +10,7 @@ use memberlist_tests::{World, addr, secs, seed};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::application::TOKEN;
+use crate::TOKEN;
 
 fn admins(world: &World) -> Vec<Admin> {
     world.nodes.iter().map(|node| Admin::new(node).unwrap()).collect()

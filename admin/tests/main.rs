@@ -2,14 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-mod agents;
-mod application;
-mod commands;
 mod data;
-mod deploy;
 mod fault_pairs;
 mod flapping;
-mod networks;
-mod operators_week;
-mod page;
-mod routes;
+mod real_time;
+
+/// The token of the routes in all tests.
+const TOKEN: &str = "0123456789abcdef0123";

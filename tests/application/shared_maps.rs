@@ -414,23 +414,27 @@ fn nodes_with_and_without_a_new_variant_share_what_both_can_read() {
     });
 }
 
-#[test]
-fn plain_threads_share_a_counter_over_real_sockets() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let a = started(local("a")).await;
-        let b = started(local("b").seeds(a.view().local().addr)).await;
-        let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
-        std::thread::scope(|scope| {
-            for counter in counters.iter().cycle().take(4) {
-                scope.spawn(|| (0..1000).for_each(|_| counter.add(1).unwrap()));
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn plain_threads_share_a_counter_over_real_sockets() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let a = started(local("a")).await;
+            let b = started(local("b").seeds(a.view().local().addr)).await;
+            let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
+            std::thread::scope(|scope| {
+                for counter in counters.iter().cycle().take(4) {
+                    scope.spawn(|| (0..1000).for_each(|_| counter.add(1).unwrap()));
+                }
+            });
+            for counter in &counters {
+                let mut changes = counter.watch();
+                while counter.get() != 4000 {
+                    tokio::time::timeout(secs(60), changes.changed()).await.unwrap().unwrap();
+                }
             }
         });
-        for counter in &counters {
-            let mut changes = counter.watch();
-            while counter.get() != 4000 {
-                tokio::time::timeout(secs(60), changes.changed()).await.unwrap().unwrap();
-            }
-        }
-    });
+    }
 }

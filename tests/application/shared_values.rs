@@ -250,22 +250,26 @@ fn shared_value_has_a_unique_key_and_cannot_change_during_a_read() {
     });
 }
 
-/// The nodes run on their own threads, as in a real application.
-#[test]
-fn shared_value_needs_no_actix_system() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime.expect("failed to build the runtime").block_on(async {
-        let (a_notes, b_notes) = (Shared::<Notes>::default(), Shared::<Notes>::default());
-        let a = started(local("a").share_value(&a_notes)).await;
-        let b = started(local("b").share_value(&b_notes)).await;
-        a_notes.merge(Notes::one("before", 1, "text")).expect("merge failed");
-        b.join_seeds([a.view().local().addr.to_string()]).await.expect("join failed");
-        a_notes.merge(Notes::one("after", 1, "text")).expect("merge failed");
-        wait_until("both notes arrive", || len(&b_notes) == 2).await;
-        b.shutdown().await;
-        a.shutdown().await;
-        assert_eq!(a_notes.merge(Notes::default()), Err(ShareError::Send(SendError::Stopped)));
-        // The nodes do not keep the value alive.
-        drop((a, b, Arc::new(a_notes)));
-    });
+mod real_time {
+    use super::*;
+
+    /// The nodes run on their own threads, as in a real application.
+    #[test]
+    fn shared_value_needs_no_actix_system() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        runtime.expect("failed to build the runtime").block_on(async {
+            let (a_notes, b_notes) = (Shared::<Notes>::default(), Shared::<Notes>::default());
+            let a = started(local("a").share_value(&a_notes)).await;
+            let b = started(local("b").share_value(&b_notes)).await;
+            a_notes.merge(Notes::one("before", 1, "text")).expect("merge failed");
+            b.join_seeds([a.view().local().addr.to_string()]).await.expect("join failed");
+            a_notes.merge(Notes::one("after", 1, "text")).expect("merge failed");
+            wait_until("both notes arrive", || len(&b_notes) == 2).await;
+            b.shutdown().await;
+            a.shutdown().await;
+            assert_eq!(a_notes.merge(Notes::default()), Err(ShareError::Send(SendError::Stopped)));
+            // The nodes do not keep the value alive.
+            drop((a, b, Arc::new(a_notes)));
+        });
+    }
 }

@@ -168,35 +168,6 @@ fn node_with_a_taken_name_is_refused_until_the_old_one_is_forgotten() {
 }
 
 #[test]
-fn go_memberlist_captures_round_trip() {
-    let rows = include_str!("../vectors/hashicorp-memberlist-0.6.jsonl");
-    // A recording can also contain an empty stream, and a packet that is not encrypted yet.
-    let others = r#"{"kind":"stream","hex":"","reply":null}
-{"kind":"packet","hex":"0b81a55365714e6f06","key":"000102030405060708090a0b0c0d0e0f"}
-{"kind":"packet","hex":"0b81"}
-"#;
-    let mut wire = Command::new(programs::binary("wire"));
-    let wire = wire.args(["--wire", "hashicorp"]);
-    let mut wire = wire.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut input = wire.stdin.take().unwrap();
-    let writer = thread::spawn(move || write!(input, "{rows}{others}"));
-    let output = wire.wait_with_output().unwrap();
-    writer.join().unwrap().unwrap();
-    assert!(!output.status.success(), "the last row is broken");
-    let told = String::from_utf8(output.stdout).unwrap();
-    let told: Vec<Value> = told.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let (broken, sound) = told.split_last().unwrap();
-    assert_eq!((broken["ok"].clone(), sound.len()), (false.into(), rows.lines().count() + 2));
-    for row in sound {
-        assert!(row["ok"] == true && row["reencoded"] == true, "{row}");
-    }
-    for text in ["meta-1-updated", "user-broadcast", "best-effort", "reliable", "local-state", "ack-payload"]
-    {
-        assert!(sound.iter().any(|row| row["messages"].to_string().contains(text)), "{text}");
-    }
-}
-
-#[test]
 fn tags_and_metadata_together_are_refused_before_a_node_starts() {
     paused(async {
         let world = World::new(4, config());
@@ -208,4 +179,38 @@ fn tags_and_metadata_together_are_refused_before_a_node_starts() {
              protocol stores tags in the metadata"
         );
     });
+}
+
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn go_memberlist_captures_round_trip() {
+        let rows = include_str!("../vectors/hashicorp-memberlist-0.6.jsonl");
+        // A recording can also contain an empty stream, and a packet that is not encrypted yet.
+        let others = r#"{"kind":"stream","hex":"","reply":null}
+    {"kind":"packet","hex":"0b81a55365714e6f06","key":"000102030405060708090a0b0c0d0e0f"}
+    {"kind":"packet","hex":"0b81"}
+    "#;
+        let mut wire = Command::new(programs::binary("wire"));
+        let wire = wire.args(["--wire", "hashicorp"]);
+        let mut wire = wire.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut input = wire.stdin.take().unwrap();
+        let writer = thread::spawn(move || write!(input, "{rows}{others}"));
+        let output = wire.wait_with_output().unwrap();
+        writer.join().unwrap().unwrap();
+        assert!(!output.status.success(), "the last row is broken");
+        let told = String::from_utf8(output.stdout).unwrap();
+        let told: Vec<Value> = told.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let (broken, sound) = told.split_last().unwrap();
+        assert_eq!((broken["ok"].clone(), sound.len()), (false.into(), rows.lines().count() + 2));
+        for row in sound {
+            assert!(row["ok"] == true && row["reencoded"] == true, "{row}");
+        }
+        for text in
+            ["meta-1-updated", "user-broadcast", "best-effort", "reliable", "local-state", "ack-payload"]
+        {
+            assert!(sound.iter().any(|row| row["messages"].to_string().contains(text)), "{text}");
+        }
+    }
 }

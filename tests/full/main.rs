@@ -1,15 +1,15 @@
-//! The full test tier: real sockets, threads, files and processes, TLS, and the documentation. See `../README.md`.
+//! The tests that need more dependencies than plain `cargo test` builds: TLS, web frameworks, exporters and other
+//! processes. See `../README.md`.
 
-mod error_messages;
 mod fault_injection;
 mod hashicorp_wire;
 mod metrics;
-#[cfg(unix)]
-mod processes;
 mod rate_limit_middleware;
+mod real_time;
+mod rejoin_file;
 mod repository;
 mod security;
+mod seed_sources;
 mod sessions;
-mod sockets;
 mod trace_context;
 mod user_input;

@@ -13,7 +13,6 @@ use actix_memberlist::{
     UpdateError,
 };
 use futures_util::{FutureExt, StreamExt};
-use memberlist_tests::loopback::local;
 use memberlist_tests::recorder::record;
 use memberlist_tests::{IMMEDIATE, World, addr, events, ms, paused, secs, seed, silent};
 use tokio::time::{sleep, timeout};
@@ -75,20 +74,6 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
         assert!(matches!(&taken, StartError::Bind(at, _) if *at == addr(0)), "{taken}");
         started.shutdown().await;
         drop(world.network.bind(addr(0)).await.expect("the address is free again"));
-    });
-}
-
-#[test]
-fn node_starts_and_leaves_without_any_actix_system() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("a runtime").block_on(async {
-        let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
-        b.join_seeds([a.view().local().addr.to_string()]).await.expect("the join succeeds");
-        assert_eq!(a.ready(Until::Members(2), secs(10)).await, Ok(true));
-        assert!(b.leave(secs(10)).await.expect("the node is running").announced);
-        b.shutdown().await;
-        assert!(a.is_running() && !b.is_running());
-        a.shutdown().await;
     });
 }
 

@@ -127,13 +127,17 @@ fn channel_takes_member_events() {
     });
 }
 
-#[test]
-fn function_runs_on_plain_tokio() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let a = started(local("a").serve(handler_fn(async |Double(n)| 2 * n))).await;
-        let b = started(local("b").seeds(a.view().local().addr)).await;
-        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-        assert_eq!(b.peers()[0].ask(&Double(21), WAIT_LIMIT).await, Ok(42));
-    });
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn function_runs_on_plain_tokio() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let a = started(local("a").serve(handler_fn(async |Double(n)| 2 * n))).await;
+            let b = started(local("b").seeds(a.view().local().addr)).await;
+            assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            assert_eq!(b.peers()[0].ask(&Double(21), WAIT_LIMIT).await, Ok(42));
+        });
+    }
 }

@@ -305,24 +305,28 @@ impl Drop for Directory {
     }
 }
 
-#[test]
-fn real_file_is_locked_until_its_node_stops() {
-    let directory = Directory(std::env::temp_dir().join(format!("shared-map-{}", std::process::id())));
-    std::fs::create_dir_all(&directory.0).unwrap();
-    let options = MapOptions::new().persist(directory.0.join("flags"));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let (a, b) = (started(local("a")).await, started(local("b")).await);
-        let map = open_with(&a, options.clone()).await;
-        map.insert(1, 1).unwrap();
-        assert!(map.flush(secs(60)).await.is_complete());
-        let error = b.shared_map_with::<u32, u32>("map", options.clone()).await.unwrap_err().to_string();
-        assert!(error.contains("flags") && error.contains("in use"), "{error}");
-        let missing = MapOptions::new().persist(directory.0.join("missing/flags"));
-        let error = b.shared_map_with::<u32, u32>("map", missing).await.unwrap_err().to_string();
-        assert!(error.contains("directory does not exist"), "{error}");
+mod real_time {
+    use super::*;
 
-        a.shutdown().await;
-        assert_eq!(open_with(&b, options).await.get(&1), Some(1));
-    });
+    #[test]
+    fn real_file_is_locked_until_its_node_stops() {
+        let directory = Directory(std::env::temp_dir().join(format!("shared-map-{}", std::process::id())));
+        std::fs::create_dir_all(&directory.0).unwrap();
+        let options = MapOptions::new().persist(directory.0.join("flags"));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (a, b) = (started(local("a")).await, started(local("b")).await);
+            let map = open_with(&a, options.clone()).await;
+            map.insert(1, 1).unwrap();
+            assert!(map.flush(secs(60)).await.is_complete());
+            let error = b.shared_map_with::<u32, u32>("map", options.clone()).await.unwrap_err().to_string();
+            assert!(error.contains("flags") && error.contains("in use"), "{error}");
+            let missing = MapOptions::new().persist(directory.0.join("missing/flags"));
+            let error = b.shared_map_with::<u32, u32>("map", missing).await.unwrap_err().to_string();
+            assert!(error.contains("directory does not exist"), "{error}");
+
+            a.shutdown().await;
+            assert_eq!(open_with(&b, options).await.get(&1), Some(1));
+        });
+    }
 }

@@ -22,46 +22,46 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, RngExt, SeedableRng};
 
 /// Largest payload of a UDP datagram over IPv4.
-pub(super) const MAX_DATAGRAM: usize = 65_507;
+pub(crate) const MAX_DATAGRAM: usize = 65_507;
 
 /// Maximum total allocation for one datagram and its messages, in bytes.
-pub(super) const DATAGRAM_BUDGET: u64 = 256 << 10;
+pub(crate) const DATAGRAM_BUDGET: u64 = 256 << 10;
 
 /// Two labels that differ at every byte position.
-pub(super) const LABEL: &str = "our town";
-pub(super) const OTHER_LABEL: &str = "elsewhere";
+pub(crate) const LABEL: &str = "our town";
+pub(crate) const OTHER_LABEL: &str = "elsewhere";
 
 /// A test's random number generator and its last input. A failing test prints the seed and the input.
-pub(super) struct Fuzzer {
-    pub(super) seed: u64,
-    pub(super) rng: Xoshiro256PlusPlus,
-    pub(super) case: Vec<u8>,
+pub(crate) struct Fuzzer {
+    pub(crate) seed: u64,
+    pub(crate) rng: Xoshiro256PlusPlus,
+    pub(crate) case: Vec<u8>,
 }
 
 impl Fuzzer {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let seed = std::env::var("HOSTILE_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(20_260);
         Self { seed, rng: Xoshiro256PlusPlus::seed_from_u64(seed), case: Vec::new() }
     }
 
     /// Records the next input for the failure message.
-    pub(super) fn note(&mut self, case: &[u8]) {
+    pub(crate) fn note(&mut self, case: &[u8]) {
         self.case.clear();
         self.case.extend_from_slice(case);
     }
 
-    pub(super) fn below(&mut self, n: usize) -> usize {
+    pub(crate) fn below(&mut self, n: usize) -> usize {
         self.rng.random_range(0..n)
     }
 
-    pub(super) fn bytes(&mut self, len: usize) -> Vec<u8> {
+    pub(crate) fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         self.rng.fill_bytes(&mut bytes);
         bytes
     }
 
     /// Changes one to `most` bytes: a bit flipped, a random byte, or a value that is common in lengths.
-    pub(super) fn corrupted(&mut self, bytes: &[u8], most: usize) -> Vec<u8> {
+    pub(crate) fn corrupted(&mut self, bytes: &[u8], most: usize) -> Vec<u8> {
         let mut bytes = bytes.to_vec();
         for _ in 0..=self.below(most) {
             let at = self.below(bytes.len());
@@ -85,7 +85,7 @@ impl Drop for Fuzzer {
 }
 
 /// Replacements for a byte: the extreme values of every integer width on the wire.
-pub(super) const EXTREMES: [&[u8]; 9] = [
+pub(crate) const EXTREMES: [&[u8]; 9] = [
     &[0],
     &[127],
     &[250],
@@ -98,26 +98,26 @@ pub(super) const EXTREMES: [&[u8]; 9] = [
 ];
 
 /// Returns copies of `bytes` with each byte in turn replaced by each of [`EXTREMES`].
-pub(super) fn extremes(bytes: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+pub(crate) fn extremes(bytes: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     (0..bytes.len())
         .flat_map(move |at| EXTREMES.map(|number| [&bytes[..at], number, &bytes[at + 1..]].concat()))
 }
 
 /// The members that a generated message refers to.
 #[derive(Clone)]
-pub(super) struct Cast {
-    pub(super) about: NodeId,
-    pub(super) from: NodeId,
-    pub(super) addr: SocketAddr,
+pub(crate) struct Cast {
+    pub(crate) about: NodeId,
+    pub(crate) from: NodeId,
+    pub(crate) addr: SocketAddr,
 }
 
 impl Cast {
-    pub(super) fn of(about: &str, from: &str) -> Self {
+    pub(crate) fn of(about: &str, from: &str) -> Self {
         let addr = "127.0.0.1:9".parse().unwrap();
         Self { about: NodeId::new(about, 0x1122_3344_5566_7788), from: NodeId::new(from, 7), addr }
     }
 
-    pub(super) fn alive(&self) -> Alive {
+    pub(crate) fn alive(&self) -> Alive {
         Alive {
             id: self.about.clone(),
             incarnation: 3,
@@ -128,12 +128,12 @@ impl Cast {
         }
     }
 
-    pub(super) fn suspect(&self, incarnation: u32) -> Message {
+    pub(crate) fn suspect(&self, incarnation: u32) -> Message {
         let (id, from) = (self.about.clone(), self.from.shared_name().clone());
         Message::Suspect(Suspect { id, incarnation, from, evidence: Evidence::Refused })
     }
 
-    pub(super) fn dead(&self, incarnation: u32) -> Message {
+    pub(crate) fn dead(&self, incarnation: u32) -> Message {
         let from = self.from.shared_name();
         Message::Dead(Dead {
             id: self.about.clone(),
@@ -145,21 +145,21 @@ impl Cast {
         })
     }
 
-    pub(super) fn ping(&self, seq: u32) -> Message {
+    pub(crate) fn ping(&self, seq: u32) -> Message {
         Message::Ping(Ping { seq, target: self.about.clone(), from: self.from.clone() })
     }
 
-    pub(super) fn indirect_ping(&self, seq: u32) -> Message {
+    pub(crate) fn indirect_ping(&self, seq: u32) -> Message {
         let (target, from) = (self.about.clone(), self.from.clone());
         Message::IndirectPing(IndirectPing { seq, target, addr: self.addr, from })
     }
 
-    pub(super) fn user(&self, id: u64, bytes: impl Into<Bytes>) -> Message {
+    pub(crate) fn user(&self, id: u64, bytes: impl Into<Bytes>) -> Message {
         Message::User(UserBroadcast { origin: self.from.clone(), id, kind: "".into(), bytes: bytes.into() })
     }
 
     /// Returns one message of each kind.
-    pub(super) fn each_kind(&self) -> Vec<Message> {
+    pub(crate) fn each_kind(&self) -> Vec<Message> {
         let messages = vec![
             self.ping(300),
             self.indirect_ping(70_000),
@@ -182,7 +182,7 @@ impl Cast {
     }
 
     /// Returns one message of each kind at its maximum size.
-    pub(super) fn each_kind_at_its_longest() -> Vec<Message> {
+    pub(crate) fn each_kind_at_its_longest() -> Vec<Message> {
         let long = |c: &str| c.repeat(MAX_NAME);
         let cast = Self { addr: "[2001:db8::1]:65535".parse().unwrap(), ..Self::of(&long("a"), &long("b")) };
         let mut messages = cast.each_kind();
@@ -201,12 +201,12 @@ impl Cast {
     }
 }
 
-pub(super) fn written(message: &Message) -> Bytes {
+pub(crate) fn written(message: &Message) -> Bytes {
     codec::encoded(message, usize::MAX).unwrap()
 }
 
 /// Builds a packet from arbitrary parts.
-pub(super) fn packet_of(label: &str, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
+pub(crate) fn packet_of(label: &str, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let kind = Envelope::new(label).unwrap().open_stream(StreamKind::Ping);
     let mut packet = kind[..kind.len() - 1].to_vec();
     packet.push(u8::try_from(parts.len()).unwrap());
@@ -217,12 +217,12 @@ pub(super) fn packet_of(label: &str, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     packet
 }
 
-pub(super) fn packet(label: &str, messages: &[Message]) -> Vec<u8> {
+pub(crate) fn packet(label: &str, messages: &[Message]) -> Vec<u8> {
     packet_of(label, &messages.iter().map(written).collect::<Vec<_>>())
 }
 
 /// Nests a packet in other packets: as user bytes, as an ack payload, as metadata and as a part.
-pub(super) fn nested(cast: &Cast, label: &str, inner: &[u8]) -> Vec<Vec<u8>> {
+pub(crate) fn nested(cast: &Cast, label: &str, inner: &[u8]) -> Vec<Vec<u8>> {
     let mut alive = cast.alive();
     alive.tags = PackedTags::default();
     alive.meta = Bytes::copy_from_slice(&inner[..inner.len().min(MAX_META)]);
@@ -236,7 +236,7 @@ pub(super) fn nested(cast: &Cast, label: &str, inner: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Decodes a datagram as a node does, and collects its messages.
-pub(super) fn read(envelope: &Envelope, datagram: &[u8]) -> (Vec<Message>, Option<WireError>) {
+pub(crate) fn read(envelope: &Envelope, datagram: &[u8]) -> (Vec<Message>, Option<WireError>) {
     let mut messages = Vec::new();
     let mut all = || {
         for part in envelope.parts(datagram)? {
@@ -248,16 +248,16 @@ pub(super) fn read(envelope: &Envelope, datagram: &[u8]) -> (Vec<Message>, Optio
     (messages, error)
 }
 
-pub(super) fn header_of(from: NodeId) -> StateHeader {
+pub(crate) fn header_of(from: NodeId) -> StateHeader {
     StateHeader { from, versions: Versions::CURRENT, join: true, tentative: false, members: 0, user_len: 0 }
 }
 
-pub(super) fn addr(node: &Cluster) -> SocketAddr {
+pub(crate) fn addr(node: &Cluster) -> SocketAddr {
     node.view().local().addr
 }
 
 /// Builds a stream from the envelope, the kind, a length prefix and a body.
-pub(super) fn stream_of(label: &str, kind: StreamKind, len: usize, body: &[u8]) -> Vec<u8> {
+pub(crate) fn stream_of(label: &str, kind: StreamKind, len: usize, body: &[u8]) -> Vec<u8> {
     let head = Envelope::new(label).unwrap().open_stream(kind);
     [&head[..], &u32::try_from(len).unwrap().to_le_bytes(), body].concat()
 }

@@ -428,81 +428,91 @@ fn label_change_resumes_after_a_power_failure() {
     });
 }
 
-#[test]
-fn keyring_file_is_owner_only_and_follows_a_rotation() {
-    real(async {
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn keyring_file_is_owner_only_and_follows_a_rotation() {
+        real(async {
+            let dir = Directory::new();
+            let file = dir.file("keyring");
+            let (a, b) = (local("a").key(key(1)).keyring_file(&file), local("b").key(key(1)));
+            let (a, b) = (
+                a.start().await.expect("the node should start"),
+                b.start().await.expect("the node should start"),
+            );
+            b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
+            let ring = b.keyring().expect("the node should have a keyring");
+            ring.rotate_cluster(&b, key(2), WAIT_LIMIT).await.expect("both members should apply the change");
+            a.shutdown().await;
+            let text = fs::read_to_string(&file).expect("a file");
+            assert_eq!(text, "[\n  \"AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=\"\n]\n");
+            #[cfg(unix)]
+            {
+                use std::os::unix::fs::PermissionsExt;
+                assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o600);
+            }
+            let a =
+                local("a").keyring_file(&file).start().await.expect("the keyring file should be sufficient");
+            assert_eq!(keys(&a), [key(2)]);
+            b.shutdown().await;
+            a.shutdown().await;
+        });
+    }
+
+    #[test]
+    fn a_node_does_not_start_with_its_old_key_when_its_file_cannot_be_read() {
+        real(async {
+            let dir = Directory::new();
+            let path = |name: &str| dir.file(name);
+            dir.write("empty", "");
+            dir.write("damaged", "[\"AgICAgICAgICAgICAgICAgIC");
+            dir.write("words", "my secret\n");
+            fs::create_dir(path("directory")).expect("a directory");
+            for (name, words) in [
+                ("empty", "the list of keys is empty"),
+                ("damaged", "not a JSON array of strings: see line 1"),
+                ("words", "key 1 of the list is neither base64 nor hexadecimal"),
+                ("directory", "cannot be read: not a regular file"),
+                ("missing/keyring", "cannot be written: "),
+                ("empty/keyring", "cannot be "),
+            ] {
+                let file = path(name);
+                let error = local("a").key(key(1)).keyring_file(&file).start().await.expect_err(name);
+                let text = error.to_string();
+                assert!(matches!(error, StartError::KeyringFile { .. }), "{text}");
+                assert!(text.contains(words) && text.contains(name) && !text.contains("secret"), "{text}");
+            }
+            let error = local("a").keyring_file(path("none")).start().await.expect_err("there is no key");
+            assert!(
+                error.to_string().contains("for the first start, also provide the cluster's key"),
+                "{error}"
+            );
+            assert!(!path("none").exists());
+        });
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn world_readable_keyring_file_is_used_and_then_restricted() {
+        use std::os::unix::fs::PermissionsExt;
         let dir = Directory::new();
-        let file = dir.file("keyring");
-        let (a, b) = (local("a").key(key(1)).keyring_file(&file), local("b").key(key(1)));
-        let (a, b) = (
-            a.start().await.expect("the node should start"),
-            b.start().await.expect("the node should start"),
-        );
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
-        let ring = b.keyring().expect("the node should have a keyring");
-        ring.rotate_cluster(&b, key(2), WAIT_LIMIT).await.expect("both members should apply the change");
-        a.shutdown().await;
-        let text = fs::read_to_string(&file).expect("a file");
-        assert_eq!(text, "[\n  \"AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=\"\n]\n");
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::PermissionsExt;
+        let file = dir
+            .write("keyring", "\u{feff}0202020202020202020202020202020202020202020202020202020202020202\r\n");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644))
+            .expect("the test should own the resource");
+        real(async {
+            let node =
+                local("a").key(key(1)).keyring_file(&file).start().await.expect("the node should start");
+            assert_eq!(keys(&node), [key(2)]);
+            // The temporary file, which is written first, cannot be created.
+            fs::create_dir(dir.file("keyring.new")).expect("a directory");
+            let ring = node.keyring().expect("the node should have a keyring");
+            assert!(matches!(ring.install(key(3)), Err(KeyError::NotKept(_))));
+            fs::remove_dir(dir.file("keyring.new")).expect("a directory");
+            ring.install(key(3)).expect("the file should be writable again");
             assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o600);
-        }
-        let a = local("a").keyring_file(&file).start().await.expect("the keyring file should be sufficient");
-        assert_eq!(keys(&a), [key(2)]);
-        b.shutdown().await;
-        a.shutdown().await;
-    });
-}
-
-#[test]
-fn a_node_does_not_start_with_its_old_key_when_its_file_cannot_be_read() {
-    real(async {
-        let dir = Directory::new();
-        let path = |name: &str| dir.file(name);
-        dir.write("empty", "");
-        dir.write("damaged", "[\"AgICAgICAgICAgICAgICAgIC");
-        dir.write("words", "my secret\n");
-        fs::create_dir(path("directory")).expect("a directory");
-        for (name, words) in [
-            ("empty", "the list of keys is empty"),
-            ("damaged", "not a JSON array of strings: see line 1"),
-            ("words", "key 1 of the list is neither base64 nor hexadecimal"),
-            ("directory", "cannot be read: not a regular file"),
-            ("missing/keyring", "cannot be written: "),
-            ("empty/keyring", "cannot be "),
-        ] {
-            let file = path(name);
-            let error = local("a").key(key(1)).keyring_file(&file).start().await.expect_err(name);
-            let text = error.to_string();
-            assert!(matches!(error, StartError::KeyringFile { .. }), "{text}");
-            assert!(text.contains(words) && text.contains(name) && !text.contains("secret"), "{text}");
-        }
-        let error = local("a").keyring_file(path("none")).start().await.expect_err("there is no key");
-        assert!(error.to_string().contains("for the first start, also provide the cluster's key"), "{error}");
-        assert!(!path("none").exists());
-    });
-}
-
-#[cfg(unix)]
-#[test]
-fn world_readable_keyring_file_is_used_and_then_restricted() {
-    use std::os::unix::fs::PermissionsExt;
-    let dir = Directory::new();
-    let file =
-        dir.write("keyring", "\u{feff}0202020202020202020202020202020202020202020202020202020202020202\r\n");
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("the test should own the resource");
-    real(async {
-        let node = local("a").key(key(1)).keyring_file(&file).start().await.expect("the node should start");
-        assert_eq!(keys(&node), [key(2)]);
-        // The temporary file, which is written first, cannot be created.
-        fs::create_dir(dir.file("keyring.new")).expect("a directory");
-        let ring = node.keyring().expect("the node should have a keyring");
-        assert!(matches!(ring.install(key(3)), Err(KeyError::NotKept(_))));
-        fs::remove_dir(dir.file("keyring.new")).expect("a directory");
-        ring.install(key(3)).expect("the file should be writable again");
-        assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o600);
-        node.shutdown().await;
-    });
+            node.shutdown().await;
+        });
+    }
 }

@@ -324,34 +324,38 @@ fn state_machine_handles_every_decoded_message_within_its_limits() {
     assert!(taken > 1000 && refused > 1000, "{taken} taken, {refused} refused");
 }
 
-/// Measures the memory that a node holds for an open stream. Node and peer run on one thread, whose
-/// memory is counted. The counting allocator moves a buffer that grows, so for a moment there are
-/// two copies of what has arrived.
-#[test]
-fn declared_stream_length_allocates_no_memory() {
-    let system = System::new();
-    let node = system.block_on(async {
-        let node = Cluster::builder("alone").config(Config::local()).bind("127.0.0.1:0".parse().unwrap());
-        node.arbiter(Arbiter::current()).without_watchdog().start().await.unwrap()
-    });
-    let max = Config::local().max_state_size;
-    let mut all = stream_of("", StreamKind::PushPull, max, &[]);
-    let head = all.len();
-    all.resize(head + (1 << 20), 0);
-    for sent in [0, 1, 1000, 70_000, 1 << 20] {
-        let accepted = node.metrics().streams_accepted;
-        let memory = measure(|| {
-            system.block_on(async {
-                use tokio::io::AsyncWriteExt;
-                let mut stream = tokio::net::TcpStream::connect(addr(&node)).await.unwrap();
-                stream.write_all(&all[..head + sent]).await.unwrap();
-                wait_until("it is accepted", || node.metrics().streams_accepted > accepted).await;
-                tokio::time::sleep(ms(100)).await;
-            });
+mod real_time {
+    use super::*;
+
+    /// Measures the memory that a node holds for an open stream. Node and peer run on one thread, whose
+    /// memory is counted. The counting allocator moves a buffer that grows, so for a moment there are
+    /// two copies of what has arrived.
+    #[test]
+    fn declared_stream_length_allocates_no_memory() {
+        let system = System::new();
+        let node = system.block_on(async {
+            let node = Cluster::builder("alone").config(Config::local()).bind("127.0.0.1:0".parse().unwrap());
+            node.arbiter(Arbiter::current()).without_watchdog().start().await.unwrap()
         });
-        let limit = 2 * sent as u64 + STREAM_BUDGET;
-        assert!(memory.bytes_max <= limit, "{memory:?} for {sent} bytes of {max}");
-        assert!(memory.bytes_max >= sent as u64, "{memory:?}: the node has not read {sent} bytes");
+        let max = Config::local().max_state_size;
+        let mut all = stream_of("", StreamKind::PushPull, max, &[]);
+        let head = all.len();
+        all.resize(head + (1 << 20), 0);
+        for sent in [0, 1, 1000, 70_000, 1 << 20] {
+            let accepted = node.metrics().streams_accepted;
+            let memory = measure(|| {
+                system.block_on(async {
+                    use tokio::io::AsyncWriteExt;
+                    let mut stream = tokio::net::TcpStream::connect(addr(&node)).await.unwrap();
+                    stream.write_all(&all[..head + sent]).await.unwrap();
+                    wait_until("it is accepted", || node.metrics().streams_accepted > accepted).await;
+                    tokio::time::sleep(ms(100)).await;
+                });
+            });
+            let limit = 2 * sent as u64 + STREAM_BUDGET;
+            assert!(memory.bytes_max <= limit, "{memory:?} for {sent} bytes of {max}");
+            assert!(memory.bytes_max >= sent as u64, "{memory:?}: the node has not read {sent} bytes");
+        }
+        system.block_on(node.shutdown());
     }
-    system.block_on(node.shutdown());
 }

@@ -179,36 +179,40 @@ async fn a_release_with_a_tiny_budget_does_not_open_or_shrink_the_files(cluster:
     assert_eq!(users(&[Own(start_on(&cluster, &disk).await)], &cookies[0]).await, "ann");
 }
 
-#[actix_rt::test]
-async fn real_files_are_private_have_no_keys_and_survive_a_crash() {
-    let parent = Directory::new();
-    let dir = parent.file("new/data");
-    let options = SessionOptions::new().name("../My shop").persist(&dir);
-    let node = started(local("a")).await;
-    let store = app_with(options.clone())(node.clone()).await;
-    let mut keys = Vec::new();
-    for _ in 0..40 {
-        keys.push(login(&store, &"x".repeat(4000)).await);
-    }
-    store.delete(&keys[0]).await.unwrap();
-    let other =
-        ClusterSessionStore::open_with(&started(local("b")).await, options.clone()).await.unwrap_err();
-    assert!(
-        matches!(&other, SessionError::Open(ShareError::File { why, .. }) if why.contains("in use")),
-        "{other}"
-    );
-    node.shutdown().await;
+mod real_time {
+    use super::*;
 
-    let store = app_with(options)(started(local("a")).await).await;
-    for (number, key) in keys.iter().enumerate() {
-        assert_eq!(load(&store, key).await.is_some(), number > 0);
-    }
-    assert!(dir.join("%2E%2E%2F%4Dy%20shop.sessions").is_file());
-    for path in std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
-        // The loads have caused a save, whose temporary file may be gone by now.
-        let (Ok(bytes), Ok(metadata)) = (std::fs::read(&path), path.metadata()) else { continue };
-        assert!(!secrets::contains_part_of(&keys[1], &bytes), "{path:?}");
-        #[cfg(unix)]
-        assert_eq!(std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077, 0, "{path:?}");
+    #[actix_rt::test]
+    async fn real_files_are_private_have_no_keys_and_survive_a_crash() {
+        let parent = Directory::new();
+        let dir = parent.file("new/data");
+        let options = SessionOptions::new().name("../My shop").persist(&dir);
+        let node = started(local("a")).await;
+        let store = app_with(options.clone())(node.clone()).await;
+        let mut keys = Vec::new();
+        for _ in 0..40 {
+            keys.push(login(&store, &"x".repeat(4000)).await);
+        }
+        store.delete(&keys[0]).await.unwrap();
+        let other =
+            ClusterSessionStore::open_with(&started(local("b")).await, options.clone()).await.unwrap_err();
+        assert!(
+            matches!(&other, SessionError::Open(ShareError::File { why, .. }) if why.contains("in use")),
+            "{other}"
+        );
+        node.shutdown().await;
+
+        let store = app_with(options)(started(local("a")).await).await;
+        for (number, key) in keys.iter().enumerate() {
+            assert_eq!(load(&store, key).await.is_some(), number > 0);
+        }
+        assert!(dir.join("%2E%2E%2F%4Dy%20shop.sessions").is_file());
+        for path in std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+            // The loads have caused a save, whose temporary file may be gone by now.
+            let (Ok(bytes), Ok(metadata)) = (std::fs::read(&path), path.metadata()) else { continue };
+            assert!(!secrets::contains_part_of(&keys[1], &bytes), "{path:?}");
+            #[cfg(unix)]
+            assert_eq!(std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077, 0, "{path:?}");
+        }
     }
 }

@@ -239,36 +239,6 @@ fn concurrent_requests_keep_their_own_traces_across_a_reconnect() {
 }
 
 #[test]
-fn span_reaches_an_actor_on_another_thread_than_the_node() {
-    /// Stands in for a global subscriber, which would affect other tests.
-    struct WithSubscriber(Dispatch);
-
-    impl TraceHook for WithSubscriber {
-        fn inject(&self) -> Option<TraceContext> {
-            OpenTelemetryHook.inject()
-        }
-
-        fn extract(&self, trace: &IncomingTrace<'_>) -> Span {
-            tracing::dispatcher::with_default(&self.0, || OpenTelemetryHook.extract(trace))
-        }
-    }
-
-    let traces = Traces::new();
-    let _default = tracing::dispatcher::set_default(&traces.dispatch);
-    System::new().block_on(async {
-        let builder = |name: &str| {
-            let hook = WithSubscriber(traces.dispatch.clone());
-            Cluster::builder(name).bind(([127, 0, 0, 1], 0).into()).plaintext().trace_hook(hook)
-        };
-        let b = builder("b").serve(TracedAddr::start(Worker).recipient::<Probe>()).start().await.unwrap();
-        let a = builder("a").seeds(b.view().local().addr).start().await.unwrap();
-        assert_eq!(a.ready(Until::Members(2), TIMEOUT).await, Ok(true));
-        check_concurrent_requests(&peer(&a, &b)).await;
-        tokio::join!(a.shutdown(), b.shutdown());
-    });
-}
-
-#[test]
 fn requests_are_not_children_of_the_span_that_started_the_actor() {
     traced(async |cluster, traces| {
         let [a, b] = start_nodes(&cluster).await;
@@ -374,4 +344,38 @@ fn receiver_without_a_hook_ignores_the_context() {
             assert_eq!(peer(&a, &b).ask(&message, TIMEOUT).instrument(caller()).await, Ok(None));
         }
     });
+}
+
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn span_reaches_an_actor_on_another_thread_than_the_node() {
+        /// Stands in for a global subscriber, which would affect other tests.
+        struct WithSubscriber(Dispatch);
+
+        impl TraceHook for WithSubscriber {
+            fn inject(&self) -> Option<TraceContext> {
+                OpenTelemetryHook.inject()
+            }
+
+            fn extract(&self, trace: &IncomingTrace<'_>) -> Span {
+                tracing::dispatcher::with_default(&self.0, || OpenTelemetryHook.extract(trace))
+            }
+        }
+
+        let traces = Traces::new();
+        let _default = tracing::dispatcher::set_default(&traces.dispatch);
+        System::new().block_on(async {
+            let builder = |name: &str| {
+                let hook = WithSubscriber(traces.dispatch.clone());
+                Cluster::builder(name).bind(([127, 0, 0, 1], 0).into()).plaintext().trace_hook(hook)
+            };
+            let b = builder("b").serve(TracedAddr::start(Worker).recipient::<Probe>()).start().await.unwrap();
+            let a = builder("a").seeds(b.view().local().addr).start().await.unwrap();
+            assert_eq!(a.ready(Until::Members(2), TIMEOUT).await, Ok(true));
+            check_concurrent_requests(&peer(&a, &b)).await;
+            tokio::join!(a.shutdown(), b.shutdown());
+        });
+    }
 }

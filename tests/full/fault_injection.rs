@@ -15,8 +15,6 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-mod without_nodes;
-
 /// Timeout for each wait, in real time. It allows for a slow machine.
 const WAIT_TIMEOUT: Duration = secs(60);
 
@@ -40,34 +38,6 @@ fn listen(node: &Cluster) -> Records<u64> {
     heard
 }
 
-/// Returns a configuration with fast failure detection and frequent attempts to reach dead members.
-fn quick() -> Config {
-    Config {
-        probe_interval: ms(200),
-        probe_timeout: ms(100),
-        suspicion_mult: 1,
-        suspicion_max_timeout_mult: 1,
-        heal_interval: ms(500),
-        tcp_timeout: ms(500),
-        ..Config::local()
-    }
-}
-
-/// Runs a test with two nodes on sockets, "a" and "b", which do not know each other.
-fn on_sockets(test: impl AsyncFn(&Cluster, &Cluster)) {
-    actix::System::new().block_on(async {
-        let a = started(local("a").config(quick())).await;
-        let b = started(local("b").config(quick())).await;
-        test(&a, &b).await;
-        a.shutdown().await;
-        b.shutdown().await;
-    });
-}
-
-async fn join(node: &Cluster, through: &Cluster) -> bool {
-    node.join(&[&through.view().local().addr.to_string()]).await.is_ok()
-}
-
 /// Waits until `node` sees the member `name` in `state`.
 async fn holds(node: &Cluster, name: &str, state: MemberState) {
     let seen = async {
@@ -77,58 +47,6 @@ async fn holds(node: &Cluster, name: &str, state: MemberState) {
     };
     let seen = timeout(WAIT_TIMEOUT, seen).await;
     assert!(seen.is_ok(), "{name} is {:?}, not {state}", node.view().get(name).map(|m| m.state));
-}
-
-#[test]
-fn partitioned_peer_is_dead_until_the_partition_heals() {
-    on_sockets(async |a, b| {
-        assert!(join(b, a).await);
-        assert!(a.ready(Until::Members(2), WAIT_TIMEOUT).await.unwrap());
-        let id = b.view().local().id.clone();
-
-        a.faults().cut(&id).unwrap();
-        holds(a, "b", MemberState::Dead).await;
-        holds(b, "a", MemberState::Dead).await;
-        assert!(a.faults().stats().cut > 0);
-        // Neither side can dial the other.
-        assert!(!join(b, a).await && !join(a, b).await);
-        assert_eq!(
-            a.view().get("b").unwrap().state,
-            MemberState::Dead,
-            "traffic passed through the partition"
-        );
-
-        a.faults().heal(&id).unwrap();
-        holds(a, "b", MemberState::Alive).await;
-        holds(b, "a", MemberState::Alive).await;
-    });
-}
-
-#[test]
-fn partition_by_address_blocks_joins_until_it_heals() {
-    on_sockets(async |a, b| {
-        let of = b.view().local().addr;
-        a.faults().from(&of).unwrap().cut();
-        assert!(!join(b, a).await);
-        assert!(a.view().get("b").is_none(), "the state of b was merged despite the partition");
-        a.faults().heal(&of).unwrap();
-        assert!(join(b, a).await);
-        holds(a, "b", MemberState::Alive).await;
-    });
-}
-
-#[test]
-fn send_only_node_becomes_known_but_learns_no_peers() {
-    on_sockets(async |a, b| {
-        let of = b.view().local().addr;
-        a.faults().to(&of).unwrap().cut();
-        assert!(!join(b, a).await, "a response passed through the partition");
-        // Node a merges the state from b, although b receives no response.
-        assert!(a.view().get("b").is_some());
-        assert!(b.view().get("a").is_none());
-        a.faults().heal(&of).unwrap();
-        holds(b, "a", MemberState::Alive).await;
-    });
 }
 
 #[test]
@@ -286,4 +204,88 @@ fn cluster_tolerates_loss_delay_and_duplicates_deterministically() {
     let (first, second) = (run(), run());
     assert!(first.1.lost > 0 && first.1.delayed > 0 && first.1.duplicated > 0, "{:?}", first.1);
     assert_eq!(first, second);
+}
+
+mod real_time {
+    use super::*;
+
+    /// Returns a configuration with fast failure detection and frequent attempts to reach dead members.
+    fn quick() -> Config {
+        Config {
+            probe_interval: ms(200),
+            probe_timeout: ms(100),
+            suspicion_mult: 1,
+            suspicion_max_timeout_mult: 1,
+            heal_interval: ms(500),
+            tcp_timeout: ms(500),
+            ..Config::local()
+        }
+    }
+
+    /// Runs a test with two nodes on sockets, "a" and "b", which do not know each other.
+    fn on_sockets(test: impl AsyncFn(&Cluster, &Cluster)) {
+        actix::System::new().block_on(async {
+            let a = started(local("a").config(quick())).await;
+            let b = started(local("b").config(quick())).await;
+            test(&a, &b).await;
+            a.shutdown().await;
+            b.shutdown().await;
+        });
+    }
+
+    async fn join(node: &Cluster, through: &Cluster) -> bool {
+        node.join(&[&through.view().local().addr.to_string()]).await.is_ok()
+    }
+
+    #[test]
+    fn partitioned_peer_is_dead_until_the_partition_heals() {
+        on_sockets(async |a, b| {
+            assert!(join(b, a).await);
+            assert!(a.ready(Until::Members(2), WAIT_TIMEOUT).await.unwrap());
+            let id = b.view().local().id.clone();
+
+            a.faults().cut(&id).unwrap();
+            holds(a, "b", MemberState::Dead).await;
+            holds(b, "a", MemberState::Dead).await;
+            assert!(a.faults().stats().cut > 0);
+            // Neither side can dial the other.
+            assert!(!join(b, a).await && !join(a, b).await);
+            assert_eq!(
+                a.view().get("b").unwrap().state,
+                MemberState::Dead,
+                "traffic passed through the partition"
+            );
+
+            a.faults().heal(&id).unwrap();
+            holds(a, "b", MemberState::Alive).await;
+            holds(b, "a", MemberState::Alive).await;
+        });
+    }
+
+    #[test]
+    fn partition_by_address_blocks_joins_until_it_heals() {
+        on_sockets(async |a, b| {
+            let of = b.view().local().addr;
+            a.faults().from(&of).unwrap().cut();
+            assert!(!join(b, a).await);
+            assert!(a.view().get("b").is_none(), "the state of b was merged despite the partition");
+            a.faults().heal(&of).unwrap();
+            assert!(join(b, a).await);
+            holds(a, "b", MemberState::Alive).await;
+        });
+    }
+
+    #[test]
+    fn send_only_node_becomes_known_but_learns_no_peers() {
+        on_sockets(async |a, b| {
+            let of = b.view().local().addr;
+            a.faults().to(&of).unwrap().cut();
+            assert!(!join(b, a).await, "a response passed through the partition");
+            // Node a merges the state from b, although b receives no response.
+            assert!(a.view().get("b").is_some());
+            assert!(b.view().get("a").is_none());
+            a.faults().heal(&of).unwrap();
+            holds(b, "a", MemberState::Alive).await;
+        });
+    }
 }

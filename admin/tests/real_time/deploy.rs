@@ -158,7 +158,7 @@ fn alert_rules_are_valid_and_fire_as_expected() {
     }
     let rules = scratch("rules.yaml", &cli_output(&["rules"]));
     run("promtool", &["check", "rules", rules.to_str().unwrap()]);
-    let test = scratch("rules_test.yaml", include_str!("rules_test.yaml"));
+    let test = scratch("rules_test.yaml", include_str!("../rules_test.yaml"));
     run("promtool", &["test", "rules", test.to_str().unwrap()]);
 }
 
@@ -173,7 +173,7 @@ fn dashboard_queries_existing_metrics() {
     for expression in asked.iter().map(String::as_str).chain(read("rules.yaml").lines()) {
         let names = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for name in names.filter(|name| name.starts_with("memberlist_")) {
-            let is_from_routes = include_str!("../src/exporter.rs").contains(&format!("gauge!({name:?}"));
+            let is_from_routes = include_str!("../../src/exporter.rs").contains(&format!("gauge!({name:?}"));
             assert!(is_from_routes || exported.iter().any(|known| name.starts_with(known)), "{name}");
         }
     }
@@ -188,7 +188,7 @@ fn dashboard_queries_existing_metrics() {
         // be treated as previously 0.
         let suspicions =
             asked.iter().find(|expression| expression.contains("memberlist_accusations")).unwrap();
-        let test = include_str!("dashboard_test.yaml")
+        let test = include_str!("../dashboard_test.yaml")
             .replace("$suspicions", &Value::from(&**suspicions).to_string());
         let file = scratch("dashboard_test.yaml", &test);
         run("promtool", &["test", "rules", file.to_str().unwrap()]);

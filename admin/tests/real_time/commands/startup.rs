@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use super::run;
-use crate::agents::{Agent, TestDir};
+use crate::real_time::agents::{Agent, TestDir};
 
 fn check(dir: &TestDir, settings: &str) -> String {
     std::fs::write(dir.file("check.toml"), settings).unwrap();
@@ -61,7 +61,7 @@ fn wait_waits_for_an_agent_that_has_not_started() {
 
 /// Returns the exit status after which the shipped systemd unit does not restart the agent.
 fn final_status() -> i32 {
-    let mut unit = include_str!("../../deploy/memberlist.service").lines();
+    let mut unit = include_str!("../../../deploy/memberlist.service").lines();
     unit.find_map(|line| line.strip_prefix("RestartPreventExitStatus=")).unwrap().parse().unwrap()
 }
 

@@ -3,12 +3,12 @@
 mod blocking_handlers;
 mod dns;
 mod fan_out;
+mod faulty_endpoints;
 mod joining;
 mod keyed_threads;
 mod lent_connections;
+mod malformed_traffic;
 mod membership;
 mod messages;
-mod rejoin_file;
 mod runtimes;
-mod seed_sources;
 mod threads;

@@ -13,9 +13,8 @@ use memberlist_tests::directory::Directory;
 use memberlist_tests::http::{Response, try_http};
 use memberlist_tests::loopback::WAIT_LIMIT;
 
-use crate::agents::wait_until;
-
-pub(crate) const TOKEN: &str = "0123456789abcdef0123";
+use crate::TOKEN;
+use crate::real_time::agents::wait_until;
 
 /// Serves the routes of a new node on a background thread.
 fn serve() -> SocketAddr {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use memberlist_tests::process::Process;
 
-use crate::agents::{TestDir, first_line};
+use crate::real_time::agents::{TestDir, first_line};
 
 /// Starts an agent with the given variables, and returns its warnings.
 fn warnings(test: &str, variables: &[(&str, &str)]) -> Vec<String> {

@@ -4,7 +4,7 @@ use memberlist_tests::process::Signal;
 use serde_json::{Value, json};
 
 use super::{pair, run, until_all_alive};
-use crate::agents::{Agent, TestDir, count, wait_until};
+use crate::real_time::agents::{Agent, TestDir, count, wait_until};
 
 fn findings(dir: &TestDir, node: &str) -> Vec<Value> {
     let answer: Value =

@@ -1,7 +1,7 @@
 //! The manual's procedure for a leaked key.
 
 use super::{pair, run, until_all_alive};
-use crate::agents::{Agent, TestDir, count};
+use crate::real_time::agents::{Agent, TestDir, count};
 
 #[test]
 fn excluded_host_gets_no_answer_over_the_connection_that_it_had() {

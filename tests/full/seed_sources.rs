@@ -218,154 +218,162 @@ impl Discover for FaultySource {
     }
 }
 
-#[test]
-fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
-    real(async {
-        let a = started(local("a")).await;
-        let asked: [Arc<AtomicUsize>; 3] = Default::default();
-        let (ended, ends) = mpsc::channel();
-        let (release, block) = mpsc::channel();
-        // Each query times out after 500 ms and is retried.
-        let config = Config { join_timeout: ms(500), discover_interval: ms(100), ..Config::local() };
-        let mut builder = local("b").config(config);
-        for (does, asked) in
-            [Behaviour::Panic, Behaviour::Hang, Behaviour::Block(block)].into_iter().zip(&asked)
-        {
-            builder = builder.seeds(FaultySource { asked: asked.clone(), does, ended: ended.clone() });
-        }
-        drop(ended);
-        let b = started(builder.seeds(list_of(&a))).await;
-        // The blocked thread does not prevent the node from joining, being joined or running.
-        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-        let c = started(local("c")).await;
-        c.join(&[&b.view().local().addr.to_string()]).await.expect("node b should respond");
-        let times = || asked.each_ref().map(|asked| asked.load(SeqCst));
-        wait_until("they are asked again", || times()[0] >= 3 && times()[1] >= 3).await;
-        assert_eq!(times()[2], 1, "a blocked source should not be queried again");
-        assert!(b.metrics().discoveries_failed >= 4);
-        assert_eq!(b.metrics().restarts.values().sum::<u64>(), 0);
-        let why = b.why("a").map(|why| format!("{why:?}"));
-        assert_eq!((b.view().alive_count(), why), (3, None));
-
-        // Two sources are dropped with the node. The blocked source does not prevent shutdown.
-        timeout(WAIT_LIMIT, b.shutdown()).await.expect("shutdown should not wait for a blocked thread");
-        let mut sources = 0;
-        while sources < 2 {
-            if ends.recv_timeout(WAIT_LIMIT).expect("an end") == "source" {
-                sources += 1;
-            }
-        }
-        release.send(()).expect("the receiver should be alive");
-        while sources < 3 {
-            if ends.recv_timeout(WAIT_LIMIT).expect("the last end") == "source" {
-                sources += 1;
-            }
-        }
-        // No query is still running, because all senders of the channel are dropped.
-        while ends.recv_timeout(WAIT_LIMIT).is_ok() {}
-        assert_eq!(ends.recv_timeout(WAIT_LIMIT), Err(mpsc::RecvTimeoutError::Disconnected));
-    });
-}
-
-fn list_of(node: &Cluster) -> Vec<String> {
-    vec![node.view().local().addr.to_string()]
-}
-
-#[test]
-fn seed_file_is_reread_and_may_be_missing_at_first() {
-    real(async {
-        let dir = Directory::new();
-        let path = dir.file("seeds");
-        let a = started(local("a")).await;
-        let b = started(local("b").seeds(FromFile::new(&path))).await;
-        wait_until("it has looked twice in vain", || b.metrics().discoveries_failed >= 2).await;
-        let text = format!("# the others\n\n{} # a\n", list_of(&a)[0]);
-        // Rename the file into place, so that readers see no partial write.
-        std::fs::write(path.with_extension("new"), text).expect("the write should succeed");
-        std::fs::rename(path.with_extension("new"), &path).expect("the same directory");
-        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-
-        let missing = FromFile::new(dir.file("none")).seeds().await.expect_err("the file does not exist");
-        assert!(missing.to_string().contains("none: "), "{missing}");
-        let folder = FromFile::new(dir.path()).seeds().await.expect_err("no file");
-        assert!(folder.to_string().contains("not a regular file"), "{folder}");
-        std::fs::write(&path, vec![b'#'; (1 << 20) + 1]).expect("the write should succeed");
-        let large = FromFile::new(&path).seeds().await.expect_err("too large");
-        assert!(large.to_string().contains("too large (max 1048576 bytes)"), "{large}");
-    });
-}
-
-#[cfg(unix)]
-mod commands {
-    use std::io;
-    use std::path::PathBuf;
-
-    use actix_memberlist::discover::FromCommand;
-    use nix::sys::signal::kill;
-    use nix::unistd::Pid;
-
+mod real_time {
     use super::*;
 
-    fn sh(script: &str) -> FromCommand {
-        FromCommand::new("sh").arg("-c").arg(script)
-    }
-
-    /// Returns the process ID that a command wrote to `path`.
-    async fn pid_in(path: &PathBuf) -> Pid {
-        let read = || std::fs::read_to_string(path).unwrap_or_default().trim().parse().ok();
-        wait_until("the command runs", || read().is_some()).await;
-        Pid::from_raw(read().expect("a number"))
-    }
-
-    fn lives(pid: Pid) -> bool {
-        kill(pid, None).is_ok()
-    }
-
     #[test]
-    fn command_output_provides_seeds() {
+    fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
         real(async {
             let a = started(local("a")).await;
-            let script = format!("echo '# ours'; echo {}", list_of(&a)[0]);
-            let b = started(local("b").seeds(sh(&script))).await;
+            let asked: [Arc<AtomicUsize>; 3] = Default::default();
+            let (ended, ends) = mpsc::channel();
+            let (release, block) = mpsc::channel();
+            // Each query times out after 500 ms and is retried.
+            let config = Config { join_timeout: ms(500), discover_interval: ms(100), ..Config::local() };
+            let mut builder = local("b").config(config);
+            for (does, asked) in
+                [Behaviour::Panic, Behaviour::Hang, Behaviour::Block(block)].into_iter().zip(&asked)
+            {
+                builder = builder.seeds(FaultySource { asked: asked.clone(), does, ended: ended.clone() });
+            }
+            drop(ended);
+            let b = started(builder.seeds(list_of(&a))).await;
+            // The blocked thread does not prevent the node from joining, being joined or running.
             assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            let c = started(local("c")).await;
+            c.join(&[&b.view().local().addr.to_string()]).await.expect("node b should respond");
+            let times = || asked.each_ref().map(|asked| asked.load(SeqCst));
+            wait_until("they are asked again", || times()[0] >= 3 && times()[1] >= 3).await;
+            assert_eq!(times()[2], 1, "a blocked source should not be queried again");
+            assert!(b.metrics().discoveries_failed >= 4);
+            assert_eq!(b.metrics().restarts.values().sum::<u64>(), 0);
+            let why = b.why("a").map(|why| format!("{why:?}"));
+            assert_eq!((b.view().alive_count(), why), (3, None));
+
+            // Two sources are dropped with the node. The blocked source does not prevent shutdown.
+            timeout(WAIT_LIMIT, b.shutdown()).await.expect("shutdown should not wait for a blocked thread");
+            let mut sources = 0;
+            while sources < 2 {
+                if ends.recv_timeout(WAIT_LIMIT).expect("an end") == "source" {
+                    sources += 1;
+                }
+            }
+            release.send(()).expect("the receiver should be alive");
+            while sources < 3 {
+                if ends.recv_timeout(WAIT_LIMIT).expect("the last end") == "source" {
+                    sources += 1;
+                }
+            }
+            // No query is still running, because all senders of the channel are dropped.
+            while ends.recv_timeout(WAIT_LIMIT).is_ok() {}
+            assert_eq!(ends.recv_timeout(WAIT_LIMIT), Err(mpsc::RecvTimeoutError::Disconnected));
         });
     }
 
-    #[test]
-    fn command_failure_or_oversized_output_is_an_error() {
-        real(async {
-            let failed =
-                sh("echo x; echo no luck >&2; exit 3").seeds().await.expect_err("the command should fail");
-            let text = failed.to_string();
-            assert!(text.starts_with("sh: ") && text.contains('3') && text.contains("no luck"), "{text}");
-            let long =
-                sh("while :; do echo 10.0.0.1:7946; done").seeds().await.expect_err("the output is endless");
-            assert!(long.to_string().contains("too large (max 524288 bytes)"), "{long}");
-            let loud =
-                sh("while :; do echo no >&2; done").within(ms(300)).seeds().await.expect_err("too long");
-            assert_eq!(loud.kind(), io::ErrorKind::TimedOut);
-            let none =
-                FromCommand::new("no such program").seeds().await.expect_err("the item does not exist");
-            assert_eq!(none.kind(), io::ErrorKind::NotFound);
-        });
+    fn list_of(node: &Cluster) -> Vec<String> {
+        vec![node.view().local().addr.to_string()]
     }
 
     #[test]
-    fn hanging_command_is_killed_on_timeout_and_on_shutdown() {
+    fn seed_file_is_reread_and_may_be_missing_at_first() {
         real(async {
             let dir = Directory::new();
-            let (one, other) = (dir.file("one"), dir.file("other"));
-            let hang = |path: &PathBuf| sh(&format!("echo $$ > {}; exec sleep 1000", path.display()));
-            let late = hang(&one).within(ms(500)).seeds().await.expect_err("the command should time out");
-            assert!(late.to_string().contains("timed out after 500ms"), "{late}");
-            assert!(!lives(pid_in(&one).await));
+            let path = dir.file("seeds");
+            let a = started(local("a")).await;
+            let b = started(local("b").seeds(FromFile::new(&path))).await;
+            wait_until("it has looked twice in vain", || b.metrics().discoveries_failed >= 2).await;
+            let text = format!("# the others\n\n{} # a\n", list_of(&a)[0]);
+            // Rename the file into place, so that readers see no partial write.
+            std::fs::write(path.with_extension("new"), text).expect("the write should succeed");
+            std::fs::rename(path.with_extension("new"), &path).expect("the same directory");
+            assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
 
-            let patient = Config { join_timeout: secs(600), ..Config::local() };
-            let node = started(local("b").config(patient).seeds(hang(&other).within(secs(600)))).await;
-            let pid = pid_in(&other).await;
-            assert!(lives(pid));
-            node.shutdown().await;
-            wait_until("it is killed", || !lives(pid)).await;
+            let missing = FromFile::new(dir.file("none")).seeds().await.expect_err("the file does not exist");
+            assert!(missing.to_string().contains("none: "), "{missing}");
+            let folder = FromFile::new(dir.path()).seeds().await.expect_err("no file");
+            assert!(folder.to_string().contains("not a regular file"), "{folder}");
+            std::fs::write(&path, vec![b'#'; (1 << 20) + 1]).expect("the write should succeed");
+            let large = FromFile::new(&path).seeds().await.expect_err("too large");
+            assert!(large.to_string().contains("too large (max 1048576 bytes)"), "{large}");
         });
+    }
+
+    #[cfg(unix)]
+    mod commands {
+        use std::io;
+        use std::path::PathBuf;
+
+        use actix_memberlist::discover::FromCommand;
+        use nix::sys::signal::kill;
+        use nix::unistd::Pid;
+
+        use super::*;
+
+        fn sh(script: &str) -> FromCommand {
+            FromCommand::new("sh").arg("-c").arg(script)
+        }
+
+        /// Returns the process ID that a command wrote to `path`.
+        async fn pid_in(path: &PathBuf) -> Pid {
+            let read = || std::fs::read_to_string(path).unwrap_or_default().trim().parse().ok();
+            wait_until("the command runs", || read().is_some()).await;
+            Pid::from_raw(read().expect("a number"))
+        }
+
+        fn lives(pid: Pid) -> bool {
+            kill(pid, None).is_ok()
+        }
+
+        #[test]
+        fn command_output_provides_seeds() {
+            real(async {
+                let a = started(local("a")).await;
+                let script = format!("echo '# ours'; echo {}", list_of(&a)[0]);
+                let b = started(local("b").seeds(sh(&script))).await;
+                assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            });
+        }
+
+        #[test]
+        fn command_failure_or_oversized_output_is_an_error() {
+            real(async {
+                let failed = sh("echo x; echo no luck >&2; exit 3")
+                    .seeds()
+                    .await
+                    .expect_err("the command should fail");
+                let text = failed.to_string();
+                assert!(text.starts_with("sh: ") && text.contains('3') && text.contains("no luck"), "{text}");
+                let long = sh("while :; do echo 10.0.0.1:7946; done")
+                    .seeds()
+                    .await
+                    .expect_err("the output is endless");
+                assert!(long.to_string().contains("too large (max 524288 bytes)"), "{long}");
+                let loud =
+                    sh("while :; do echo no >&2; done").within(ms(300)).seeds().await.expect_err("too long");
+                assert_eq!(loud.kind(), io::ErrorKind::TimedOut);
+                let none =
+                    FromCommand::new("no such program").seeds().await.expect_err("the item does not exist");
+                assert_eq!(none.kind(), io::ErrorKind::NotFound);
+            });
+        }
+
+        #[test]
+        fn hanging_command_is_killed_on_timeout_and_on_shutdown() {
+            real(async {
+                let dir = Directory::new();
+                let (one, other) = (dir.file("one"), dir.file("other"));
+                let hang = |path: &PathBuf| sh(&format!("echo $$ > {}; exec sleep 1000", path.display()));
+                let late = hang(&one).within(ms(500)).seeds().await.expect_err("the command should time out");
+                assert!(late.to_string().contains("timed out after 500ms"), "{late}");
+                assert!(!lives(pid_in(&one).await));
+
+                let patient = Config { join_timeout: secs(600), ..Config::local() };
+                let node = started(local("b").config(patient).seeds(hang(&other).within(secs(600)))).await;
+                let pid = pid_in(&other).await;
+                assert!(lives(pid));
+                node.shutdown().await;
+                wait_until("it is killed", || !lives(pid)).await;
+            });
+        }
     }
 }

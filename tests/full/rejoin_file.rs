@@ -53,49 +53,6 @@ fn failures(node: &Cluster) -> u64 {
 }
 
 #[test]
-fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
-    real(async {
-        let dir = Directory::new();
-        let other = started(local("n001")).await;
-        let seed = other.view().local().addr.to_string();
-        let config = Config { rejoin_interval: ms(100), ..Config::local() };
-        let node = local("n000").config(config).rejoin_file(dir.file(FILE)).seeds([seed]).rng_seed(7);
-        let node = started(node).await;
-        assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-        node.set_meta("new".into()).await.expect("the node should be running");
-        let before = node.view().local().clone();
-        // A slow write may outlast the node's shutdown timeout.
-        wait_until("it is written", || {
-            let record = fs::read(dir.file(FILE)).ok().and_then(|bytes| Snapshot::decode(&bytes).ok());
-            record.is_some_and(|record| record.incarnation == before.incarnation && record.peers.len() == 1)
-        })
-        .await;
-        node.shutdown().await;
-        let is_written = || files(&dir) == [FILE, &format!("{FILE}.peers")];
-        wait_until("nothing is being written any more", is_written).await;
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::PermissionsExt;
-            let mode = fs::metadata(dir.file(FILE)).expect("a file").permissions().mode();
-            assert_eq!(mode & 0o777, 0o600);
-        }
-
-        // The instance ID differs even with the same random seed.
-        let node = started(local("n000").rejoin_file(dir.file(FILE)).rng_seed(7)).await;
-        let after = node.view().local().clone();
-        assert!(after.incarnation > before.incarnation);
-        assert_ne!(after.id, before.id);
-        assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-        wait_until("the other one sees it", || {
-            other.view().get("n000").is_some_and(|m| m.id == after.id && m.state == MemberState::Alive)
-        })
-        .await;
-        node.shutdown().await;
-        other.shutdown().await;
-    });
-}
-
-#[test]
 fn rejoin_file_is_written_once_an_interval_at_most_and_only_on_change() {
     paused(async {
         let (world, store) = pair().await;
@@ -424,54 +381,6 @@ impl Store for Blocked {
     }
 }
 
-#[test]
-fn blocked_store_does_not_block_startup_responses_or_shutdown() {
-    for load in [true, false] {
-        real(async {
-            let (release, let_go) = mpsc::channel();
-            let saved = Arc::new(AtomicU64::new(0));
-            let start = std::time::Instant::now();
-            let store = Blocked { load, begun: mpsc::channel().0, let_go, saved: saved.clone() };
-            let node = started(local("n000").store(store)).await;
-            let other = started(local("n001").seeds([node.view().local().addr.to_string()])).await;
-            assert_eq!(other.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
-            other.ping("n000", node.view().local().addr).await.expect("the node should respond");
-            node.shutdown().await;
-            other.shutdown().await;
-            assert!(start.elapsed() < WAIT_LIMIT);
-            assert_eq!(saved.load(SeqCst), 0);
-            drop(release);
-            // The pending write completes when the disk recovers, and stores the latest state.
-            wait_until("the writes that waited", || saved.load(SeqCst) >= 1).await;
-        });
-    }
-}
-
-#[test]
-fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
-    Log::of(async |log| {
-        let (release, let_go) = mpsc::channel();
-        let saved = Arc::new(AtomicU64::new(0));
-        let world = World::new(1, Config::lan());
-        // The node has started without its old record. The load is still running, so the first write waits.
-        let (begin, begun) = mpsc::channel();
-        let store = Blocked { load: true, begun: begin, let_go, saved: saved.clone() };
-        let node = started(world.builder(0).store(store)).await;
-        begun.recv().expect("the thread runs");
-        sleep(secs(20)).await;
-        assert_eq!(log.with("write is stalled").len(), 1);
-        node.shutdown().await;
-        drop(release);
-        let start = std::time::Instant::now();
-        while saved.load(SeqCst) == 0 && start.elapsed() < WAIT_LIMIT {
-            std::thread::yield_now();
-        }
-        assert_eq!(saved.load(SeqCst), 1, "the write should complete when the disk recovers");
-        assert!(log.with("cannot write").is_empty(), "{:#?}", log.lines());
-        assert_eq!(log.with("shutting down while the rejoin file is still being written").len(), 1);
-    });
-}
-
 #[cfg(target_os = "linux")]
 #[test]
 fn rejoin_file_is_written_in_a_write_only_directory() {
@@ -521,43 +430,6 @@ impl Store for Panics {
 }
 
 #[test]
-fn panicking_store_is_retried_and_does_not_harm_the_node() {
-    real(async {
-        let calls = Arc::new(AtomicU64::new(0));
-        let config = Config { rejoin_interval: ms(100), ..Config::local() };
-        let node = started(local("n000").config(config).store(Panics(calls.clone()))).await;
-        wait_until("a second save", || calls.load(SeqCst) >= 2).await;
-        wait_until("it is counted", || failures(&node) >= 3).await;
-        assert!(node.metrics().restarts.values().all(|n| *n == 0));
-        node.shutdown().await;
-    });
-}
-
-/// Starts a node with the given rejoin file, and asserts that the node works.
-async fn survives(file: &Path, at: SocketAddr) {
-    let config = Config { rejoin_interval: ms(100), ..Config::local() };
-    let node = started(local("n000").config(config).bind(at).rejoin_file(file)).await;
-    wait_until("it is counted", || failures(&node) >= 2).await;
-    assert_eq!(node.view().local().incarnation, 1);
-    node.shutdown().await;
-}
-
-#[test]
-fn node_runs_with_an_unusable_rejoin_file_path() {
-    real(async {
-        let (dir, any) = (Directory::new(), ([127, 0, 0, 1], 0).into());
-        dir.write("file", "");
-        fs::create_dir(dir.file("dir")).expect("a directory");
-        for path in ["file/rejoin", "missing/rejoin", "dir"] {
-            survives(&dir.file(path), any).await;
-        }
-        let mut names = files(&dir);
-        names.sort();
-        assert_eq!(names, ["dir", "file"], "no temporary file should remain");
-    });
-}
-
-#[test]
 fn rejoin_file_is_replaced_atomically_without_following_symlinks() {
     let dir = Directory::new();
     let mut store = FileStore::new(dir.file(FILE));
@@ -591,4 +463,137 @@ fn file_store_refuses_to_replace_a_special_file() {
     assert!(store.load().is_err());
     assert_eq!(store.save(b"a record").expect_err("the save should fail").to_string(), "not a regular file");
     assert!(std::fs::metadata(dir.file(FILE)).expect("the file should exist").file_type().is_socket());
+}
+
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
+        real(async {
+            let dir = Directory::new();
+            let other = started(local("n001")).await;
+            let seed = other.view().local().addr.to_string();
+            let config = Config { rejoin_interval: ms(100), ..Config::local() };
+            let node = local("n000").config(config).rejoin_file(dir.file(FILE)).seeds([seed]).rng_seed(7);
+            let node = started(node).await;
+            assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            node.set_meta("new".into()).await.expect("the node should be running");
+            let before = node.view().local().clone();
+            // A slow write may outlast the node's shutdown timeout.
+            wait_until("it is written", || {
+                let record = fs::read(dir.file(FILE)).ok().and_then(|bytes| Snapshot::decode(&bytes).ok());
+                record
+                    .is_some_and(|record| record.incarnation == before.incarnation && record.peers.len() == 1)
+            })
+            .await;
+            node.shutdown().await;
+            let is_written = || files(&dir) == [FILE, &format!("{FILE}.peers")];
+            wait_until("nothing is being written any more", is_written).await;
+            #[cfg(unix)]
+            {
+                use std::os::unix::fs::PermissionsExt;
+                let mode = fs::metadata(dir.file(FILE)).expect("a file").permissions().mode();
+                assert_eq!(mode & 0o777, 0o600);
+            }
+
+            // The instance ID differs even with the same random seed.
+            let node = started(local("n000").rejoin_file(dir.file(FILE)).rng_seed(7)).await;
+            let after = node.view().local().clone();
+            assert!(after.incarnation > before.incarnation);
+            assert_ne!(after.id, before.id);
+            assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+            wait_until("the other one sees it", || {
+                other.view().get("n000").is_some_and(|m| m.id == after.id && m.state == MemberState::Alive)
+            })
+            .await;
+            node.shutdown().await;
+            other.shutdown().await;
+        });
+    }
+
+    #[test]
+    fn blocked_store_does_not_block_startup_responses_or_shutdown() {
+        for load in [true, false] {
+            real(async {
+                let (release, let_go) = mpsc::channel();
+                let saved = Arc::new(AtomicU64::new(0));
+                let start = std::time::Instant::now();
+                let store = Blocked { load, begun: mpsc::channel().0, let_go, saved: saved.clone() };
+                let node = started(local("n000").store(store)).await;
+                let other = started(local("n001").seeds([node.view().local().addr.to_string()])).await;
+                assert_eq!(other.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+                other.ping("n000", node.view().local().addr).await.expect("the node should respond");
+                node.shutdown().await;
+                other.shutdown().await;
+                assert!(start.elapsed() < WAIT_LIMIT);
+                assert_eq!(saved.load(SeqCst), 0);
+                drop(release);
+                // The pending write completes when the disk recovers, and stores the latest state.
+                wait_until("the writes that waited", || saved.load(SeqCst) >= 1).await;
+            });
+        }
+    }
+
+    #[test]
+    fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
+        Log::of(async |log| {
+            let (release, let_go) = mpsc::channel();
+            let saved = Arc::new(AtomicU64::new(0));
+            let world = World::new(1, Config::lan());
+            // The node has started without its old record. The load is still running, so the first write waits.
+            let (begin, begun) = mpsc::channel();
+            let store = Blocked { load: true, begun: begin, let_go, saved: saved.clone() };
+            let node = started(world.builder(0).store(store)).await;
+            begun.recv().expect("the thread runs");
+            sleep(secs(20)).await;
+            assert_eq!(log.with("write is stalled").len(), 1);
+            node.shutdown().await;
+            drop(release);
+            let start = std::time::Instant::now();
+            while saved.load(SeqCst) == 0 && start.elapsed() < WAIT_LIMIT {
+                std::thread::yield_now();
+            }
+            assert_eq!(saved.load(SeqCst), 1, "the write should complete when the disk recovers");
+            assert!(log.with("cannot write").is_empty(), "{:#?}", log.lines());
+            assert_eq!(log.with("shutting down while the rejoin file is still being written").len(), 1);
+        });
+    }
+
+    #[test]
+    fn panicking_store_is_retried_and_does_not_harm_the_node() {
+        real(async {
+            let calls = Arc::new(AtomicU64::new(0));
+            let config = Config { rejoin_interval: ms(100), ..Config::local() };
+            let node = started(local("n000").config(config).store(Panics(calls.clone()))).await;
+            wait_until("a second save", || calls.load(SeqCst) >= 2).await;
+            wait_until("it is counted", || failures(&node) >= 3).await;
+            assert!(node.metrics().restarts.values().all(|n| *n == 0));
+            node.shutdown().await;
+        });
+    }
+
+    /// Starts a node with the given rejoin file, and asserts that the node works.
+    async fn survives(file: &Path, at: SocketAddr) {
+        let config = Config { rejoin_interval: ms(100), ..Config::local() };
+        let node = started(local("n000").config(config).bind(at).rejoin_file(file)).await;
+        wait_until("it is counted", || failures(&node) >= 2).await;
+        assert_eq!(node.view().local().incarnation, 1);
+        node.shutdown().await;
+    }
+
+    #[test]
+    fn node_runs_with_an_unusable_rejoin_file_path() {
+        real(async {
+            let (dir, any) = (Directory::new(), ([127, 0, 0, 1], 0).into());
+            dir.write("file", "");
+            fs::create_dir(dir.file("dir")).expect("a directory");
+            for path in ["file/rejoin", "missing/rejoin", "dir"] {
+                survives(&dir.file(path), any).await;
+            }
+            let mut names = files(&dir);
+            names.sort();
+            assert_eq!(names, ["dir", "file"], "no temporary file should remain");
+        });
+    }
 }

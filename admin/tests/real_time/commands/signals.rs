@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::pair;
-use crate::agents::{Agent, TestDir, count, wait_until};
+use crate::real_time::agents::{Agent, TestDir, count, wait_until};
 
 /// The time after a signal within which further signals count as duplicates.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);

@@ -6,8 +6,9 @@ use memberlist_tests::loopback::WAIT_LIMIT;
 use memberlist_tests::process::Signal;
 
 use super::{run, until_all_alive};
-use crate::agents::{Agent, TestDir};
-use crate::application::{TOKEN, command, serve_node};
+use crate::TOKEN;
+use crate::real_time::agents::{Agent, TestDir};
+use crate::real_time::application::{command, serve_node};
 
 /// Returns the cells below `header` in the output of `members`.
 fn column(printed: &str, header: &str) -> Vec<String> {

@@ -14,7 +14,8 @@ use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::loopback::WAIT_LIMIT;
 use serde_json::Value;
 
-use crate::application::{TOKEN, command, serve_node};
+use crate::TOKEN;
+use crate::real_time::application::{command, serve_node};
 
 /// A firewall that drops all datagrams while the flag is set.
 #[derive(Clone)]

@@ -24,7 +24,7 @@ use memberlist_protocol::wire::stream::StreamRejection;
 use memberlist_tests::loopback::wait_until;
 use memberlist_tests::{ms, secs};
 
-use super::generator::{
+use crate::security::generator::{
     Cast, Fuzzer, LABEL, MAX_DATAGRAM, OTHER_LABEL, addr, extremes, header_of, nested, packet, packet_of,
     read, stream_of, written,
 };

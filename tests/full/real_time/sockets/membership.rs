@@ -153,3 +153,17 @@ fn stalled_actor_is_reported_and_lowers_node_health() {
         b.shutdown().await;
     });
 }
+
+#[test]
+fn node_starts_and_leaves_without_any_actix_system() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    runtime.expect("a runtime").block_on(async {
+        let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
+        b.join_seeds([a.view().local().addr.to_string()]).await.expect("the join succeeds");
+        assert_eq!(a.ready(Until::Members(2), secs(10)).await, Ok(true));
+        assert!(b.leave(secs(10)).await.expect("the node is running").announced);
+        b.shutdown().await;
+        assert!(a.is_running() && !b.is_running());
+        a.shutdown().await;
+    });
+}

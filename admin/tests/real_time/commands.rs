@@ -1,6 +1,6 @@
 //! The results and exit statuses of single commands, and the manual's procedures.
 
-use crate::agents::{Agent, TestDir, count};
+use crate::real_time::agents::{Agent, TestDir, count};
 
 mod changes;
 mod findings;

@@ -4,7 +4,7 @@ use memberlist_tests::process::Signal;
 use serde_json::json;
 
 use super::{pair, run};
-use crate::agents::{Agent, TestDir, wait_until};
+use crate::real_time::agents::{Agent, TestDir, wait_until};
 
 #[test]
 fn repeated_rotation_reports_that_nothing_changed() {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::replicas::{Deployment, KEY, Replica, wait_until};
 use super::terminate_all;
 
-const RULES: &str = include_str!("../../../../admin/deploy/rules.yaml");
+const RULES: &str = include_str!("../../../../../admin/deploy/rules.yaml");
 
 fn request(replica: &Replica, method: &str, path: &str, cookie: &str) -> Response {
     try_http(&replica.http_addr, method, path, &format!("cookie: {cookie}\r\n"), "").unwrap()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use memberlist_tests::process::{Process, Signal};
 use serde_json::{Value, json};
 
-use crate::agents::{Agent, TestDir, count, first_line, wait_until};
+use crate::real_time::agents::{Agent, TestDir, count, first_line, wait_until};
 
 #[test]
 fn commands_work_and_status_is_green_in_tcp_only_mode() {

@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use memberlist_tests::loopback::WAIT_LIMIT;
 use serde_json::{Value, json};
 
-const TOKEN: &str = "0123456789abcdef0123";
+use crate::TOKEN;
 
 /// All routes that need a token.
 const GUARDED: [(&str, &str); 23] = [
