@@ -13,7 +13,7 @@ use actix_memberlist::{Cluster, Config, FileStore, JoinState, MemberState, Store
 use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started, wait_until};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
@@ -474,7 +474,7 @@ mod real_time {
             let dir = Directory::new();
             let other = started(local("n001")).await;
             let seed = other.view().local().addr.to_string();
-            let config = Config { rejoin_interval: ms(100), ..Config::local() };
+            let config = Config { rejoin_interval: ms(100), ..patient() };
             let node = local("n000").config(config).rejoin_file(dir.file(FILE)).seeds([seed]).rng_seed(7);
             let node = started(node).await;
             assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
@@ -564,7 +564,7 @@ mod real_time {
     fn panicking_store_is_retried_and_does_not_harm_the_node() {
         real(async {
             let calls = Arc::new(AtomicU64::new(0));
-            let config = Config { rejoin_interval: ms(100), ..Config::local() };
+            let config = Config { rejoin_interval: ms(100), ..patient() };
             let node = started(local("n000").config(config).store(Panics(calls.clone()))).await;
             wait_until("a second save", || calls.load(SeqCst) >= 2).await;
             wait_until("it is counted", || failures(&node) >= 3).await;
@@ -575,7 +575,7 @@ mod real_time {
 
     /// Starts a node with the given rejoin file, and asserts that the node works.
     async fn survives(file: &Path, at: SocketAddr) {
-        let config = Config { rejoin_interval: ms(100), ..Config::local() };
+        let config = Config { rejoin_interval: ms(100), ..patient() };
         let node = started(local("n000").config(config).bind(at).rejoin_file(file)).await;
         wait_until("it is counted", || failures(&node) >= 2).await;
         assert_eq!(node.view().local().incarnation, 1);

@@ -10,7 +10,7 @@ use actix_memberlist::discover::{FromFile, Seeds};
 use actix_memberlist::{Cluster, Config, Discover, MemberState, Until};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started, wait_until};
 use memberlist_tests::{World, addr, ms, paused, secs, silent};
 use tokio::time::{sleep, timeout};
 use tracing::Level;
@@ -229,7 +229,7 @@ mod real_time {
             let (ended, ends) = mpsc::channel();
             let (release, block) = mpsc::channel();
             // Each query times out after 500 ms and is retried.
-            let config = Config { join_timeout: ms(500), discover_interval: ms(100), ..Config::local() };
+            let config = Config { join_timeout: ms(500), discover_interval: ms(100), ..patient() };
             let mut builder = local("b").config(config);
             for (does, asked) in
                 [Behaviour::Panic, Behaviour::Hang, Behaviour::Block(block)].into_iter().zip(&asked)
@@ -367,8 +367,8 @@ mod real_time {
                 assert!(late.to_string().contains("timed out after 500ms"), "{late}");
                 assert!(!lives(pid_in(&one).await));
 
-                let patient = Config { join_timeout: secs(600), ..Config::local() };
-                let node = started(local("b").config(patient).seeds(hang(&other).within(secs(600)))).await;
+                let config = Config { join_timeout: secs(600), ..patient() };
+                let node = started(local("b").config(config).seeds(hang(&other).within(secs(600)))).await;
                 let pid = pid_in(&other).await;
                 assert!(lives(pid));
                 node.shutdown().await;

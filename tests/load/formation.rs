@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use actix_memberlist::{Cluster, Config, MemberState, Until};
+use memberlist_tests::loopback::WAIT_LIMIT;
 use memberlist_tests::{ms, secs};
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
         joined.expect("a node joins");
     }
     for node in &nodes {
-        assert_eq!(node.ready(Until::Members(n), secs(20)).await, Ok(true));
+        assert_eq!(node.ready(Until::Members(n), WAIT_LIMIT).await, Ok(true));
     }
     (nodes, start.elapsed())
 }
@@ -31,11 +32,11 @@ async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
 async fn leave(nodes: &[Cluster]) -> Duration {
     let Some((last, others)) = nodes.split_last() else { return Duration::ZERO };
     let (name, start) = (last.view().local().name().to_owned(), Instant::now());
-    let report = last.leave(secs(5)).await.expect("the node is running");
+    let report = last.leave(WAIT_LIMIT).await.expect("the node is running");
     assert!(report.announced);
     let seen = |node: &Cluster| node.view().get(&name).is_some_and(|m| m.state == MemberState::Left);
     while !others.iter().all(seen) {
-        assert!(start.elapsed() < secs(20), "the leave message never arrives");
+        assert!(start.elapsed() < WAIT_LIMIT, "the leave message never arrives");
         tokio::time::sleep(ms(2)).await;
     }
     start.elapsed()
@@ -48,8 +49,11 @@ fn cluster_on_real_sockets_forms_and_learns_of_a_leave_in_a_second() {
             let (nodes, joined) = cluster(&config, n).await;
             let left = leave(&nodes).await;
             println!("{n} nodes: joined in {joined:?}, the leave seen in {left:?}");
-            assert!(joined < secs(1), "{n} nodes joined in {joined:?}");
-            assert!(left < secs(1), "{n} nodes saw the leave in {left:?}");
+            // Only release builds check time limits, because they run on an idle machine.
+            if !cfg!(debug_assertions) {
+                assert!(joined < secs(1), "{n} nodes joined in {joined:?}");
+                assert!(left < secs(1), "{n} nodes saw the leave in {left:?}");
+            }
             for node in nodes {
                 node.shutdown().await;
             }

@@ -1,7 +1,7 @@
 //! Tests of the PostgreSQL lease store against a real server, and runs of the `accounts` chaos test.
 //!
 //! ```text
-//! tests/postgres cargo test --workspace --test slow accounts:: -- --include-ignored
+//! tests/postgres cargo test --profile optimized --workspace --test slow accounts:: -- --include-ignored
 //! ```
 
 use std::io::{Read, Write};

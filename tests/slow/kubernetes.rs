@@ -1,7 +1,7 @@
 //! Tests of the Kubernetes lease store and of the manifests, against a real API server.
 //!
 //! ```text
-//! tests/kubernetes cargo test --workspace --test slow kubernetes:: -- --include-ignored
+//! tests/kubernetes cargo test --profile optimized --workspace --test slow kubernetes:: -- --include-ignored
 //! ```
 
 mod client;

@@ -1,4 +1,4 @@
-//! The slow test tier: tests that require other programs or root. The stages of `.ci/run` select these tests
+//! Tests that require other programs or root. The stages of `.ci/run` select these tests
 //! by module. See `../README.md`.
 
 #![cfg(unix)]

@@ -1,7 +1,7 @@
 //! The PostgreSQL lease store against real servers. Each test starts its own.
 //!
 //! ```text
-//! tests/postgres cargo test --workspace --test slow postgres:: -- --include-ignored
+//! tests/postgres cargo test --profile optimized --workspace --test slow postgres:: -- --include-ignored
 //! ```
 
 mod connections;

@@ -3,7 +3,7 @@
 //! The deploys last for 30 s, or for `SCHEDULE_SECONDS`:
 //!
 //! ```text
-//! SCHEDULE_SECONDS=600 tests/postgres cargo test --workspace --test slow scheduled_jobs:: -- --include-ignored --nocapture
+//! SCHEDULE_SECONDS=600 tests/postgres cargo test --profile optimized --workspace --test slow scheduled_jobs:: -- --include-ignored --nocapture
 //! ```
 
 use std::collections::VecDeque;

@@ -347,7 +347,7 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
     panic!("n4 was never on probation: {:?}", site.found(1));
 }
 
-/// `MINUTES=60 NETNS=1 cargo test --workspace --test slow situations:: -- --ignored`
+/// `MINUTES=60 NETNS=1 cargo test --profile optimized --workspace --test slow situations:: -- --ignored`
 #[test]
 #[ignore = "long-running; set MINUTES to choose the duration"]
 fn doctor_finds_nothing_a_minute_after_an_hour_of_faults() {

@@ -1,6 +1,7 @@
 //! Nodes on real loopback sockets, in real time.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use actix::System;
@@ -18,12 +19,34 @@ pub const WAIT_LIMIT: Duration = secs(60);
 ///
 /// Panics if the test times out.
 pub fn real<T>(test: impl Future<Output = T>) -> T {
-    System::new().block_on(async { timeout(WAIT_LIMIT * 2, test).await.expect("the test timed out") })
+    let mut outcome = None;
+    run(Box::pin(async { outcome = Some(test.await) }));
+    outcome.expect("the test should have finished")
 }
 
-/// Returns a builder for a node on a free loopback port.
+/// The non-generic part of [`real`], which is compiled once instead of once per test.
+fn run(test: Pin<Box<dyn Future<Output = ()> + '_>>) {
+    System::new().block_on(async { timeout(WAIT_LIMIT * 2, test).await.expect("the test timed out") });
+}
+
+/// The path of the settings file that [`patient`] returns, for nodes in other processes.
+pub const PATIENT_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/patient.toml");
+
+/// The contents of [`PATIENT_FILE`].
+pub const PATIENT_SETTINGS: &str = include_str!("../patient.toml");
+
+/// Returns the settings of nodes in real time. Their failure timeouts are long, so that load does not affect a test.
+///
+/// # Panics
+///
+/// Panics if the settings file is invalid.
+pub fn patient() -> Config {
+    toml::from_str(PATIENT_SETTINGS).expect("the settings should be valid")
+}
+
+/// Returns a builder for a node on a free loopback port, with the [`patient`] settings.
 pub fn local(name: &str) -> ClusterBuilder {
-    Cluster::builder(name).config(Config::local()).bind((Ipv4Addr::LOCALHOST, 0).into())
+    Cluster::builder(name).config(patient()).bind((Ipv4Addr::LOCALHOST, 0).into())
 }
 
 /// Starts a node.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use memberlist_tests::loopback::PATIENT_SETTINGS;
 use memberlist_tests::process::{Process, Signal};
 use serde_json::Value;
 
@@ -21,6 +22,7 @@ impl TestDir {
         std::fs::create_dir_all(&path).unwrap();
         let dir = Self(path);
         dir.make_key();
+        std::fs::write(dir.file("patient.toml"), format!("[cluster]\n{PATIENT_SETTINGS}")).unwrap();
         dir
     }
 
@@ -73,7 +75,8 @@ impl TestDir {
     /// Writes a settings file that uses the given certificate.
     pub(crate) fn settings(&self, name: &str, first: &str, certificate: &str, last: &str) -> String {
         let text = format!(
-            "{first}\n[tls]\nname = \"shop.internal\"\ncertificates = {:?}\nkey = {:?}\nauthorities = {:?}\n{last}\n",
+            "{first}\n[tls]\nname = \"shop.internal\"\ncertificates = {:?}\nkey = {:?}\nauthorities = {:?}\n{last}\n\
+             [cluster]\n{PATIENT_SETTINGS}",
             self.file(&format!("{certificate}.pem")),
             self.file(&format!("{certificate}.private")),
             self.file("authorities.pem")
@@ -120,10 +123,14 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Starts an agent with a key, a keyring file and a rejoin file.
+    /// Starts an agent with a key, a keyring file and a rejoin file. The agent has long failure timeouts, unless
+    /// `more` selects its settings.
     pub(crate) fn start(dir: &TestDir, name: &str, bind: &str, more: &[&str]) -> Self {
         let mut program = dir.program();
-        program.args(["--json", "agent", "--name", name, "--bind", bind, "--preset", "local"]);
+        program.args(["--json", "agent", "--name", name, "--bind", bind]);
+        if !more.contains(&"--config") && !more.contains(&"--preset") {
+            program.args(["--config", &dir.file("patient.toml")]);
+        }
         program.args(["--key-file", &dir.file("key"), "--keyring-file", &dir.file(&format!("{name}.keys"))]);
         program.args(["--rejoin-file", &dir.file(&format!("{name}.members"))]).args(more);
         let log = File::create(dir.file(&format!("{name}.log"))).unwrap();

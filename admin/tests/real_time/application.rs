@@ -11,7 +11,7 @@ use actix_memberlist_raft::RaftLeaseStore;
 use actix_web::{App, HttpServer};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::http::{Response, try_http};
-use memberlist_tests::loopback::WAIT_LIMIT;
+use memberlist_tests::loopback::{WAIT_LIMIT, local};
 
 use crate::TOKEN;
 use crate::real_time::agents::wait_until;
@@ -24,7 +24,7 @@ fn serve() -> SocketAddr {
 /// Like [`serve`], but first runs `start` and keeps its result alive.
 fn serve_beside<T>(start: impl AsyncFnOnce(&Cluster) -> T + Send + 'static) -> SocketAddr {
     serve_node(async move || {
-        let node = Cluster::builder("inside").bind_addr("127.0.0.1:0").start().await.unwrap();
+        let node = local("inside").start().await.unwrap();
         let kept = start(&node).await;
         (node, kept)
     })

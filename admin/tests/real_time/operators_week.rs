@@ -64,10 +64,13 @@ fn commands_do_each_task_of_an_operators_week() {
     let nobody = dir.ask(&["members"]);
     assert_eq!(nobody.status.code(), Some(3), "no node is running yet");
 
-    let start = |name: &str, join: &str| Agent::start(&dir, name, "127.0.0.1:0", &["--join", join]);
+    // The usual timeouts, because the nodes must detect a paused process.
+    let start = |name: &str, join: &str| {
+        Agent::start(&dir, name, "127.0.0.1:0", &["--preset", "lan", "--join", join])
+    };
 
     // Monday: form a cluster.
-    let mut n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
+    let mut n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &["--preset", "lan"]);
     let join = n1.addr.clone();
     let [mut n2, mut n3, mut n4, mut n5] = ["n2", "n3", "n4", "n5"].map(|name| start(name, &join));
     dir.until("n3", |answer| count(answer, "alive") == 5);

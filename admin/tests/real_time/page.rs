@@ -11,19 +11,20 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
-use actix_memberlist::{Cluster, Config, MapOptions, Until};
+use actix_memberlist::{Cluster, MapOptions, Until};
 use actix_memberlist_admin::{Access, Admin};
 use actix_memberlist_services::{Schedule, Services};
 use actix_web::dev::ServerHandle;
 use actix_web::web::{self, Bytes};
 use actix_web::{App, HttpResponse, HttpServer, guard};
 use futures_util::{StreamExt, stream};
+use memberlist_tests::loopback::{WAIT_LIMIT, patient};
 use memberlist_tests::process::Process;
 use memberlist_tests::tools;
 use serde_json::{Value, json};
 
 /// Timeout for content to appear on the page.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A headless Chromium, controlled through the DevTools protocol over two pipes.
 struct Browser {
@@ -169,8 +170,7 @@ impl Drop for Browser {
 }
 
 async fn node(name: &str, seed: Option<&Cluster>) -> Cluster {
-    let builder =
-        Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0").tag("role", "<b>web</b>");
+    let builder = Cluster::builder(name).config(patient()).bind_addr("127.0.0.1:0").tag("role", "<b>web</b>");
     let node = builder.start().await.unwrap();
     if let Some(seed) = seed {
         node.join(&[&seed.view().local().addr.to_string()]).await.unwrap();
@@ -244,13 +244,13 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
     let a = system.block_on(node("a", None));
     let (addr, server) = serve(&a, "127.0.0.1:0", &mocks);
     let b = system.block_on(node(FORGED, Some(&a)));
-    assert!(system.block_on(a.ready(Until::Members(2), Duration::from_secs(10))).unwrap());
+    assert!(system.block_on(a.ready(Until::Members(2), WAIT_LIMIT)).unwrap());
     let Some(mut browser) = Browser::open(addr) else { return };
     browser.shows("#verdict", "All is well: 2 members alive");
     browser.lists("#boxes .alive .name", &["a", FORGED]);
     browser.shows("#boxes .facts", concat!("version ", env!("CARGO_PKG_VERSION")));
     browser.shows("#boxes .facts", "TLS off");
-    system.block_on(b.leave(Duration::from_secs(1))).unwrap();
+    system.block_on(b.leave(WAIT_LIMIT)).unwrap();
     browser.lists("#boxes .left .name", &[FORGED]);
 
     // A drained member is marked, but is not a problem.

@@ -12,7 +12,7 @@ use actix_web::http::header::{ACCEPT_LANGUAGE, AUTHORIZATION, CONTENT_TYPE, HOST
 use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use actix_web::{App, Error};
 use futures_util::StreamExt;
-use memberlist_tests::loopback::WAIT_LIMIT;
+use memberlist_tests::loopback::{WAIT_LIMIT, patient};
 use serde_json::{Value, json};
 
 use crate::TOKEN;
@@ -46,7 +46,7 @@ const GUARDED: [(&str, &str); 23] = [
 
 async fn node(name: &str) -> Cluster {
     let key: Key = "000102030405060708090a0b0c0d0e0f".parse().unwrap();
-    let builder = Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0").key(key);
+    let builder = Cluster::builder(name).config(patient()).bind_addr("127.0.0.1:0").key(key);
     builder.tag("role", "web").start().await.unwrap()
 }
 
@@ -129,7 +129,7 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
     run(async {
         let (a, b) = (node("a").await, node("b ü/../?").await);
         b.join(&[&a.view().local().addr.to_string()]).await.unwrap();
-        assert!(a.ready(Until::Members(2), Duration::from_secs(10)).await.unwrap());
+        assert!(a.ready(Until::Members(2), WAIT_LIMIT).await.unwrap());
         let (admin, other) = (Admin::new(&a).unwrap(), Admin::new(&b).unwrap());
         let app = served(&admin, token()).await;
         let get = async |path: &str| ask(&app, with_token("GET", path)).await;
@@ -208,7 +208,7 @@ fn routes_show_that_a_member_is_unreachable() {
             nodes.push(node);
         }
         for node in &nodes {
-            assert!(node.ready(Until::Members(4), Duration::from_secs(10)).await.unwrap());
+            assert!(node.ready(Until::Members(4), WAIT_LIMIT).await.unwrap());
         }
         let admin = Admin::new(&nodes[0]).unwrap();
         let app = served(&admin, Access::Anybody).await;
@@ -376,8 +376,8 @@ fn events_start_with_a_snapshot_and_history_and_send_keep_alives() {
         let app = served(&admin, Access::Anybody).await;
         let mut seen = Box::pin(a.events(Replay::None));
         b.join(&[&a.view().local().addr.to_string()]).await.unwrap();
-        assert!(a.ready(Until::Members(2), Duration::from_secs(10)).await.unwrap());
-        b.leave(Duration::from_secs(1)).await.unwrap();
+        assert!(a.ready(Until::Members(2), WAIT_LIMIT).await.unwrap());
+        b.leave(WAIT_LIMIT).await.unwrap();
         while seen.next().await.unwrap().kind() != "left" {}
 
         let response = call_service(&app, with_token("GET", "/v1/events?since=1h").to_request()).await;

@@ -12,7 +12,7 @@ use actix_memberlist_raft::testing::redb::{Database, TableDefinition};
 use actix_memberlist_raft::testing::{self, Log, Machine, Types};
 use actix_memberlist_raft::{RaftLeaseStore, Rows, Voter, VoterError};
 use memberlist_tests::directory::Directory;
-use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started};
 
 use crate::group::assert_error_contains;
 
@@ -151,8 +151,7 @@ fn bad_setting_is_refused_before_a_file_is_made() {
             voter(&node, "a").heartbeat(Duration::ZERO).start().await,
             "the heartbeat interval must be 10ms to 10s",
         );
-        let modest =
-            started(local("a").config(Config { max_message_size: 100_000, ..Config::local() })).await;
+        let modest = started(local("a").config(Config { max_message_size: 100_000, ..patient() })).await;
         assert_error_contains(voter(&modest, "a").start().await, "max_message_size of at least 1048576");
         assert_error_contains(voter(&node, "a").recover().await, "voter does not exist");
         assert_error_contains(

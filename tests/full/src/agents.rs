@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
+use memberlist_tests::loopback::PATIENT_FILE;
 use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -19,6 +20,9 @@ pub const NEWS: Duration = Duration::from_secs(60);
 /// Timeout for all nodes to detect a crash with the `local` preset: 2 x 8 probe intervals of 1 s, a suspicion
 /// of at most 18 s and 4 gossip rounds, doubled for slow machines.
 pub const CRASH: Duration = Duration::from_secs(70);
+
+/// The options of an agent in a test of failure detection.
+pub const DETECTING: [&str; 2] = ["--profile", "local"];
 
 /// Time for a broadcast to finish spreading (ten gossip rounds).
 const ROUNDS: Duration = Duration::from_secs(1);
@@ -45,8 +49,8 @@ impl Default for Agents {
 }
 
 impl Agents {
-    /// Starts an agent with the `local` preset that joins through `seed`, and waits until it listens. Reusing
-    /// the number of an exited agent restarts that node.
+    /// Starts an agent that joins through `seed`, and waits until it listens. Reusing the number of an exited
+    /// agent restarts that node. The agent has long failure timeouts, unless `more` includes [`DETECTING`].
     ///
     /// # Panics
     ///
@@ -54,7 +58,10 @@ impl Agents {
     pub fn start(&mut self, number: usize, program: &Path, seed: Option<usize>, more: &[&str]) {
         let from = self.now();
         let mut command = Command::new(program);
-        command.args(["--name", &name(number), "--profile", "local", "--json", "--bind", "127.0.0.1:0"]);
+        command.args(["--name", &name(number), "--json", "--bind", "127.0.0.1:0"]);
+        if !more.contains(&DETECTING[0]) {
+            command.args(["--config", PATIENT_FILE]);
+        }
         command.args(more);
         if let Some(seed) = seed {
             command.args(["--join", &self.running[&seed].addr]);

@@ -6,9 +6,10 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, Config, PeerMessage};
+use actix_memberlist::{Cluster, PeerMessage};
 use actix_memberlist_services::{ActorKey, FencingToken, Keyed, LeaseStore, Services};
 use futures_util::future::join_all;
+use memberlist_tests::loopback::patient;
 use memberlist_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -122,7 +123,7 @@ impl Hosts {
     async fn start(namespace: &Namespace) -> Self {
         let mut hosts = Self(Vec::new());
         for name in ["a", "b", "c"] {
-            let builder = Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0");
+            let builder = Cluster::builder(name).config(patient()).bind_addr("127.0.0.1:0");
             let node = builder.start().await.unwrap();
             if let Some((seed, ..)) = hosts.0.first() {
                 node.join(&[&seed.view().local().addr.to_string()]).await.unwrap();

@@ -1,10 +1,10 @@
-//! Agents of every release and of the current code form one cluster, exchange broadcasts, and detect leaves
+//! Agents of releases and of the current code form one cluster, exchange broadcasts, and detect leaves
 //! and crashes. The agents rejoin from their rejoin files, including after an upgrade.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use memberlist_full_tests::agents::{Agents, CRASH, NEWS, about, name, others};
+use memberlist_full_tests::agents::{Agents, CRASH, DETECTING, NEWS, about, name, others};
 use memberlist_full_tests::programs;
 use memberlist_tests::directory::Directory;
 use nix::sys::signal::Signal;
@@ -13,14 +13,13 @@ use super::{file, released, wait_for_rejoin_file};
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f";
 
-/// The released versions. Agent `RELEASED[i]` runs `VERSIONS[i]`.
-const VERSIONS: [&str; 4] = ["0.1.0", "0.1.1", "0.1.2", "0.1.3"];
+/// The agents that start with a released version.
 const RELEASED: [usize; 4] = [0, 1, 2, 3];
 
 /// The agents that run the current code.
 const CURRENT: [usize; 2] = [4, 5];
 
-/// A cluster of all versions. All rejoin files are in one directory.
+/// A cluster of several versions. All rejoin files are in one directory.
 struct Mixed {
     agents: Agents,
     /// The released binaries, indexed by agent number.
@@ -40,7 +39,7 @@ impl Mixed {
         let program = if self.old.contains(&number) { &self.released[number] } else { &programs::agent() };
         let file = self.rejoin_file(number);
         let more = ["--key", KEY, "--rejoin-file", file.to_str().unwrap()];
-        self.agents.start(number, program, seed, &more);
+        self.agents.start(number, program, seed, &[&more[..], &DETECTING].concat());
     }
 
     /// Waits until all peers report that a newly started agent has joined.
@@ -82,8 +81,19 @@ fn all_agents() -> impl Iterator<Item = usize> {
 
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
-fn released_and_current_agents_stay_one_cluster_through_upgrades() {
-    let released = VERSIONS.map(|version| released("agent", version));
+fn agents_of_four_releases_stay_one_cluster_through_upgrades() {
+    upgrade(["0.1.0", "0.1.1", "0.1.2", "0.1.3"]);
+}
+
+fn released_and_current_agents_stay_one_cluster_through_upgrades(release: &'static str) {
+    upgrade([release; 4]);
+}
+
+since_0_1_4!(released_and_current_agents_stay_one_cluster_through_upgrades,);
+
+/// Agent `RELEASED[i]` starts with `versions[i]`.
+fn upgrade(versions: [&str; 4]) {
+    let released = versions.map(|version| released("agent", version));
     let (agents, dir) = (Agents::default(), Directory::new());
     let mut mixed = Mixed { agents, released, old: RELEASED.into(), dir };
 

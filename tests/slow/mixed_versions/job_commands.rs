@@ -1,10 +1,11 @@
-//! A released replica would ignore a pause, so the pause is refused while that replica competes for the job.
+//! A replica of version 0.1.3 would ignore a pause, so the pause is refused while that replica competes for the job.
 
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, Config};
+use actix_memberlist::Cluster;
 use actix_memberlist_services::{JobCommandError, Schedule, Services};
 use memberlist_full_tests::agents::{Agents, NEWS, name};
+use memberlist_tests::loopback::patient;
 
 use super::released;
 
@@ -14,7 +15,7 @@ fn pause_is_refused_until_the_released_replica_has_left(release: &'static str) {
     agents.start(0, &released("replica", release), None, &[]);
     let seed = agents.said(0, "started")[0].1["addr"].as_str().unwrap().to_owned();
     actix::System::new().block_on(async {
-        let builder = Cluster::builder("current").config(Config::local()).bind_addr("127.0.0.1:0");
+        let builder = Cluster::builder("current").config(patient()).bind_addr("127.0.0.1:0");
         let node = builder.seeds(seed).start().await.unwrap();
         let services = Services::start(&node).await.unwrap();
         let pause_until = async |is_expected: &dyn Fn(Result<bool, JobCommandError>) -> bool| {
@@ -38,4 +39,4 @@ fn pause_is_refused_until_the_released_replica_has_left(release: &'static str) {
     assert!(agents.end(0).success());
 }
 
-since_0_1_3!(pause_is_refused_until_the_released_replica_has_left,);
+tests_against!(v0_1_3, "0.1.3", pause_is_refused_until_the_released_replica_has_left,);

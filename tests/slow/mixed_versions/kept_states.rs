@@ -1,10 +1,10 @@
-//! A cluster in which the release hands states off as JSON, and the current code keeps them with `keep_state`.
+//! Kept states in a cluster of a release and the current code. Version 0.1.3 hands its states off as JSON instead.
 
 use super::keyed_actors::Bank;
 use super::replicas::{REPLICAS, Replicas, Version};
 
-/// Switches from `hand_over` to `keep_state`, survives a crash, and rolls back.
-fn switch_to_kept_states_and_back(replicas: Replicas, has_voters: bool) {
+/// Upgrades all replicas, survives a crash, and rolls back.
+fn upgrade_and_roll_back(replicas: Replicas, has_voters: bool) {
     let mut bank = Bank::start(replicas.with_json_state());
     for version in [Version::Current, Version::Released] {
         for number in REPLICAS {
@@ -21,15 +21,12 @@ fn switch_to_kept_states_and_back(replicas: Replicas, has_voters: bool) {
     }
 }
 
-fn states_survive_a_switch_to_keep_state_and_its_rollback(release: &'static str) {
-    switch_to_kept_states_and_back(Replicas::new(release), false);
+fn states_survive_an_upgrade_and_its_rollback(release: &'static str) {
+    upgrade_and_roll_back(Replicas::new(release), false);
 }
 
-fn fenced_states_survive_a_switch_to_keep_state_and_its_rollback(release: &'static str) {
-    switch_to_kept_states_and_back(Replicas::with_voters(release), true);
+fn fenced_states_survive_an_upgrade_and_its_rollback(release: &'static str) {
+    upgrade_and_roll_back(Replicas::with_voters(release), true);
 }
 
-since_0_1_3!(
-    states_survive_a_switch_to_keep_state_and_its_rollback,
-    fenced_states_survive_a_switch_to_keep_state_and_its_rollback,
-);
+since_0_1_3!(states_survive_an_upgrade_and_its_rollback, fenced_states_survive_an_upgrade_and_its_rollback,);

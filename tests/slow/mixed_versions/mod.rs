@@ -1,5 +1,5 @@
 //! Clusters that mix released versions with the current code. `tests/released/run` builds the released
-//! programs and runs these tests.
+//! programs and runs these tests. It selects the tests of a release by their module, such as `v0_1_4`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -31,10 +31,14 @@ macro_rules! since_0_1_2 {
     ($($tests:tt)+) => { tests_against!(v0_1_2, "0.1.2", $($tests)+); since_0_1_3!($($tests)+); };
 }
 macro_rules! since_0_1_3 {
-    ($($tests:tt)+) => { tests_against!(v0_1_3, "0.1.3", $($tests)+); };
+    ($($tests:tt)+) => { tests_against!(v0_1_3, "0.1.3", $($tests)+); since_0_1_4!($($tests)+); };
+}
+macro_rules! since_0_1_4 {
+    ($($tests:tt)+) => { tests_against!(v0_1_4, "0.1.4", $($tests)+); };
 }
 
 mod agents;
+mod backups;
 mod job_commands;
 mod kept_states;
 mod keyed_actors;
@@ -48,7 +52,7 @@ mod shops;
 /// Returns the path of a program that `tests/released/run` has built against a release.
 fn released(program: &str, version: &str) -> PathBuf {
     let dir = env::var_os("RELEASED_PROGRAMS")
-        .expect("RELEASED_PROGRAMS is not set: run tests/released/run cluster");
+        .expect("RELEASED_PROGRAMS is not set: run tests/released/run latest");
     Path::new(&dir).join(version).join(program)
 }
 

@@ -44,7 +44,7 @@ impl Replicas {
         Self { raft_dir: Some(Directory::new()), ..Self::new(release) }
     }
 
-    /// Makes the release hand its accounts off as JSON, and the current code keep them with `keep_state`.
+    /// Makes the replicas keep their accounts with `keep_state`, or hand them off as JSON in version 0.1.3.
     pub fn with_json_state(self) -> Self {
         Self { has_json_state: true, ..self }
     }

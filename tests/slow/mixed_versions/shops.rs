@@ -1,5 +1,7 @@
 //! Sessions, a scheduled job and persisted files in a cluster of `shop` processes, with and without UDP.
 
+mod services;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::SystemTime;

@@ -2,7 +2,7 @@
 
 use actix_memberlist::{Cluster, Config, Until, Wire};
 use actix_memberlist_admin::Admin;
-use memberlist_tests::loopback::WAIT_LIMIT;
+use memberlist_tests::loopback::{WAIT_LIMIT, patient};
 use memberlist_tests::process::Signal;
 
 use super::{run, until_all_alive};
@@ -49,7 +49,7 @@ fn members_shows_the_version_of_each_member() {
 #[test]
 fn hashicorp_protocol_versions_are_not_shown_as_releases() {
     let addr = serve_node(async || {
-        let config = || Config { wire: Wire::HashiCorp, ..Config::local() };
+        let config = || Config { wire: Wire::HashiCorp, ..patient() };
         let builder = |name: &str| Cluster::builder(name).config(config()).bind_addr("127.0.0.1:0");
         let node = builder("a").start().await.unwrap();
         let peer = builder("b").max_wire_version(3).start().await.unwrap();

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use memberlist_full_tests::agents::{Agents, CRASH, NEWS, about, name, others};
+use memberlist_full_tests::agents::{Agents, CRASH, DETECTING, NEWS, about, name, others};
 use memberlist_full_tests::programs;
 use nix::sys::signal::Signal;
 
@@ -15,9 +15,9 @@ fn agents_see_a_crash_a_pause_a_leave_and_a_broadcast() {
     let mut agents = Agents::default();
     let everybody = 0..AGENTS;
 
-    agents.start(0, program, None, &[]);
+    agents.start(0, program, None, &DETECTING);
     for number in 1..AGENTS {
-        agents.start(number, program, Some(0), &[]);
+        agents.start(number, program, Some(0), &DETECTING);
     }
     for number in everybody.clone() {
         let all = others(everybody.clone(), number);

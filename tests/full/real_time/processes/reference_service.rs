@@ -4,6 +4,7 @@ mod on_call;
 mod one_replica;
 mod replicas;
 mod runtimes;
+mod short;
 mod traffic;
 mod websockets;
 
@@ -99,8 +100,12 @@ fn deploys_under_traffic_cause_no_error_and_lose_nothing() {
 
 #[test]
 fn ten_kills_in_turn_under_traffic_lose_no_acknowledged_cart_item() {
+    kill_in_turn_under_traffic(&Deployment::new(4), 10);
+}
+
+/// Kills and restarts one of three replicas after the other, while clients fill their carts and check them.
+fn kill_in_turn_under_traffic(deployment: &Deployment, kills: usize) {
     const KILL_INTERVAL: Duration = Duration::from_secs(5);
-    let deployment = Deployment::new(4);
     let mut replicas = deployment.start(&[0, 1, 2]);
     let is_done = AtomicBool::new(false);
     let client = Client { addr: deployment.balancer.addr(), is_done: &is_done };
@@ -109,18 +114,18 @@ fn ten_kills_in_turn_under_traffic_lose_no_acknowledged_cart_item() {
         let clients =
             ["ann", "bob", "eve"].map(|family| scope.spawn(|| client.fill_carts_despite_crashes(family)));
         let mut last_kill = Instant::now();
-        for _ in 0..10 {
+        for _ in 0..kills {
             thread::sleep(KILL_INTERVAL.saturating_sub(last_kill.elapsed()));
             // On a busy machine, the backups may not be restored yet. A second crash may then lose carts.
             let is_protected =
                 |replica: &Replica| replica.cart_metric("memberlist_keyed_unprotected_states") == 0;
             wait_until("the backups", || replicas.iter().all(is_protected));
+            wait_until("carts on the victim", || replicas[0].carts() > 0);
             let (victim, identity) = (replicas[0].carts(), replicas[0].identity());
             eprintln!(
                 "killing web-{identity} with {victim} carts, {:?} after the last kill",
                 last_kill.elapsed()
             );
-            assert!(victim > 0);
             drop(replicas.remove(0));
             last_kill = Instant::now();
             replicas.extend(deployment.start(&[identity]));

@@ -8,9 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actix_memberlist::{Cluster, Config};
+use actix_memberlist::Cluster;
 use memberlist_full_tests::programs;
 use memberlist_tests::http::{Connection, http};
+use memberlist_tests::loopback::patient;
 use memberlist_tests::process::Process;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -161,7 +162,7 @@ async fn terminate_until<T>(done: impl Future<Output = T>) -> T {
 fn shutdown_stops_waiting_after_a_second_signal_or_when_the_node_stops() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let start = || Cluster::builder("a").config(Config::local()).bind_addr("127.0.0.1:0").start();
+        let start = || Cluster::builder("a").config(patient()).bind_addr("127.0.0.1:0").start();
         let node = start().await.unwrap();
         let hour = Duration::from_secs(3600);
         let report =

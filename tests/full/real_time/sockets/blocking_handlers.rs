@@ -1,5 +1,4 @@
-//! Handlers that block their thread for seconds cause a warning and delay nothing else. These tests run in
-//! real time.
+//! Handlers that block their thread cause a warning and delay nothing else.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,32 +9,34 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{local, real, started};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::recorder::user_bytes;
 use memberlist_tests::{events, secs};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 
-/// Blocks its thread on the first message, and reports when it has finished.
+/// Reports its first message, and then blocks its thread until the test drops the sender of `release`.
 struct Blocker {
-    time: Duration,
-    done: mpsc::UnboundedSender<&'static str>,
-    blocked: bool,
+    report: Option<mpsc::UnboundedSender<()>>,
+    release: std::sync::mpsc::Receiver<()>,
 }
 
 impl Blocker {
-    fn on_its_own_thread(time: Duration, done: &mpsc::UnboundedSender<&'static str>) -> actix::Addr<Self> {
-        let done = done.clone();
-        Self::start_in_arbiter(&Arbiter::new().handle(), move |_| Self { time, done, blocked: false })
+    fn on_its_own_thread(
+        report: &mpsc::UnboundedSender<()>,
+    ) -> (actix::Addr<Self>, std::sync::mpsc::Sender<()>) {
+        let (guard, release) = std::sync::mpsc::channel();
+        let blocker = Self { report: Some(report.clone()), release };
+        (Self::start_in_arbiter(&Arbiter::new().handle(), |_| blocker), guard)
     }
 
-    fn block(&mut self, by: &'static str) {
-        if !std::mem::replace(&mut self.blocked, true) {
-            std::thread::sleep(self.time);
-            self.done.send(by).expect("the receiver should be alive");
+    fn block(&mut self) {
+        if let Some(report) = self.report.take() {
+            report.send(()).expect("the receiver should be alive");
+            let _ = self.release.recv();
         }
     }
 }
@@ -47,51 +48,56 @@ impl Actor for Blocker {
 impl Handler<MemberEvent> for Blocker {
     type Result = ();
     fn handle(&mut self, _: MemberEvent, _: &mut Context<Self>) {
-        self.block("event");
+        self.block();
     }
 }
 
 impl Handler<UserBytes> for Blocker {
     type Result = ();
     fn handle(&mut self, _: UserBytes, _: &mut Context<Self>) {
-        self.block("bytes");
+        self.block();
     }
 }
 
 #[test]
-fn handler_that_blocks_for_ten_seconds_delays_nothing_else() {
-    const BLOCKED: Duration = secs(10);
-    System::new().block_on(async {
-        // In real time, over real sockets, each node on a thread of its own.
+fn blocked_handler_delays_nothing_else() {
+    real(async {
         let (here, there) = (started(local("here")).await, started(local("there")).await);
         let mut accused = [events(&here, Replay::None), events(&there, Replay::None)];
-        let mut witness = events(&here, Replay::None);
+        let mut updates = events(&here, Replay::None);
         there.join(&[&here.view().local().addr.to_string()]).await.expect("the join should succeed");
-        assert_eq!(here.ready(Until::Members(2), secs(5)).await, Ok(true));
+        assert_eq!(here.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
 
-        let (done, mut blocked) = mpsc::unbounded_channel();
-        let blocker = || Blocker::on_its_own_thread(BLOCKED, &done);
-        here.subscribe(blocker().recipient(), Replay::None).expect("the node should be running").detach();
-        here.serve_bytes(blocker().recipient()).expect("the node should be running").detach();
-        let mut heard = user_bytes(&here);
-
-        let (begin, mut rounds, mut returned) = (std::time::Instant::now(), 0, Vec::new());
-        while returned.len() < 2 {
-            rounds += 1;
-            let text = Bytes::from(format!("round {rounds}"));
+        let (report, mut reports) = mpsc::unbounded_channel();
+        let (subscriber, _keeps_subscriber_blocked) = Blocker::on_its_own_thread(&report);
+        let (handler, _keeps_handler_blocked) = Blocker::on_its_own_thread(&report);
+        here.subscribe(subscriber.recipient(), Replay::None).expect("the node should be running").detach();
+        here.serve_bytes(handler.recipient()).expect("the node should be running").detach();
+        let mut received = user_bytes(&here);
+        let mut exchange = async |round: usize| {
+            let text = Bytes::from(format!("round {round}"));
             there.set_meta(text.clone()).await.expect("the node should be running");
             there.broadcast_bytes(Broadcast::new(text.clone())).expect("the node should be running");
-            let seen = async {
-                while !matches!(witness.next().await, Some(MemberEvent::Updated { member, .. }) if member.meta == text)
-                {}
-                while heard.recv().await.is_none_or(|message| message.bytes != text) {}
-            };
-            timeout(secs(1), seen).await.expect("peers should receive the update promptly");
-            assert_eq!((here.health(), there.health()), (0, 0), "after {:?}", begin.elapsed());
-            returned.extend(blocked.try_recv().ok());
+            while !matches!(updates.next().await, Some(MemberEvent::Updated { member, .. }) if member.meta == text)
+            {
+            }
+            while received.recv().await.is_none_or(|message| message.bytes != text) {}
+        };
+
+        // The first round blocks both threads until the test ends.
+        exchange(0).await;
+        for _ in 0..2 {
+            reports.recv().await.expect("the blockers should be running");
         }
-        assert!(begin.elapsed() >= BLOCKED && rounds > 20, "{rounds} rounds in {:?}", begin.elapsed());
-        assert!(here.metrics().messages_sent["ack"] >= 8, "the node should answer probes throughout");
+
+        let probes = || there.metrics().probe_time.count();
+        let probes_before = probes();
+        for round in 1..=20 {
+            exchange(round).await;
+        }
+        wait_until("two successful probes", || probes() >= probes_before + 2).await;
+
+        assert_eq!((here.health(), there.health()), (0, 0));
         for events in &mut accused {
             while let Some(event) = events.next().now_or_never() {
                 assert!(!matches!(event, Some(MemberEvent::Suspected { .. })), "{event:?}");
@@ -146,7 +152,7 @@ fn blocking_handler_logs_a_warning_but_a_slow_handler_does_not() {
         // response can arrive before the node waits.
         for takes in [1, 10] {
             let (blocks, long) = (Work::<true>(takes), Work::<false>(takes));
-            let asked = tokio::join!(peer.ask(&blocks, secs(20)), peer.ask(&long, secs(20)));
+            let asked = tokio::join!(peer.ask(&blocks, WAIT_LIMIT), peer.ask(&long, WAIT_LIMIT));
             assert_eq!(asked, (Ok(()), Ok(())));
         }
         let lines = log.with("has been blocked for 3s");
@@ -168,7 +174,7 @@ fn slow_function_sends_its_responses_while_more_requests_wait() {
         let is_answered = Arc::new(Mutex::new(is_answered));
         let handler = async move |Numbered(number)| {
             std::thread::sleep(Duration::from_millis(2));
-            number < 9 || is_answered.lock().unwrap().recv_timeout(secs(20)).is_ok()
+            number < 9 || is_answered.lock().unwrap().recv_timeout(WAIT_LIMIT).is_ok()
         };
         let (created, recipient) = tokio::sync::oneshot::channel();
         Arbiter::new().spawn_fn(move || drop(created.send(handler_fn(handler))));
@@ -176,10 +182,10 @@ fn slow_function_sends_its_responses_while_more_requests_wait() {
         let peer = node.loopback();
         // After the first requests, the node delivers on the handler's thread.
         for _ in 0..3 {
-            peer.ask(&Numbered(0), secs(60)).await.unwrap();
+            peer.ask(&Numbered(0), WAIT_LIMIT).await.unwrap();
         }
         let results = join_all((0..10).map(async |number| {
-            let result = peer.ask(&Numbered(number), secs(60)).await;
+            let result = peer.ask(&Numbered(number), WAIT_LIMIT).await;
             if number == 7 {
                 answered.send(()).unwrap();
             }

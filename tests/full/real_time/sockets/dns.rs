@@ -4,10 +4,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use actix_memberlist::discover::FromDns;
-use actix_memberlist::{ClusterBuilder, DnsResolver, JoinError, Resolver, SystemResolver, Until};
+use actix_memberlist::{ClusterBuilder, Config, DnsResolver, JoinError, Resolver, SystemResolver, Until};
 use hickory_proto::rr::RecordType;
 use memberlist_full_tests::dns::DnsServer;
-use memberlist_tests::loopback::{WAIT_LIMIT, dead_port, local, port, real, started, wait_until};
+use memberlist_tests::loopback::{WAIT_LIMIT, dead_port, local, patient, port, real, started, wait_until};
 use memberlist_tests::{ms, secs};
 use tokio::time::Instant;
 
@@ -16,6 +16,11 @@ const V6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 fn using(dns: &DnsServer, name: &str) -> ClusterBuilder {
     local(name).resolver(DnsResolver::with_servers(&[dns.addr()]))
+}
+
+/// Returns settings whose lookups time out after 3 s, before the resolver gives up on a server.
+fn short_lookups() -> Config {
+    Config { join_timeout: secs(4), ..patient() }
 }
 
 #[test]
@@ -113,8 +118,8 @@ fn an_unanswered_query_for_one_address_family_does_not_hold_up_the_other() {
         let a = started(local("a")).await;
         dns.host("half.example.", &[V4]);
         dns.mute("half.example.", RecordType::AAAA);
-        // A join that waited for the second address family would hit the 1.5 s lookup timeout.
-        let b = started(using(&dns, "b")).await;
+        // A join that waited for the second address family would hit the lookup timeout.
+        let b = started(using(&dns, "b").config(short_lookups())).await;
         let joined = b.join(&[&format!("half.example.:{}", port(&a))]).await;
         assert_eq!(joined.map(|joined| joined.reached.len()), Ok(1));
     });
@@ -127,13 +132,10 @@ fn unresponsive_dns_server_fails_only_its_own_seed() {
         for kind in [RecordType::A, RecordType::AAAA] {
             dns.mute("hangs.example.", kind);
         }
-        let (a, b) = (started(local("a")).await, started(using(&dns, "b")).await);
-        let start = Instant::now();
+        let (a, b) = (started(local("a")).await, started(using(&dns, "b").config(short_lookups())).await);
         let error = b.join(&["hangs.example:1"]).await.expect_err("the DNS server does not respond");
-        let took = start.elapsed();
         assert!(matches!(&error, JoinError::Resolve(text) if text.contains("hangs.example")), "{error}");
-        // The limit is 2 s; the rest is for a busy machine.
-        assert!(took < secs(10), "{took:?}");
+        assert!(error.to_string().contains("timed out after 3s"), "{error}");
         let own = format!("127.0.0.1:{}", port(&a));
         let joined = b.join(&["hangs.example:1", &own]).await.expect("node a should respond");
         assert!(matches!(&joined.failed[..], [(seed, JoinError::Resolve(_))] if seed == "hangs.example:1"));

@@ -5,20 +5,18 @@ use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::time::{Duration, Instant as Clock};
+use std::time::Instant as Clock;
 
 use actix_memberlist::network::faulty::{Everyone, Faults, Faulty, Way};
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::network::{Connection, Endpoint, Network, SystemNetwork};
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::{ms, paused, secs};
+use memberlist_tests::loopback::WAIT_LIMIT;
+use memberlist_tests::{ms, paused};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 
 type Stream = Box<dyn Connection>;
-
-/// Timeout for each wait.
-const WAIT_TIMEOUT: Duration = secs(30);
 
 /// Runs a test in memory, then over sockets.
 fn on_both(test: impl AsyncFn(EndpointPair)) {
@@ -69,8 +67,8 @@ impl EndpointPair {
 
     /// Opens a stream and returns both ends.
     async fn dial(&self) -> (Stream, Stream) {
-        let dialled = timeout(WAIT_TIMEOUT, self.here.dial(self.there.local_addr())).await.unwrap().unwrap();
-        (dialled, timeout(WAIT_TIMEOUT, poll_fn(|cx| self.there.poll_accept(cx))).await.unwrap().unwrap().0)
+        let dialled = timeout(WAIT_LIMIT, self.here.dial(self.there.local_addr())).await.unwrap().unwrap();
+        (dialled, timeout(WAIT_LIMIT, poll_fn(|cx| self.there.poll_accept(cx))).await.unwrap().unwrap().0)
     }
 }
 
@@ -78,7 +76,7 @@ impl EndpointPair {
 async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
     let mut buf = [0; 2048];
     loop {
-        timeout(WAIT_TIMEOUT, poll_fn(|cx| at.poll_readable(cx)))
+        timeout(WAIT_LIMIT, poll_fn(|cx| at.poll_readable(cx)))
             .await
             .expect("timed out waiting for data")
             .unwrap();
@@ -91,7 +89,7 @@ async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
 
 async fn read(stream: &mut Stream, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    timeout(WAIT_TIMEOUT, stream.read_exact(&mut bytes)).await.expect("timed out waiting for data").unwrap();
+    timeout(WAIT_LIMIT, stream.read_exact(&mut bytes)).await.expect("timed out waiting for data").unwrap();
     bytes
 }
 
@@ -99,7 +97,7 @@ async fn read(stream: &mut Stream, len: usize) -> Vec<u8> {
 async fn rest(stream: &mut Stream) -> (Vec<u8>, Option<ErrorKind>) {
     let mut bytes = Vec::new();
     let end =
-        timeout(WAIT_TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("timed out waiting for the end");
+        timeout(WAIT_LIMIT, stream.read_to_end(&mut bytes)).await.expect("timed out waiting for the end");
     (bytes, end.err().map(|error| error.kind()))
 }
 
@@ -290,7 +288,7 @@ fn pause_holds_streams_and_dials_and_lets_datagrams_pass() {
         let mut dial = std::pin::pin!(dial);
         assert!(timeout(ms(100), &mut dial).await.is_err());
         two.faults.resume(&there).unwrap();
-        assert!(timeout(WAIT_TIMEOUT, dial).await.unwrap().is_ok());
+        assert!(timeout(WAIT_LIMIT, dial).await.unwrap().is_ok());
         // The pause also blocks a dial in progress.
         let dial = two.here.dial(there);
         let mut dial = std::pin::pin!(dial);
@@ -298,7 +296,7 @@ fn pause_holds_streams_and_dials_and_lets_datagrams_pass() {
         two.faults.pause(&there).unwrap();
         assert!(timeout(ms(100), &mut dial).await.is_err());
         two.faults.resume(&there).unwrap();
-        assert!(timeout(WAIT_TIMEOUT, dial).await.unwrap().is_ok());
+        assert!(timeout(WAIT_LIMIT, dial).await.unwrap().is_ok());
         b.write_all(b"!").await.unwrap();
         assert_eq!(read(&mut a, 1).await, b"!");
         assert_eq!(read(&mut b, 5).await, b"waits");
@@ -347,7 +345,7 @@ fn reset_breaks_only_open_streams() {
             assert_eq!(two.both().reset(), 1);
         };
         assert_eq!(
-            timeout(WAIT_TIMEOUT, async { tokio::join!(reader, breaker).0 }).await,
+            timeout(WAIT_LIMIT, async { tokio::join!(reader, breaker).0 }).await,
             Ok(ErrorKind::ConnectionReset)
         );
         assert_eq!(a.write(b"x").await.unwrap_err().kind(), ErrorKind::ConnectionReset);
@@ -450,7 +448,7 @@ fn inbound_partition_hides_the_peers_close_from_a_writer() {
         assert_no_data(&mut a).await;
         two.both().heal();
         let learns = async { while a.write(b"x").await.is_ok() {} };
-        timeout(WAIT_TIMEOUT, learns).await.unwrap();
+        timeout(WAIT_LIMIT, learns).await.unwrap();
     });
 }
 
@@ -467,7 +465,7 @@ fn fault_change_wakes_pending_streams() {
         two.both().heal();
         sleep(ms(50)).await;
         assert_eq!(two.both().reset(), 1);
-        let (got, broken, _) = timeout(WAIT_TIMEOUT, reads).await.expect("the task should be woken").unwrap();
+        let (got, broken, _) = timeout(WAIT_LIMIT, reads).await.expect("the task should be woken").unwrap();
         assert_eq!((got, broken.unwrap_err().kind()), (b"one".to_vec(), ErrorKind::ConnectionReset));
 
         // A pending read also flushes delayed datagrams that are queued later.
@@ -479,6 +477,6 @@ fn fault_change_wakes_pending_streams() {
         two.say(b"late");
         assert_eq!(heard(&two.there).await, b"late");
         two.answer(b"end");
-        assert_eq!(timeout(WAIT_TIMEOUT, reads).await.unwrap().unwrap(), b"end");
+        assert_eq!(timeout(WAIT_LIMIT, reads).await.unwrap().unwrap(), b"end");
     });
 }

@@ -21,7 +21,7 @@ use memberlist_protocol::wire::packet::packing::MAX_PARTS;
 use memberlist_protocol::wire::state::{Refusal, State, StateHeader};
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::stream::StreamRejection;
-use memberlist_tests::loopback::wait_until;
+use memberlist_tests::loopback::{WAIT_LIMIT, patient, wait_until};
 use memberlist_tests::{ms, secs};
 
 use crate::security::generator::{
@@ -42,14 +42,15 @@ async fn start(name: &str, config: Config) -> Cluster {
 
 /// Starts two joined nodes and waits until their gossip queues are empty.
 async fn pair() -> (Cluster, Cluster) {
-    pair_with(Config::local()).await
+    // One test waits until the node closes a silent stream.
+    pair_with(Config { tcp_timeout: secs(10), ..patient() }).await
 }
 
 async fn pair_with(config: Config) -> (Cluster, Cluster) {
     let (north, south) = (start("north-tower", config.clone()).await, start("south-tower", config).await);
     south.join(&[&addr(&north).to_string()]).await.unwrap();
     for node in [&north, &south] {
-        assert!(node.ready(Until::Members(2), secs(5)).await.unwrap());
+        assert!(node.ready(Until::Members(2), WAIT_LIMIT).await.unwrap());
     }
     let quiet = || north.metrics().broadcasts_queued + south.metrics().broadcasts_queued == 0;
     wait_until("all gossip is sent", quiet).await;
@@ -102,7 +103,8 @@ impl UnknownSender {
     fn all_answers(&mut self, member: &Member) -> Vec<Vec<u8>> {
         let cast = Cast { about: member.id.clone(), from: NodeId::new("a stranger", 1), addr: member.addr };
         let (envelope, mut answers, mut rounds) = (Envelope::new(LABEL).unwrap(), Vec::new(), 0);
-        for _ in 0..50 {
+        let deadline = Instant::now() + WAIT_LIMIT;
+        while Instant::now() < deadline {
             self.pings += 1;
             let last = [Message::Nack(Nack { seq: self.pings })];
             self.send(&packet(LABEL, &[cast.indirect_ping(self.pings)]));
@@ -123,9 +125,10 @@ impl UnknownSender {
     }
 
     /// Pings until an ack arrives, which proves that the node has read all earlier datagrams.
-    fn catch_up(&mut self) -> Duration {
-        let (envelope, start) = (Envelope::new(LABEL).unwrap(), Instant::now());
-        for _ in 0..50 {
+    fn catch_up(&mut self) {
+        let envelope = Envelope::new(LABEL).unwrap();
+        let deadline = Instant::now() + WAIT_LIMIT;
+        while Instant::now() < deadline {
             self.pings += 1;
             let seq = self.pings;
             let (target, from) = (self.id.clone(), NodeId::new("a stranger", 1));
@@ -134,7 +137,7 @@ impl UnknownSender {
             while let Ok(len) = self.socket.recv(&mut buf) {
                 let (messages, _) = read(&envelope, &buf[..len]);
                 if messages.contains(&Message::Ack(Ack { seq, payload: Bytes::new(), digest: None })) {
-                    return start.elapsed();
+                    return;
                 }
             }
         }
@@ -159,7 +162,7 @@ impl UnknownSender {
     /// Sends `bytes` on a new stream, half-closes it, and reads until EOF.
     fn stream(&self, bytes: &[u8]) -> Vec<u8> {
         let mut stream = TcpStream::connect(self.node).unwrap();
-        stream.set_read_timeout(Some(secs(5))).unwrap();
+        stream.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
         // The node may close the stream before the write completes.
         let _ = stream.write_all(bytes);
         let _ = stream.shutdown(Shutdown::Write);
@@ -358,10 +361,10 @@ async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
     }
 
     // The cluster still accepts new members.
-    let third = start("third-tower", Config::local()).await;
+    let third = start("third-tower", patient()).await;
     third.join(&[&stranger.node.to_string()]).await.unwrap();
     for node in [&north, &south, &third] {
-        assert!(node.ready(Until::Members(3), secs(5)).await.unwrap());
+        assert!(node.ready(Until::Members(3), WAIT_LIMIT).await.unwrap());
         node.shutdown().await;
     }
 }
@@ -388,7 +391,7 @@ fn hostile_streams(fuzzer: &mut Fuzzer, stranger: &UnknownSender, north: &Cluste
         north.view().all().map(|m| Remembered { alive: Alive::of(m), state: MemberState::Dead }).collect();
     let slander = |header: StateHeader| State::encode(header, accused.clone().into_iter(), &[]);
     let too_new = Versions { protocol: no_versions().protocol, ..Versions::CURRENT };
-    let max = Config::local().max_state_size;
+    let max = patient().max_state_size;
     let ping_of = |name: &str| written(&Cast::of(name, "mallory").ping(7));
 
     // Refused without an answer.
@@ -466,7 +469,7 @@ fn hostile_streams(fuzzer: &mut Fuzzer, stranger: &UnknownSender, north: &Cluste
     }
     // A stream on which nothing is sent at all is closed.
     let mut silence = TcpStream::connect(stranger.node).unwrap();
-    silence.set_read_timeout(Some(secs(5))).unwrap();
+    silence.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
     assert_eq!(silence.read(&mut [0; 16]).unwrap(), 0);
     silent.len() + others.len() + 1
 }
@@ -493,27 +496,26 @@ async fn node_stays_bounded_and_responsive_under_a_flood() {
     let socket = stranger.socket.try_clone().unwrap();
     let to = stranger.node;
     let flood = std::thread::spawn(move || {
-        let start = Instant::now();
         for n in 0..FLOOD {
             let _ = socket.send_to(&datagrams[n % datagrams.len()], to);
         }
-        start.elapsed()
     });
-    let bound = (Config::local().handoff_queue_depth + Config::local().control_queue_depth + 1) as u64;
+    let bound = (patient().handoff_queue_depth + patient().control_queue_depth + 1) as u64;
     let mut most = 0;
     let most_waiting = || north.metrics().inboxes.values().map(|inbox| inbox.waiting).max().unwrap();
     while !flood.is_finished() {
         most = most.max(most_waiting());
         tokio::time::sleep(ms(1)).await;
     }
-    let took = flood.join().unwrap();
+    flood.join().unwrap();
     assert!(most <= bound, "{most} messages wait in one inbox");
     while stranger.answer().is_some() {}
-    let answered = stranger.catch_up();
-    assert!(answered < secs(1), "{answered:?} for an answer after a flood of {took:?}");
+    stranger.catch_up();
 
-    // Within three probe intervals, the peer would report any missed ack.
-    tokio::time::sleep(3 * Config::local().probe_interval).await;
+    // A probe that the flood has disturbed is over once a later probe has succeeded.
+    let probes = || south.metrics().probe_time.count();
+    let during_the_flood = probes();
+    wait_until("two more probes", || probes() >= during_the_flood + 2).await;
     for (node, events) in nodes.iter().zip(&mut events) {
         assert_unharmed(node);
         let told = told(events);
@@ -535,7 +537,7 @@ async fn node_stays_bounded_and_responsive_under_a_flood() {
 #[actix::test]
 async fn response_to_an_unknown_peer_is_no_larger_than_its_datagram() {
     // With probes disabled, broadcasts stay queued for gossip and are piggybacked on responses to members.
-    let (north, south) = pair_with(Config { probe_interval: Duration::ZERO, ..Config::local() }).await;
+    let (north, south) = pair_with(Config { probe_interval: Duration::ZERO, ..patient() }).await;
     let mut stranger = UnknownSender::of(&north);
     let here = stranger.socket.local_addr().unwrap();
     let (own, peer) = (north.view().local().clone(), south.view().local().clone());

@@ -5,18 +5,15 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use actix::System;
 use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::{Cluster, Config, MemberState, NodeEvent, StartError, Until, View};
 use memberlist_tests::altered_network::{Alteration, Altered};
-use memberlist_tests::loopback::local;
+use memberlist_tests::loopback::{WAIT_LIMIT, local, patient};
+use memberlist_tests::ms;
 use memberlist_tests::recorder::node_events;
-use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
-
-const WAIT_TIMEOUT: Duration = secs(10);
 
 /// Returns an address that is currently free for both UDP and TCP.
 fn free_port() -> SocketAddr {
@@ -67,9 +64,9 @@ fn a_node_outlives_the_system_in_which_it_was_started_and_can_still_leave() {
         (a, b)
     });
     actix::System::new().block_on(async {
-        assert!(b.leave(secs(10)).await.expect("the node should be running").announced);
+        assert!(b.leave(WAIT_LIMIT).await.expect("the node should be running").announced);
         let has_left = |view: &View| view.get("b").is_some_and(|b| b.state == MemberState::Left);
-        assert_eq!(a.ready(has_left, secs(10)).await, Ok(true));
+        assert_eq!(a.ready(has_left, WAIT_LIMIT).await, Ok(true));
         b.shutdown().await;
         a.shutdown().await;
     });
@@ -82,7 +79,7 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
             let start = async |name: &str| {
                 let bind = SocketAddr::new(ip, 0);
                 Cluster::builder(name)
-                    .config(Config::local())
+                    .config(patient())
                     .bind(bind)
                     .start()
                     .await
@@ -93,7 +90,7 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
             assert_eq!(at.ip(), ip);
             assert!(std::net::UdpSocket::bind(at).is_err() && std::net::TcpListener::bind(at).is_err());
             b.join(&[&at.to_string()]).await.expect("the join should succeed");
-            assert_eq!(a.ready(Until::Members(2), WAIT_TIMEOUT).await, Ok(true));
+            assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
             b.shutdown().await;
             a.shutdown().await;
             assert!(std::net::UdpSocket::bind(at).is_ok(), "the port should be released");
@@ -132,7 +129,7 @@ fn stalled_actor_is_reported_and_lowers_node_health() {
         stick.store(true, Relaxed);
         // On a slow machine, other handlers may also appear stalled.
         let since = loop {
-            if let NodeEvent::Stalled { actor: "Transport", since } = timeout(WAIT_TIMEOUT, told.recv())
+            if let NodeEvent::Stalled { actor: "Transport", since } = timeout(WAIT_LIMIT, told.recv())
                 .await
                 .expect("timed out")
                 .expect("the node should be running")
@@ -148,7 +145,7 @@ fn stalled_actor_is_reported_and_lowers_node_health() {
                 sleep(ms(5)).await;
             }
         };
-        timeout(WAIT_TIMEOUT, doubted).await.expect("the health score should degrade");
+        timeout(WAIT_LIMIT, doubted).await.expect("the health score should degrade");
         a.shutdown().await;
         b.shutdown().await;
     });
@@ -160,8 +157,8 @@ fn node_starts_and_leaves_without_any_actix_system() {
     runtime.expect("a runtime").block_on(async {
         let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
         b.join_seeds([a.view().local().addr.to_string()]).await.expect("the join succeeds");
-        assert_eq!(a.ready(Until::Members(2), secs(10)).await, Ok(true));
-        assert!(b.leave(secs(10)).await.expect("the node is running").announced);
+        assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert!(b.leave(WAIT_LIMIT).await.expect("the node is running").announced);
         b.shutdown().await;
         assert!(a.is_running() && !b.is_running());
         a.shutdown().await;

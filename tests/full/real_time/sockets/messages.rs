@@ -1,16 +1,11 @@
 //! Messages over real sockets, and between threads.
 
-use std::time::Duration;
-
 use actix::{Arbiter, Message};
 use actix_memberlist::{Cause, Config, NotSent, PeerMessage, channel};
 use bytes::Bytes;
-use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
-use memberlist_tests::secs;
+use memberlist_tests::loopback::{WAIT_LIMIT, local, patient, real, started};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-
-const WAIT_TIMEOUT: Duration = secs(20);
 
 #[derive(Debug, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
@@ -21,7 +16,7 @@ fn refused_messages_are_each_reported_however_many_are_read_at_once() {
     // More refusals than a receiver remembers.
     const MANY: usize = 60_000;
     actix::System::new().block_on(async {
-        let config = Config { peer_queue_depth: MANY, ..Config::local() };
+        let config = Config { peer_queue_depth: MANY, ..patient() };
         let node = |name| started(local(name).config(config.clone()));
         let (one, other) = (node("one").await, node("other").await);
         let there = other.view().local().clone();
@@ -31,7 +26,7 @@ fn refused_messages_are_each_reported_however_many_are_read_at_once() {
             .map(|_| peer.send_bytes(Bytes::new()).expect("the queue should have capacity"))
             .collect();
         for sent in all {
-            let outcome = timeout(WAIT_TIMEOUT, sent).await.expect("timed out");
+            let outcome = timeout(WAIT_LIMIT, sent).await.expect("timed out");
             assert_eq!(outcome, Err(NotSent::Never(Cause::NoHandler)));
         }
         assert_eq!(peer.status().dropped, MANY as u64);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context as Cx, Poll, Wake, Waker};
 use std::thread;
 use std::thread::Thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use actix::{Actor, Arbiter, Context, Handler, Message, ResponseFuture, System};
 use actix_memberlist::{
@@ -14,7 +14,7 @@ use actix_memberlist::{
     SharedValue, Until, UpdateError, Upload,
 };
 use futures_util::{Stream, StreamExt};
-use memberlist_tests::loopback::{local, started};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, started};
 use memberlist_tests::{events, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -22,8 +22,6 @@ use tokio::time::{sleep, timeout};
 
 /// The number of workers that actix-web starts on a host with eight cores.
 const WORKERS: u32 = 8;
-
-const WAIT_TIMEOUT: Duration = secs(30);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
@@ -96,7 +94,7 @@ fn cluster_handle_is_used_by_eight_workers_at_once() {
             worker.spawn(async move {
                 for i in 0..200 {
                     let question = Answered(n * 1000 + i);
-                    assert_eq!(peer.ask(&question, WAIT_TIMEOUT).await, Ok(question.0 + 1));
+                    assert_eq!(peer.ask(&question, WAIT_LIMIT).await, Ok(question.0 + 1));
                     let sent = peer.send_wait(&question).await.expect("the peer should respond");
                     assert_eq!(sent.await, Ok(()));
                     assert_eq!(cluster.view().alive_count(), 2);
@@ -106,7 +104,7 @@ fn cluster_handle_is_used_by_eight_workers_at_once() {
             });
         }
         for end in ended {
-            timeout(WAIT_TIMEOUT, end).await.expect("timed out").expect("each worker ends without a panic");
+            timeout(WAIT_LIMIT, end).await.expect("timed out").expect("each worker ends without a panic");
         }
         assert_eq!(other.metrics().lanes["ordered"].received, u64::from(WORKERS) * 400);
         for node in [one, other] {
@@ -127,13 +125,11 @@ fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
         // This thread does not belong to actix, and outlives the system.
         let asker = std::thread::spawn(move || {
             let questions = (0..20).map(|_| peer.ask(&Unanswered, secs(600)));
-            let started = Instant::now();
             tell.send(block_on(futures_util::future::join_all(questions)))
                 .expect("the receiver should be alive");
-            assert!(started.elapsed() < WAIT_TIMEOUT * 2);
         });
         // Wait until the requests have arrived.
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let deadline = Instant::now() + WAIT_LIMIT;
         while other.metrics().lanes["ordered"].received < 20 {
             assert!(Instant::now() < deadline, "the requests should arrive");
             sleep(ms(5)).await;
@@ -142,7 +138,7 @@ fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
         drop(one);
         asker
     });
-    let all = told.recv_timeout(WAIT_TIMEOUT * 2).expect("every request should complete");
+    let all = told.recv_timeout(WAIT_LIMIT * 2).expect("every request should complete");
     asker.join().expect("timed out waiting for the end");
     all
 }
@@ -193,18 +189,18 @@ fn cluster_handle_works_on_a_thread_without_a_runtime() {
             let mut told = events(&there, Replay::Snapshot);
             let joined = block_on(here.join(&[&there.view().local().addr.to_string()])).expect("the join should succeed");
             assert_eq!(joined.reached, [there.view().local().id.clone()]);
-            assert_eq!(block_on(there.ready(Until::Members(2), secs(5))), Ok(true));
+            assert_eq!(block_on(there.ready(Until::Members(2), WAIT_LIMIT)), Ok(true));
             block_on(here.set_meta("from a thread".into())).expect("the node should be running");
             let updated = |e: &MemberEvent| matches!(e, MemberEvent::Updated { member, .. } if member.meta == "from a thread");
             block_on(until(&mut told, updated));
             here.broadcast_bytes(Broadcast::new("from a thread")).map(block_on).expect("the node should be running").expect("the broadcast should be sent");
-            assert!(block_on(here.leave(secs(5))).is_ok_and(|report| report.announced));
+            assert!(block_on(here.leave(WAIT_LIMIT)).is_ok_and(|report| report.announced));
             block_on(until(&mut told, |e| matches!(e, MemberEvent::Left { .. })));
             block_on(here.shutdown());
             assert_eq!(block_on(here.set_meta("late".into())), Err(UpdateError::Stopped));
             done.send(()).expect("the receiver should be alive");
         });
-        timeout(secs(20), ended).await.expect("no call hangs").expect("the thread has not panicked");
+        timeout(WAIT_LIMIT, ended).await.expect("no call hangs").expect("the thread has not panicked");
         b.shutdown().await;
         drop(a);
     });
@@ -228,8 +224,8 @@ async fn all_calls(other: Cluster) {
     let seed = other.view().local().addr;
     node.join(&[&seed.to_string()]).await.expect("the join should succeed");
     node.join_seeds([seed.to_string()]).await.expect("the join should succeed");
-    assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
-    assert_eq!(node.ready(Until::Settled { quiet: ms(1) }, secs(5)).await, Ok(true));
+    assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+    assert_eq!(node.ready(Until::Settled { quiet: ms(1) }, WAIT_LIMIT).await, Ok(true));
     let mut events = node.events(Replay::Snapshot);
     assert!(events.next().await.is_some());
     node.set_meta("meta".into()).await.expect("the node should be running");
@@ -240,7 +236,7 @@ async fn all_calls(other: Cluster) {
 
     let peer = node.peers().pop().expect("the peer should be known");
     peer.ping().await.expect("the peer should respond");
-    assert_eq!(peer.ask(&Answered(1), secs(5)).await, Ok(2));
+    assert_eq!(peer.ask(&Answered(1), WAIT_LIMIT).await, Ok(2));
     assert_eq!(peer.ask(&Unanswered, ms(20)).await, Err(AskError::Timeout));
     peer.send(&Unanswered)
         .expect("the queue should have capacity")
@@ -262,7 +258,7 @@ async fn all_calls(other: Cluster) {
         .expect("the message should be forwarded");
     let body = futures_util::stream::iter([Ok("a".into()), Ok("b".into())]);
     assert_eq!(peer.upload(&Answered(1), body).await, Ok(3));
-    let answers: Vec<_> = node.ask_all(Select::Others, &Answered(2), secs(5)).collect().await;
+    let answers: Vec<_> = node.ask_all(Select::Others, &Answered(2), WAIT_LIMIT).collect().await;
     assert_eq!(answers, [(peer.id().clone(), Ok(3))]);
     let late: Vec<_> = node.ask_all(Select::Others, &Unanswered, ms(20)).collect().await;
     assert_eq!(late, [(peer.id().clone(), Err(AskError::Timeout))]);
@@ -274,12 +270,12 @@ async fn all_calls(other: Cluster) {
     let new = Key::from_bytes(&[8; 32]).expect("a valid key length");
     node.keyring()
         .expect("the node should have a keyring")
-        .rotate_cluster(&node, new, secs(20))
+        .rotate_cluster(&node, new, WAIT_LIMIT)
         .await
         .expect("all members should apply the change");
-    node.seal_cluster(secs(20)).await.expect("all members should apply the change");
-    node.relabel_cluster("shop", secs(20)).await.expect("all members should apply the change");
-    assert!(node.leave(secs(5)).await.is_ok_and(|report| report.announced));
+    node.seal_cluster(WAIT_LIMIT).await.expect("all members should apply the change");
+    node.relabel_cluster("shop", WAIT_LIMIT).await.expect("all members should apply the change");
+    assert!(node.leave(WAIT_LIMIT).await.is_ok_and(|report| report.announced));
     node.shutdown().await;
 }
 
@@ -308,7 +304,7 @@ fn async_calls_work_under_any_executor() {
 }
 
 /// A message whose deserialization blocks the node's thread until `RELEASE` releases it. Deserialization fails
-/// after 10 s.
+/// after `WAIT_LIMIT`.
 #[derive(Message, PeerMessage, Serialize)]
 #[rtype(result = "()")]
 struct Halt;
@@ -320,7 +316,7 @@ impl<'de> Deserialize<'de> for Halt {
         // The sender deserializes it, too.
         let here = thread::current().name() == Some("memberlist");
         let resume = here.then(|| RELEASE.lock().expect("no panic").take()).flatten();
-        resume.map_or(Ok(()), |resume| resume.recv_timeout(secs(10))).map_err(serde::de::Error::custom)?;
+        resume.map_or(Ok(()), |resume| resume.recv_timeout(WAIT_LIMIT)).map_err(serde::de::Error::custom)?;
         Ok(Self)
     }
 }
@@ -336,7 +332,7 @@ fn request_times_out_while_the_thread_of_the_node_is_blocked() {
         let (a, b) = (started(local("a")).await, started(local("b")).await);
         a.serve::<Halt>(TestHandler.start().recipient()).expect("the node should be running").detach();
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
-        assert_eq!(a.ready(Until::Members(2), secs(5)).await, Ok(true));
+        assert_eq!(a.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         let (resume, halted) = mpsc::channel();
         *RELEASE.lock().expect("no panic") = Some(halted);
         let told = b.peers()[0].send(&Halt).expect("the queue should have capacity");

@@ -1,8 +1,8 @@
 //! One replica of a service whose job is due every second, with its record in PostgreSQL or Kubernetes.
 //!
 //! ```text
-//! DATABASE_URL=.. scheduled_job --name NAME --bind ADDR [--join SEED]
-//! scheduled_job --kubernetes URL --credentials DIR --name NAME --bind ADDR [--join SEED]
+//! DATABASE_URL=.. scheduled_job --name NAME --bind ADDR --config FILE [--join SEED]
+//! scheduled_job --kubernetes URL --credentials DIR --name NAME --bind ADDR --config FILE [--join SEED]
 //! ```
 //!
 //! `--job` sets the job's name, which is `tick` by default. The replica prints one JSON line for each event, and leaves on SIGTERM.
@@ -11,7 +11,7 @@ use std::error::Error;
 use std::time::{Duration, SystemTime};
 
 use actix::clock::sleep;
-use actix_memberlist::Cluster;
+use actix_memberlist::{Cluster, Config};
 use actix_memberlist_services::{KubernetesRegister, PostgresRegister, Run, Schedule, Services, Term};
 use serde_json::json;
 
@@ -23,6 +23,12 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 fn option(flag: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != flag).nth(1)
+}
+
+/// Reads the settings file that `--config` names.
+fn settings() -> Result<Config, Box<dyn Error>> {
+    let path = option("--config").ok_or("--config is missing")?;
+    Ok(toml::from_str(&std::fs::read_to_string(path)?)?)
 }
 
 fn unix_millis(time: SystemTime) -> u128 {
@@ -44,6 +50,7 @@ async fn work(run: Run, term: Term) {
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     let node = Cluster::builder(option("--name").ok_or("--name is missing")?)
+        .config(settings()?)
         .bind_addr(option("--bind").ok_or("--bind is missing")?)
         .seeds(option("--join").unwrap_or_default())
         .start()

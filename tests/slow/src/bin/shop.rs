@@ -1,7 +1,7 @@
 //! One replica of a web service with sessions, a persisted map and a persisted scheduled job.
 //!
 //! ```text
-//! shop --name NAME --bind ADDR --data-dir DIR [--join SEED] [--tcp-only true]
+//! shop --name NAME --bind ADDR --config FILE --data-dir DIR [--join SEED] [--tcp-only true]
 //! ```
 //!
 //! The replica prints one JSON line for each event, and leaves on SIGTERM. `tests/released/run` also compiles
@@ -13,6 +13,8 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use actix_memberlist::{Cluster, Config, Key, MapOptions, SharedMap};
+#[cfg(not(feature = "before_0_1_4"))]
+use actix_memberlist_services::rate_limit::RateLimiter;
 use actix_memberlist_services::session::{ClusterSessionStore, SessionOptions};
 use actix_memberlist_services::{Run, Schedule, Services};
 use actix_session::Session;
@@ -35,6 +37,12 @@ type Flags = SharedMap<String, String>;
 
 fn option(flag: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != flag).nth(1)
+}
+
+/// Reads the settings file that `--config` names.
+fn settings() -> Result<Config, Box<dyn Error>> {
+    let path = option("--config").ok_or("--config is missing")?;
+    Ok(toml::from_str(&std::fs::read_to_string(path)?)?)
 }
 
 async fn log_in(session: Session, user: Path<String>) -> actix_web::Result<&'static str> {
@@ -85,6 +93,22 @@ async fn set_flag(flags: Data<Flags>, name: Path<String>, value: String) -> acti
     if report.is_complete() { Ok("") } else { Err(ErrorInternalServerError(format!("{report:?}"))) }
 }
 
+/// Counts a request against the limit of a user. Returns whether the request is allowed.
+#[cfg(not(feature = "before_0_1_4"))]
+async fn check_limit(limiter: Data<RateLimiter>, user: Path<String>) -> String {
+    limiter.check(user.as_str()).await.is_allowed.to_string()
+}
+
+/// Pauses or resumes the job. Returns whether the job is paused afterwards.
+#[cfg(not(feature = "before_0_1_4"))]
+async fn steer_job(services: Data<Services>, command: Path<String>) -> Result<String, Box<dyn Error>> {
+    let job = match command.as_str() {
+        "pause" => services.pause_job("report", None).await?,
+        _ => services.resume_job("report").await?,
+    };
+    Ok(job.is_paused.to_string())
+}
+
 async fn status(node: Data<Cluster>, flags: Data<Flags>) -> Json<Value> {
     Json(json!({
         "is_ready": node.readiness().is_ready(),
@@ -109,7 +133,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let dir = PathBuf::from(option("--data-dir").ok_or("--data-dir is missing")?);
     std::fs::create_dir_all(&dir)?;
     let node = Cluster::builder(option("--name").ok_or("--name is missing")?)
-        .config(Config::lan())
+        .config(settings()?)
         .label("shop")
         .key(Key::from_bytes(&KEY)?)
         .bind_addr(option("--bind").ok_or("--bind is missing")?)
@@ -132,6 +156,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let services = Services::start(&node).await?;
     let job = services.schedule("report", Schedule::every(Duration::from_secs(1))).catch_up(CATCH_UP);
     job.persist(dir.join("report")).await?.run(report)?.detach();
+    // The period is so long that no allowance returns during a test.
+    #[cfg(not(feature = "before_0_1_4"))]
+    let limiter = services.rate_limiter("api", 6, Duration::from_secs(24 * 3600)).timeout(TIMEOUT).start()?;
 
     let (cluster, flags) = (Data::new(node.clone()), Data::new(flags));
     let server = HttpServer::new(move || {
@@ -140,8 +167,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         #[cfg(not(feature = "before_0_1_4"))]
         let middleware = actix_memberlist_services::session::ClusterSessionMiddleware::new(&sessions)
             .configure(|builder| builder.cookie_secure(false));
-        App::new()
-            .wrap(middleware)
+        let app = App::new();
+        #[cfg(not(feature = "before_0_1_4"))]
+        let app = app
+            .app_data(Data::new(limiter.clone()))
+            .app_data(Data::new(services.clone()))
+            .route("/limit/{user}", web::post().to(check_limit))
+            .route("/job/{command}", web::post().to(steer_job));
+        app.wrap(middleware)
             .app_data(cluster.clone())
             .app_data(flags.clone())
             .app_data(Data::new(sessions.clone()))

@@ -8,7 +8,7 @@ use super::traffic::Client;
 use super::{CONNECTION_WHILE_STOPPING, StopTraffic};
 
 /// Restarts three replicas one after the other, while each of the `clients` runs. Returns the new replicas.
-fn deploy_under_traffic(deployment: &Deployment, clients: &[fn(&Client<'_>)]) -> Vec<Replica> {
+pub fn deploy_under_traffic(deployment: &Deployment, clients: &[fn(&Client<'_>)]) -> Vec<Replica> {
     let (replicas, is_done) = (deployment.start(&[0, 1, 2]), AtomicBool::new(false));
     let client = Client { addr: deployment.balancer.addr(), is_done: &is_done };
     let replicas = thread::scope(|scope| {

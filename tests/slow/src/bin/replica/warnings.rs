@@ -11,6 +11,8 @@ struct Collector;
 
 impl Write for Collector {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A failed test shows the warnings.
+        io::stderr().write_all(bytes)?;
         LOG.lock().unwrap().write(bytes)
     }
 
