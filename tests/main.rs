@@ -1,23 +1,35 @@
 //! Cluster tests on an in-memory network, in virtual time. See `README.md` in this directory.
 //!
-//! Plain `cargo test` runs this binary. Modules that are slow to compile or run require the `full` feature,
+//! Plain `cargo test` runs the short tests in the first group of modules. The others require the feature `full`,
 //! which `cargo test --workspace` enables.
 
+mod membership;
+mod messages;
+mod supervision;
+
+#[cfg(feature = "full")]
 mod actix_behaviour;
+#[cfg(feature = "full")]
 mod actor_panics;
+#[cfg(feature = "full")]
 mod application;
 #[cfg(feature = "full")]
 mod broadcast_spread;
+#[cfg(feature = "full")]
 mod deploys;
+#[cfg(feature = "full")]
 mod hidden_api;
+#[cfg(feature = "full")]
 mod joining;
+#[cfg(feature = "full")]
 mod keyed_actors;
 #[cfg(feature = "full")]
 mod link_faults;
-mod membership;
-mod messages;
+#[cfg(feature = "full")]
 mod networks;
+#[cfg(feature = "full")]
 mod observability;
+#[cfg(feature = "full")]
 mod old_names;
 #[cfg(feature = "full")]
 mod overload;
@@ -27,7 +39,7 @@ mod partitions;
 mod rate_limits;
 #[cfg(feature = "full")]
 mod scheduled_jobs;
+#[cfg(feature = "full")]
 mod service_registry;
-mod supervision;
 #[cfg(feature = "full")]
 mod timing;

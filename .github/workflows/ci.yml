@@ -19,6 +19,8 @@ defaults:
 
 env:
   CARGO_TERM_COLOR: always
+  # The directory that Swatinem/rust-cache keeps.
+  CARGO_TARGET_DIR: target
 
 jobs:
   test:
@@ -34,7 +36,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run test
-      # On Linux, the stage `full` includes these tests.
+      # On Linux, the stage `real-time` includes these tests.
       - run: .ci/run sockets
         if: runner.os != 'Linux'
 
@@ -44,9 +46,9 @@ jobs:
       fail-fast: false
       matrix:
         stages:
+          - quick simulate real-time hosts postgres kubernetes released load
           - lint
-          - full simulate load hosts postgres kubernetes released
-          - api fuzz packages
+          - semver fuzz packages
           - msrv
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -58,7 +60,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The stages `released` and `api` read the released commits.
+          # The stages `released` and `semver` read the released commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt

@@ -11,6 +11,7 @@ permissions:
 
 env:
   CARGO_TERM_COLOR: always
+  CARGO_TARGET_DIR: target
 
 jobs:
   stage:
@@ -23,6 +24,7 @@ jobs:
           - nightly-campaigns
           - nightly-simulate nightly-load
           - nightly-fuzz
+          - nightly-released
           - fresh
           - msrv
     runs-on: ubuntu-latest
@@ -31,8 +33,13 @@ jobs:
       - uses: actions/checkout@v5
         with:
           # `nightly-packages` uses the clone as a Git dependency, and cargo cannot fetch from a shallow clone.
+          # `nightly-released` reads the released commits.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.stage == 'nightly-released'
+        with:
+          init-shell: none
       - run: .ci/run ${{ matrix.stage }}
       - name: Keep the inputs that failed in fuzzing
         if: failure() && matrix.stage == 'nightly-fuzz'
@@ -42,13 +49,13 @@ jobs:
           path: target/fuzz/artifacts
           if-no-files-found: ignore
 
-  lint:
+  pinned:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
-      # The compiler of ci.yml, because each new one brings new lints.
+      # The compiler of ci.yml, because each new one brings new lints and changes the instruction counts.
       - uses: dtolnay/rust-toolchain@1.95
         with:
           components: clippy
-      - run: .ci/run nightly-lint
+      - run: .ci/run nightly-lint nightly-counts

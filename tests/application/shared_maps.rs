@@ -15,17 +15,12 @@ use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-#[cfg(feature = "full")]
 mod bad_holders;
 mod expiry;
-#[cfg(feature = "full")]
 mod faulty_holders;
 mod flush;
-#[cfg(feature = "full")]
 mod holders;
-#[cfg(feature = "full")]
 mod journal;
-#[cfg(feature = "full")]
 mod persistence;
 
 /// A timeout that is shorter than the push/pull interval.
@@ -322,7 +317,6 @@ fn hundred_thousand_entries_fit_and_only_differences_are_sent() {
     });
 }
 
-#[cfg(feature = "full")]
 #[test]
 fn smallest_entries_that_fill_max_shared_state_fit_into_the_default_budget() {
     with_cluster(15, Config::lan(), 1, async |world| {

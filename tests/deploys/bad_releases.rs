@@ -30,7 +30,7 @@ use super::service::{fail_startup, healthy, never_ready, serve};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 
 /// The number of seeds if `BAD_RELEASE_SEEDS` is not set. Consecutive seeds have different kinds of release.
-const SEEDS: u64 = if cfg!(feature = "full") { 36 } else { 18 };
+const SEEDS: u64 = 36;
 
 const JOB_PERIOD: u64 = 5;
 const CLOCK_ERROR: Duration = secs(2 * 3600);

@@ -30,11 +30,7 @@ use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 use super::values::{self, Values, Version};
 
 /// The number of seeds if `DEPLOY_SEEDS` is not set.
-const SEEDS: u64 = match (cfg!(debug_assertions), cfg!(feature = "full")) {
-    (true, false) => 6,
-    (true, true) => 24,
-    (false, _) => 200,
-};
+const SEEDS: u64 = if cfg!(debug_assertions) { 24 } else { 200 };
 
 /// Enough keys that some slow carts share their slot with idle ones.
 pub(super) const KEYS: usize = 200;

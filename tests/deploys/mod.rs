@@ -3,9 +3,7 @@
 mod bad_releases;
 mod busy_keys;
 mod campaign;
-#[cfg(feature = "full")]
 mod conflicts;
-#[cfg(feature = "full")]
 mod eligibility;
 mod harness;
 mod jobs;
@@ -16,14 +14,11 @@ mod logins;
 mod missed_gossip;
 mod moves;
 mod outages;
-#[cfg(feature = "full")]
 mod readiness;
 mod schedule_ledger;
 mod service;
 mod shop;
-#[cfg(feature = "full")]
 mod shutdown;
-#[cfg(feature = "full")]
 mod stop_of_all;
 mod types;
 mod value_ledger;

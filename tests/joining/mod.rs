@@ -11,7 +11,6 @@ mod join;
 mod join_state;
 mod last_replica;
 mod resolver;
-#[cfg(feature = "full")]
 mod restart;
 mod seed_restart;
 mod wrong_key;

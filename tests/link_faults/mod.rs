@@ -8,7 +8,7 @@
 //! `LINK_SEEDS=10000` runs 10,000 seeds. `LINK_SEED=17` runs one seed and prints its events:
 //!
 //! ```text
-//! LINK_SEED=17 cargo test -p memberlist-tests --features full link_faults:: -- --nocapture
+//! LINK_SEED=17 cargo test --profile optimized --workspace --test virtual_time link_faults:: -- --nocapture
 //! ```
 
 use std::cell::Cell;
@@ -493,7 +493,7 @@ fn link_messages_have_one_accurate_outcome_under_faults() {
     println!("seeds {seeds:?}: {totals:?}");
     let text = failed.iter().fold(String::new(), |text, (seed, why)| {
         text + &format!(
-            "seed {seed}: {why}\n  replay: LINK_SEED={seed} cargo test -p memberlist-tests --features full link_faults:: -- --nocapture\n"
+            "seed {seed}: {why}\n  replay: LINK_SEED={seed} cargo test --profile optimized --workspace --test virtual_time link_faults:: -- --nocapture\n"
         )
     });
     assert!(failed.is_empty(), "{} of the seeds {seeds:?} fail:\n{text}", failed.len());

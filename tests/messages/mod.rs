@@ -1,24 +1,39 @@
 //! Application messages: raw and typed, unicast and broadcast, and their outcomes.
 
+mod delivery_results;
+mod listener;
+mod peer_messages;
+mod typed_messages;
+
+#[cfg(feature = "full")]
 mod backpressure;
 #[cfg(feature = "full")]
 mod blocked_udp_and_mtu;
+#[cfg(feature = "full")]
 mod broadcasts;
+#[cfg(feature = "full")]
 mod bulk_transfers;
+#[cfg(feature = "full")]
 mod changed_types;
+#[cfg(feature = "full")]
 mod datagrams;
+#[cfg(feature = "full")]
 mod deadlines;
+#[cfg(feature = "full")]
 mod deadlines_after_pause;
-mod delivery_results;
+#[cfg(feature = "full")]
 mod fairness;
+#[cfg(feature = "full")]
 mod flow_control;
+#[cfg(feature = "full")]
 mod functions_and_channels;
+#[cfg(feature = "full")]
 mod json;
-mod listener;
 #[cfg(feature = "full")]
 mod message_types;
+#[cfg(feature = "full")]
 mod numbered_handlers;
-mod peer_messages;
+#[cfg(feature = "full")]
 mod refused_broadcasts;
-mod typed_messages;
+#[cfg(feature = "full")]
 mod user_bytes;

@@ -76,7 +76,6 @@ fn crash_in_a_small_cluster_is_detected_within_300_ms() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn crash_is_detected_quickly_without_udp_and_behind_proxies() {
     use Environment::{Mesh, MeshTcpOnly, TcpOnly, UdpBlocked};
     assert_within_limits(&[TcpOnly, UdpBlocked], Failure::Crash, &[2, 3, 5], false);
@@ -84,7 +83,6 @@ fn crash_is_detected_quickly_without_udp_and_behind_proxies() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn crash_is_detected_in_a_mesh_without_a_key() {
     use actix_memberlist::Config;
     use actix_memberlist::testing::memory::Sidecar;
@@ -112,7 +110,6 @@ fn crash_is_detected_in_a_mesh_without_a_key() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn crash_among_60_members_is_detected_quickly() {
     use Environment::{Mesh, MeshTcpOnly, Plain, TcpOnly};
     assert_within_limits(&[Plain, TcpOnly, Mesh, MeshTcpOnly], Failure::Crash, &[60], false);
@@ -120,13 +117,11 @@ fn crash_among_60_members_is_detected_quickly() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn unplugged_host_is_detected_within_5_s_on_every_network() {
     assert_within_limits(&Environment::ALL, Failure::Unplug, &[2, 3, 5], false);
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn unplugged_host_among_60_members_is_detected_within_5_s() {
     use Environment::{Icmp, Mesh, Plain, TcpOnly};
     assert_within_limits(&[Plain, TcpOnly, Mesh, Icmp], Failure::Unplug, &[60], false);
@@ -134,7 +129,6 @@ fn unplugged_host_among_60_members_is_detected_within_5_s() {
 
 /// Unread data makes the kernel reset the connection that carries the packets.
 #[test]
-#[cfg(feature = "full")]
 fn crash_with_unread_packets_is_detected_quickly_without_udp() {
     for (nodes, seed) in [2, 3, 5].into_iter().flat_map(|nodes| SEEDS.map(move |seed| (nodes, seed))) {
         paused(async {
@@ -170,7 +164,6 @@ fn consecutive_crashes_are_each_detected_quickly_down_to_the_last_member() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn two_simultaneous_crashes_are_both_detected() {
     // If the victims are neighbours, no survivor watches the second victim, so a regular probe must find it.
     for nodes in [3, 4, 8] {

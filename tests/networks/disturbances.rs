@@ -9,13 +9,9 @@ use tokio::time::sleep;
 
 use super::{Events, cluster, seeds};
 
-const ENVIRONMENTS: &[Environment] = if cfg!(feature = "full") {
-    &[Plain, TcpOnly, UdpBlocked, Mesh, MeshTcpOnly]
-} else {
-    &[Plain, MeshTcpOnly]
-};
+const ENVIRONMENTS: &[Environment] = &[Plain, TcpOnly, UdpBlocked, Mesh, MeshTcpOnly];
 
-const SIZES: &[usize] = if cfg!(feature = "full") { &[2, 3, 4, 5] } else { &[2, 4] };
+const SIZES: &[usize] = &[2, 3, 4, 5];
 
 /// Disturbs one member. Fails if any member is declared dead or remains suspected.
 async fn survive(
@@ -61,7 +57,6 @@ fn tcp_reset_reject_for_2_s_causes_no_death_among_two_or_three_members() {
 
 /// The sidecar turns the firewall's reset into a FIN, as if the peer had crashed.
 #[test]
-#[cfg(feature = "full")]
 fn tcp_reset_reject_during_a_keepalive_in_a_mesh_causes_no_death() {
     for delay in 24..30 {
         paused(async {
@@ -88,14 +83,12 @@ fn sidecar_restart_within_2_s_causes_no_death() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn idle_resets_cause_no_death() {
     assert_harmless(Disturbance::IdleResets(ms(300)), &[Plain, TcpOnly, MeshTcpOnly], &[2, 4]);
     assert_harmless(Disturbance::IdleResets(secs(5)), &[Plain, Mesh, UdpBlocked], &[3]);
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn disturbances_cause_no_death_among_60_members() {
     assert_harmless(Disturbance::Reject(Firewall::Icmp, secs(2)), &[Plain, TcpOnly], &[60]);
     assert_harmless(Disturbance::Pause(secs(2)), &[Mesh], &[60]);
@@ -103,7 +96,6 @@ fn disturbances_cause_no_death_among_60_members() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn simultaneous_restart_of_all_sidecars_causes_no_death() {
     for environment in [Mesh, MeshTcpOnly] {
         for (nodes, seed) in SIZES.iter().flat_map(|&nodes| seeds(nodes).map(move |seed| (nodes, seed))) {

@@ -18,7 +18,7 @@ use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
 
 /// The seeds of each case in a small cluster.
-const SEEDS: Range<u64> = 0..if cfg!(feature = "full") { 7 } else { 3 };
+const SEEDS: Range<u64> = 0..7;
 
 /// Returns fewer seeds for large clusters, which are slow to simulate.
 fn seeds(nodes: usize) -> Range<u64> {

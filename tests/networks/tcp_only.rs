@@ -11,7 +11,7 @@ use tracing::Level;
 
 use super::{Events, SEEDS, cluster, cluster_with, key, seeds, time_of_tag_change, time_until};
 
-const SIZES: &[usize] = if cfg!(feature = "full") { &[2, 3, 5, 60] } else { &[2, 5] };
+const SIZES: &[usize] = &[2, 3, 5, 60];
 
 fn all_alive(world: &World) -> bool {
     let nodes = world.nodes.len();
@@ -101,7 +101,6 @@ fn node_joins_through_a_seed_and_restarts_at_the_same_address() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn partition_heals() {
     for (environment, seed) in [TcpOnly, MeshTcpOnly].into_iter().flat_map(|e| SEEDS.map(move |s| (e, s))) {
         paused(async {
@@ -122,7 +121,6 @@ fn partition_heals() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 fn segment_loss_causes_no_death() {
     use actix_memberlist::testing::memory::Link;
     for (nodes, seed) in [2, 5].into_iter().flat_map(|nodes| SEEDS.map(move |seed| (nodes, seed))) {
@@ -213,7 +211,6 @@ fn member_with_wire_version_3_gets_datagrams_and_no_packet_stream() {
 }
 
 #[test]
-#[cfg(feature = "full")]
 #[cfg_attr(debug_assertions, ignore = "takes over half a minute in a debug build")]
 fn cluster_with_more_members_than_packet_streams_stays_healthy() {
     const NODES: usize = 270;

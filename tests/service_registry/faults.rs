@@ -12,7 +12,7 @@
 //! `REGISTRY_SEED=17` runs one seed and prints its steps. `REGISTRY_SEEDS=10000` runs 10,000 seeds.
 //!
 //! ```text
-//! REGISTRY_SEED=17 cargo test service_registry::faults -- --nocapture
+//! REGISTRY_SEED=17 cargo test --profile optimized --workspace --test virtual_time service_registry::faults -- --nocapture
 //! ```
 
 use std::cell::RefCell;

@@ -8,7 +8,6 @@ mod faults;
 mod known;
 mod ledger;
 mod names;
-#[cfg(feature = "full")]
 mod recipes;
 mod subscriptions;
 mod topics;

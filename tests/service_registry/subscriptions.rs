@@ -11,7 +11,7 @@
 //! `SUBSCRIPTION_SEED=17` runs one seed and prints its steps. `SUBSCRIPTION_SEEDS=10000` runs 10,000 seeds.
 //!
 //! ```text
-//! SUBSCRIPTION_SEED=17 cargo test service_registry::subscriptions -- --nocapture
+//! SUBSCRIPTION_SEED=17 cargo test --profile optimized --workspace --test virtual_time service_registry::subscriptions -- --nocapture
 //! ```
 
 use std::cell::RefCell;

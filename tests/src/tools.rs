@@ -8,7 +8,7 @@ use std::process::Command;
 ///
 /// # Panics
 ///
-/// Panics instead of returning false if the variable `CI` or `REQUIRE_TOOLS` is set.
+/// Panics instead of returning false if the variable `REQUIRE_TOOLS` is set.
 pub fn works(probe: &mut Command) -> bool {
     let problem = match probe.output() {
         Ok(output) if output.status.success() => return true,
@@ -16,8 +16,9 @@ pub fn works(probe: &mut Command) -> bool {
         Err(error) => error.to_string(),
     };
     let program = probe.get_program().display();
-    let is_set = |name| std::env::var(name).is_ok_and(|value| !matches!(&*value, "" | "0" | "false"));
-    assert!(!is_set("CI") && !is_set("REQUIRE_TOOLS"), "{program} is missing or broken: {problem}");
+    let is_required =
+        std::env::var("REQUIRE_TOOLS").is_ok_and(|value| !matches!(&*value, "" | "0" | "false"));
+    assert!(!is_required, "{program} is missing or broken: {problem}");
     // The test harness would capture `eprintln!` and hide it for a passing test.
     let _ = writeln!(std::io::stderr(), "skipping the checks that need {program}: {problem}");
     false
