@@ -71,7 +71,8 @@ mod supervisor;
 mod takeover;
 mod watchdog;
 
-/// The maximum time between two calls of [`Host::advance`].
+/// The maximum time between two calls of [`Host::advance`]. An idle host ticks too, because its watchdog needs the
+/// heartbeat. Such a tick must [visit no slot](super::slot_table).
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a host does when its node leaves the cluster.
@@ -276,12 +277,13 @@ impl Host {
     }
 
     fn expire_states(&mut self, now: Instant) {
-        let (has_deadline, is_suspended) =
-            (self.leaving.as_ref().is_some_and(Leaving::has_deadline), self.is_suspended());
+        let has_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
+        if has_deadline || self.is_suspended() || !self.slots.may_expire(now) {
+            return;
+        }
+
         let mut idle = 0;
-        for slot in
-            self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0 && !has_deadline && !is_suspended)
-        {
+        for slot in self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0) {
             slot.expire_if_moved(now);
             idle += slot.expire_if_idle(self.settings.limits.idle, now);
         }

@@ -56,6 +56,7 @@ mod reporter;
 mod row;
 mod runner;
 mod slot;
+mod slot_table;
 mod slots;
 mod state_types;
 mod stats;

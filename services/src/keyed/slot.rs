@@ -266,6 +266,14 @@ impl SlotState {
         self.phase == Phase::Waiting && !self.is_draining && is_released
     }
 
+    /// Returns whether the slot has no handoff in progress, and no loss to report.
+    pub(super) fn is_settled(&self) -> bool {
+        self.phase != Phase::Waiting
+            && self.previous_owners.is_empty()
+            && !self.is_unclaimed()
+            && self.losses.is_empty()
+    }
+
     pub(super) fn open(&mut self, mode: PlacementMode, now: Instant) {
         self.end_wait(mode);
         self.is_used = self.is_used && self.has_custody() || !self.states.is_empty();

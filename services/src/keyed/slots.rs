@@ -4,10 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use self::summary::Summary;
 use super::key::StopReason;
 use super::messages::{HandoffState, Released};
 use super::placement::{HostId, Placement, Rule, Slot};
 use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState, Winner};
+use super::slot_table::SlotTable;
+
+mod summary;
 
 /// One host's state for all slots (shards) of a group of keyed actors.
 pub(super) struct Slots {
@@ -16,7 +20,7 @@ pub(super) struct Slots {
     rule: Rule,
     /// The version of the most recently applied placement.
     number: u64,
-    all: Vec<SlotState>,
+    all: SlotTable<SlotState, Summary>,
     steps: Vec<(Slot, SlotAction)>,
     /// Whether this host is waiting for a placement to be applied. This is the case at startup and after
     /// `lose_all`.
@@ -27,7 +31,7 @@ pub(super) struct Slots {
 
 impl Slots {
     pub(super) fn new(me: HostId, mode: PlacementMode, rule: Rule) -> Self {
-        let all = (0..rule.slots()).map(|_| SlotState::default()).collect();
+        let all = SlotTable::new(rule.slots());
         Self { me, mode, rule, number: 0, all, steps: Vec::new(), is_lost: true, free: None }
     }
 
@@ -44,13 +48,46 @@ impl Slots {
         self.all[usize::from(slot)].owner.as_ref()
     }
 
+    pub(super) fn is_used(&self, slot: Slot) -> bool {
+        self.all[usize::from(slot)].is_used()
+    }
+
     /// Returns the mutable state of a slot.
     pub(super) fn at(&mut self, slot: Slot) -> &mut SlotState {
         &mut self.all[usize::from(slot)]
     }
 
     pub(super) fn count(&self, phase: Phase) -> usize {
-        self.all.iter().filter(|state| state.phase == phase).count()
+        let summary = self.all.summary(Summary::of);
+        match phase {
+            Phase::Elsewhere => summary.elsewhere,
+            Phase::Waiting => summary.waiting,
+            Phase::Open => summary.open,
+        }
+    }
+
+    /// Returns a number that changes whenever a slot may have changed.
+    pub(super) fn revision(&self) -> u64 {
+        self.all.revision()
+    }
+
+    /// Returns `false` if no saved state can have expired at `now`.
+    pub(super) fn may_expire(&self, now: Instant) -> bool {
+        self.all.known_summary().is_none_or(|summary| summary.earliest_expiry.is_some_and(|at| at <= now))
+    }
+
+    fn is_known_as_settled(&self) -> bool {
+        self.all.known_summary().is_some_and(|summary| summary.is_settled)
+    }
+
+    /// Returns no slot if all slots are known to be [settled](SlotState::is_settled), and otherwise all slots.
+    fn unless_settled(&self) -> &[SlotState] {
+        if self.is_known_as_settled() { &[] } else { &self.all }
+    }
+
+    /// Works like [`unless_settled`](Self::unless_settled).
+    pub(super) fn unless_settled_mut(&mut self) -> &mut [SlotState] {
+        if self.is_known_as_settled() { &mut [] } else { &mut self.all }
     }
 
     /// Removes and returns the slot actions queued since the last call. The host must execute them in order.
@@ -66,7 +103,7 @@ impl Slots {
         let owners = placement.owners(self.rule);
         let before = std::mem::replace(&mut self.number, number);
         let missed = if self.mode == PlacementMode::Fenced { placement.oldest.saturating_sub(1) } else { 0 };
-        for (slot, state) in (0..).zip(&mut self.all) {
+        for (slot, state) in (0..).zip(self.all.iter_mut()) {
             state.owner = owners.now(slot).cloned();
             let is_own = state.owner.as_ref() == Some(&self.me);
             let mut former = Vec::new();
@@ -94,7 +131,7 @@ impl Slots {
     /// Gives up all slots immediately, without a handoff.
     pub(super) fn lose_all(&mut self, loss: Loss, now: Instant) {
         self.is_lost = true;
-        for (slot, state) in (0..).zip(&mut self.all) {
+        for (slot, state) in (0..).zip(self.all.iter_mut()) {
             state.owner = None;
             if state.phase != Phase::Elsewhere {
                 state.give_up(self.mode, self.number, now);
@@ -108,7 +145,9 @@ impl Slots {
     /// This is needed when peers may have declared this node dead and taken over its slots. Used only in
     /// best-effort placement.
     pub(super) fn pause_all(&mut self) {
-        for (slot, state) in (0..).zip(&mut self.all).filter(|(_, state)| state.phase != Phase::Elsewhere) {
+        for (slot, state) in
+            (0..).zip(self.all.iter_mut()).filter(|(_, state)| state.phase != Phase::Elsewhere)
+        {
             state.pause();
             self.steps.push((slot, SlotAction::Pause));
         }
@@ -124,8 +163,9 @@ impl Slots {
     /// Adds `hosts` as previous owners to some slots. Only the slots that are waiting for a release from all
     /// other hosts are affected. Used only in best-effort placement.
     pub(super) fn ask_all(&mut self, hosts: &[HostId]) {
-        for state in &mut self.all {
-            state.ask_all(hosts.iter().filter(|host| **host != self.me));
+        let me = self.me.clone();
+        for state in self.unless_settled_mut() {
+            state.ask_all(hosts.iter().filter(|host| **host != me));
         }
     }
 
@@ -144,7 +184,7 @@ impl Slots {
     /// lists the slots to ask for, with the current `wait` counter of each slot.
     pub(super) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (slot, state) in (0..).zip(&self.all) {
+        for (slot, state) in (0..).zip(self.unless_settled()) {
             for owner in &state.previous_owners {
                 wanted.entry(owner.period.host.clone()).or_default().insert(slot, state.wait);
             }
@@ -155,8 +195,9 @@ impl Slots {
     /// Stops waiting for the previous owners for which `is_over` returns `true`. These hosts have not
     /// responded, but can no longer be running actors.
     pub(super) fn forget_previous_owners(&mut self, is_over: impl Fn(&PreviousOwner) -> bool) {
-        for state in self.all.iter_mut().filter(|state| !state.previous_owners.is_empty()) {
-            state.forget_previous_owners(self.mode, &is_over);
+        let mode = self.mode;
+        for state in self.unless_settled_mut().iter_mut().filter(|state| !state.previous_owners.is_empty()) {
+            state.forget_previous_owners(mode, &is_over);
         }
     }
 
@@ -198,7 +239,7 @@ impl Slots {
     /// other hosts yet, so it opens only the slots that were handed off to it.
     pub(super) fn open_ready(&mut self, is_settled: bool, now: Instant) {
         let free = (0..)
-            .zip(&self.all)
+            .zip(self.unless_settled())
             .filter(|(_, state)| state.is_free(is_settled))
             .map(|(slot, _)| slot)
             .collect();
@@ -266,7 +307,7 @@ impl Slots {
     /// Returns the slots whose handoff has not been acknowledged yet, grouped by their new owner.
     pub(super) fn unclaimed(&self) -> BTreeMap<HostId, Vec<Slot>> {
         let mut unclaimed = BTreeMap::<_, Vec<_>>::new();
-        for (slot, state) in (0..).zip(&self.all).filter(|(_, state)| state.is_unclaimed()) {
+        for (slot, state) in (0..).zip(self.unless_settled()).filter(|(_, state)| state.is_unclaimed()) {
             state.owner.iter().for_each(|owner| unclaimed.entry(owner.clone()).or_default().push(slot));
         }
         unclaimed
@@ -284,7 +325,7 @@ impl Slots {
     /// Returns the number of saved states that this host is responsible for. States inside running actors are
     /// excluded.
     pub(super) fn held_states(&self) -> usize {
-        self.all.iter().map(SlotState::held_states).sum()
+        self.all.summary(Summary::of).held_states
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut SlotState> {

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 pub(in crate::keyed) use self::outbox::{Batch, Sent, Target};
+use self::summary::Summary;
 pub(in crate::keyed) use self::writes::{Change, Rejection, State};
 use super::copy::{Entry, Format, SlotCopy};
 use super::history::{Epoch, History, Version};
@@ -17,9 +18,11 @@ use crate::keyed::clock::before;
 use crate::keyed::envelope::Caller;
 use crate::keyed::messages::Outcome;
 use crate::keyed::placement::{HostId, SLOTS, Slot};
+use crate::keyed::slot_table::SlotTable;
 
 mod outbox;
 mod serving;
+mod summary;
 mod writes;
 
 /// The number of state types for which the entries share one description.
@@ -38,7 +41,7 @@ pub(in crate::keyed) struct Copies {
 impl Copies {
     pub(super) fn new(budget: Budget) -> Self {
         let store = Store {
-            slots: (0..SLOTS).map(|_| StoredSlot::default()).collect(),
+            slots: SlotTable::new(SLOTS),
             budget,
             len: 0,
             bytes: 0,
@@ -86,7 +89,7 @@ pub(in crate::keyed) struct Budget {
 }
 
 pub(in crate::keyed) struct Store {
-    slots: Vec<StoredSlot>,
+    slots: SlotTable<StoredSlot, Summary>,
     budget: Budget,
     /// The number of states in all copies. `bytes` is their total size.
     len: usize,
@@ -151,17 +154,6 @@ enum Protection {
     },
 }
 
-/// The number of states in a store, by their role.
-#[derive(Clone, Copy, Default)]
-pub(in crate::keyed) struct Census {
-    pub(in crate::keyed) owned: usize,
-    /// The owned states without a complete backup. Of those, `alone` certainly have no other copy.
-    pub(in crate::keyed) unprotected: usize,
-    pub(in crate::keyed) alone: usize,
-    pub(in crate::keyed) backups: usize,
-    pub(in crate::keyed) bytes: usize,
-}
-
 impl StoredSlot {
     fn active_tenure(&self) -> Option<&Tenure> {
         self.tenure.as_ref().filter(|tenure| !tenure.is_deposed)
@@ -196,27 +188,6 @@ impl Store {
 
     pub(in crate::keyed) fn max_slot_bytes(&self) -> usize {
         self.budget.max_slot_bytes
-    }
-
-    pub(in crate::keyed) fn census(&self) -> Census {
-        let mut census = Census { bytes: self.bytes, ..Census::default() };
-        for slot in self.slots.iter().filter(|slot| slot.copy.bytes() > 0) {
-            let states = slot.copy.entries().len();
-            let Some(Tenure { protection, .. }) = slot.active_tenure() else {
-                census.backups += states;
-                continue;
-            };
-            census.owned += states;
-            match protection {
-                Protection::Backup { is_complete: true, .. } => {}
-                Protection::Backup { .. } | Protection::Wanted => census.unprotected += states,
-                Protection::Alone | Protection::Exported => {
-                    census.unprotected += states;
-                    census.alone += states;
-                }
-            }
-        }
-        census
     }
 
     /// Returns whether this node has the slot's latest copy, and may change it.
@@ -336,7 +307,7 @@ impl Store {
 
     /// Forgets the actors and the requests of a host that has stopped. The copies stay for the next owners.
     pub(in crate::keyed) fn forget_host(&mut self) {
-        for stored in &mut self.slots {
+        for stored in self.slots.iter_mut() {
             stored.copy.detach_actors();
             stored.held.clear();
         }

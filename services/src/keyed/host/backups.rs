@@ -1,7 +1,7 @@
 //! Chooses the backup of each slot that this host owns, and sends it the changes. One batch is in flight to
 //! each store, so concurrent requests share its cost.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
@@ -65,6 +65,14 @@ impl RemoteStore {
     }
 }
 
+/// What the result of a review depends on, besides the other stores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ReviewInputs {
+    store_revision: u64,
+    slots_revision: u64,
+    may_be_alone: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Backups {
     stores: Vec<RemoteStore>,
@@ -74,6 +82,8 @@ pub(super) struct Backups {
     out_of_contact_at: Option<Instant>,
     /// Whether any slot may need a new backup, or any store may have a copy to drop.
     needs_review: bool,
+    /// The inputs at the last tick, or `None` if the list of other stores has been reloaded since.
+    last_inputs: Option<ReviewInputs>,
     /// The registry entry that asks other hosts to move their backups away from this node.
     closing: Option<Registration>,
 }
@@ -140,6 +150,18 @@ impl Backups {
             is_done.then(|| store.unmark(*slot)).is_none()
         });
         store.changed = changed;
+    }
+
+    /// Requests a review, unless it would repeat the review of the last tick.
+    fn review_if_changed(&mut self, store: &Store, slots_revision: u64) {
+        let inputs = ReviewInputs {
+            store_revision: store.revision(),
+            slots_revision,
+            may_be_alone: self.may_be_alone,
+        };
+        let has_changed = self.last_inputs.replace(inputs) != Some(inputs);
+        // A review does not request its own repetition for a slow store.
+        self.needs_review |= has_changed || self.stores.iter().any(|store| store.is_slow);
     }
 
     /// Moves backups to the best stores, and retires the other copies.
@@ -211,6 +233,7 @@ impl Host {
         before.iter().for_each(|gone| copies.lock().forget_store(&gone.id));
         // The next call of `protect` decides whether this host has been cut off.
         self.backups.may_be_alone &= before.is_empty();
+        self.backups.last_inputs = None;
     }
 
     /// Returns whether the hosts that are gone cannot be serving this host's slots on the other side of a
@@ -251,11 +274,27 @@ impl Host {
         if !self.permit.may_begin() {
             self.backups.out_of_contact_at = Some(now);
         }
-        (self.backups.may_be_alone, self.backups.needs_review) = (self.may_be_alone(now), true);
+        self.backups.may_be_alone = self.may_be_alone(now);
+
         let mut store = copies.lock();
         let is_detached =
             matches!(&self.source, Source::View(by_view) if by_view.is_detached || by_view.is_presumed_alone);
         store.is_in_minority = is_detached || self.partitions.is_outnumbered();
+        if store.may_expire(now) {
+            store = self.expire_kept_states(&copies, store, now);
+        }
+        self.backups.review_if_changed(&store, self.slots.revision());
+        Copies::unlock(store);
+
+        self.send_backups(ctx);
+    }
+
+    fn expire_kept_states<'c>(
+        &self,
+        copies: &'c Copies,
+        mut store: MutexGuard<'c, Store>,
+        now: Instant,
+    ) -> MutexGuard<'c, Store> {
         // A key that is busy on another host has no actor here, but is not idle.
         let may_expire =
             |slot: &Slot| self.slots.phase(*slot) == Phase::Open && !self.busy_keys.has_any_in(*slot);
@@ -268,8 +307,7 @@ impl Host {
                 (store, checked) = (copies.lock(), 0);
             }
         }
-        Copies::unlock(store);
-        self.send_backups(ctx);
+        store
     }
 
     fn send_backups(&mut self, ctx: &mut Context<Self>) {

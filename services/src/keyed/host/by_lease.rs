@@ -120,7 +120,9 @@ impl Host {
         let (lease, has_lease) = (by_lease.lease.length, by_lease.lease.end.is_some());
         let oldest = by_lease.lease.oldest(now);
         let placement = &by_lease.lease.placement;
-        self.slots.iter_mut().for_each(|slot| slot.forget_released(|period| placement.is_released(period)));
+        for slot in self.slots.unless_settled_mut() {
+            slot.forget_released(|period| placement.is_released(period));
+        }
         self.slots.forget_previous_owners(|owner| {
             owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now)
         });

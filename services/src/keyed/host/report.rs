@@ -40,7 +40,7 @@ impl Host {
         let is_ready = is_standing_by || self.has_its_slots();
         let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
         let mut reporter = self.reporter.borrow_mut();
-        for slot in self.slots.iter_mut().filter(|slot| !slot.losses.is_empty()) {
+        for slot in self.slots.unless_settled_mut().iter_mut().filter(|slot| !slot.losses.is_empty()) {
             let details = || {
                 slot.owner
                     .as_ref()

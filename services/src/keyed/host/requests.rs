@@ -196,7 +196,7 @@ impl Host {
         if !self.permit.may_begin_request(now) {
             return Err(Refusal::OutOfTouch);
         }
-        if self.is_suspended() || !self.slots.at(slot).is_used() && self.may_miss_hosts() {
+        if self.is_suspended() || !self.slots.is_used(slot) && self.may_miss_hosts() {
             return Err(Refusal::Moving);
         }
         let may_be_outdated = || {

@@ -96,6 +96,17 @@ impl SlotState {
         }
     }
 
+    /// Returns the time before which [`expire_if_moved`](Self::expire_if_moved) and
+    /// [`expire_if_idle`](Self::expire_if_idle) drop nothing, or `None` if no state can expire in this phase.
+    pub(in crate::keyed) fn earliest_expiry(&self) -> Option<Instant> {
+        match self.phase {
+            _ if self.state_bytes == 0 => None,
+            Phase::Elsewhere => self.since.map(|since| since + STATE_RETENTION),
+            Phase::Waiting => None,
+            Phase::Open => self.next_expiry,
+        }
+    }
+
     /// Drops the actor states of a slot that has moved away, if the new owner has not fetched them within
     /// `STATE_RETENTION`.
     pub(in crate::keyed) fn expire_if_moved(&mut self, now: Instant) {

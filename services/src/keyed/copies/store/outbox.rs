@@ -74,10 +74,17 @@ impl Store {
 
     /// Continues without a backup. Responses wait for a new backup, unless `may_be_alone`.
     pub(in crate::keyed) fn drop_backup(&mut self, slot: Slot, may_be_alone: bool) {
+        // A mutable access would make the host review all slots again on its next tick.
+        match self.at(slot).tenure.as_ref().map(|tenure| &tenure.protection) {
+            Some(Protection::Alone) if may_be_alone => return,
+            Some(Protection::Wanted) if !may_be_alone => return,
+            _ => {}
+        }
+
         let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
         if !may_be_alone {
             tenure.protection = Protection::Wanted;
-        } else if !matches!(tenure.protection, Protection::Alone) {
+        } else {
             (tenure.protection, tenure.informed) = (Protection::Alone, Vec::new());
             let version = copy.history.advance();
             self.acknowledge(slot, version.sequence);
