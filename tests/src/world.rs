@@ -31,6 +31,15 @@ fn run(test: Pin<Box<dyn Future<Output = ()> + '_>>) {
     System::with_tokio_rt(runtime).block_on(test)
 }
 
+/// Waits for `duration` on a paused clock, and returns how often the runtime has woken up. Timers that fire together
+/// count once.
+pub async fn wakeups_during(duration: Duration) -> u64 {
+    let metrics = tokio::runtime::Handle::current().metrics();
+    let before = metrics.worker_park_count(0);
+    sleep(duration).await;
+    metrics.worker_park_count(0) - before
+}
+
 /// Returns the address of node `i`.
 pub fn addr(i: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (i / 250) as u8, (i % 250) as u8 + 1], 7946))

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::hash::Hasher;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use actix_memberlist::{Peer, Subscription};
@@ -61,8 +60,8 @@ impl RateLimiter {
     pub async fn check_cost(&self, key: &str, cost: u32) -> Decision {
         let decision =
             self.decide(Check { slot: slot_of(key), key: key_id(key), cost, is_redirected: false }).await;
-        let counters = &self.0.state.counters;
-        if decision.is_allowed { &counters.allowed } else { &counters.refused }.fetch_add(1, Relaxed);
+        let state = &self.0.state;
+        state.count(if decision.is_allowed { &state.counters.allowed } else { &state.counters.refused });
         decision
     }
 
@@ -127,7 +126,7 @@ impl RateLimiter {
     /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.
     fn fall_back(&self, check: Check, share: Option<Decision>) -> Decision {
         let state = &self.0.state;
-        state.counters.fallbacks.fetch_add(1, Relaxed);
+        state.count(&state.counters.fallbacks);
         if state.settings.refuses_without_owner {
             return Decision { is_allowed: false, remaining: 0, retry_after: RETRY_WITHOUT_OWNER };
         }

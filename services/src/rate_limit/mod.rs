@@ -15,6 +15,7 @@ mod owners;
 #[cfg(test)]
 pub(crate) mod released;
 mod shard;
+mod slot_set;
 mod state;
 mod table;
 #[cfg(feature = "rate-limit-tower")]

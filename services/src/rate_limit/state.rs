@@ -12,6 +12,7 @@ use super::gcra::{Decision, Nanos};
 use super::messages::{Check, Checked, Transfer};
 use super::owners::Owners;
 use super::shard::{Rules, Shard};
+use super::slot_set::SlotSet;
 use crate::keyed::SLOTS;
 
 #[derive(Clone, Copy, Debug)]
@@ -36,17 +37,30 @@ pub(super) struct State {
     pub(super) counters: Counters,
     /// Wakes the upkeep task, which passes debts and charges to their owners.
     pub(super) has_transfers: Notify,
+    /// Wakes the upkeep task, which drops repaid keys and updates the metrics.
+    pub(super) needs_sweep: Notify,
     /// Set while the limiter is stopping or its node is leaving. Debts that it accepted then could be lost.
     pub(super) is_closing: AtomicBool,
     shards: Box<[Mutex<Shard>]>,
+    /// The slots whose shards may have keys. The upkeep task visits no other shard.
+    used: SlotSet,
     started: Instant,
 }
 
 impl State {
     pub(super) fn new(name: Arc<str>, settings: Settings) -> Self {
-        let (owners, counters, has_transfers, is_closing) = Default::default();
-        let shards = (0..SLOTS).map(|_| Mutex::default()).collect();
-        Self { name, settings, owners, counters, has_transfers, is_closing, shards, started: now() }
+        Self {
+            name,
+            settings,
+            owners: RwLock::default(),
+            counters: Counters::default(),
+            has_transfers: Notify::new(),
+            needs_sweep: Notify::new(),
+            is_closing: AtomicBool::new(false),
+            shards: (0..SLOTS).map(|_| Mutex::default()).collect(),
+            used: SlotSet::default(),
+            started: now(),
+        }
     }
 
     pub(super) fn now(&self) -> Nanos {
@@ -57,8 +71,31 @@ impl State {
         ignore_poison(self.owners.read())
     }
 
+    /// Locks the shard of a slot. The slot counts as used until a sweep finds the shard empty.
     pub(super) fn shard(&self, slot: u16) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[usize::from(slot % SLOTS)])
+        let slot = slot % SLOTS;
+        let shard = lock(&self.shards[usize::from(slot)]);
+        if self.used.insert(slot) {
+            self.needs_sweep.notify_one();
+        }
+        shard
+    }
+
+    pub(super) fn used_slots(&self) -> impl Iterator<Item = u16> {
+        self.used.iter()
+    }
+
+    /// Marks a slot as unused. Takes its locked and empty shard, so that no key can be added in between.
+    pub(super) fn mark_unused(&self, slot: u16, mut shard: MutexGuard<'_, Shard>) {
+        shard.has_own_debts = false;
+        self.used.remove(slot);
+    }
+
+    /// Increments one of the [`Counters`].
+    pub(super) fn count(&self, counter: &AtomicU64) {
+        if counter.fetch_add(1, Relaxed) == 0 {
+            self.needs_sweep.notify_one();
+        }
     }
 
     /// Decides as the owner. Also returns the key's debt afterwards.

@@ -14,13 +14,12 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 use super::messages::{SlotTransfer, Transfer};
 use super::owners::{self, Owners};
 use super::state::State;
 use crate::eligibility::{self, Standing};
-use crate::keyed::SLOTS;
 use crate::registry::entry::Ended;
 use crate::registry::error::ServicesError;
 use crate::registry::extension::Extension;
@@ -28,10 +27,10 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::singleton::node_jobs::NodeJobs;
 
-const INTERVAL: Duration = Duration::from_millis(250);
+mod sweep;
 
-/// The slots whose repaid keys are dropped in one interval, so that each slot has its turn every four seconds.
-const SWEPT_SLOTS: u16 = 64;
+/// The interval of the sweeps while the limiter has keys, and of the checks while its owners are unsettled.
+const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of keys from which a transfer takes no further slot. The receiver merges them in about a millisecond.
 const TRANSFER_KEYS: usize = 4096;
@@ -57,6 +56,15 @@ impl Extension for NodeLimiters {
         let deadline = now() + (leave.deadline.saturating_duration_since(now()) / 2).min(HANDOFF_TIMEOUT);
         Box::pin(async move { drop(join_all(all.iter().map(|upkeep| upkeep.hand_off(deadline))).await) })
     }
+}
+
+/// Whether the owners must be checked again even if neither the registry nor the node's eligibility changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ownership {
+    /// This replica offers itself, and every replica with an offer is its peer.
+    Settled,
+    /// No event reports that a leave was cancelled, or that a host has appeared in the view.
+    Unsettled,
 }
 
 pub(super) struct Upkeep {
@@ -90,27 +98,32 @@ impl Upkeep {
 
     pub(super) fn stop(&self) {
         self.is_stopped.store(true, Relaxed);
+        self.state.needs_sweep.notify_one();
         let _ = self.follow_hosts();
     }
 
     /// Runs until the limiter is dropped.
     pub(super) async fn run(&self) {
-        let Some(mut changes) =
-            self.inner.upgrade().map(|inner| inner.write().host_changes(&self.state.name))
-        else {
-            return;
-        };
+        let Some(inner) = self.inner.upgrade() else { return };
+        let mut host_changes = inner.write().host_changes(&self.state.name);
+        let mut standing_changes = eligibility::changes(&inner);
+        drop(inner);
+
         let follow = async {
             loop {
-                if let Err(error) = self.follow_hosts()
-                    && self.warnings.allow("offer", now()).is_some()
-                {
-                    tracing::warn!(name = &*self.state.name, %error, "this replica cannot own keys of a rate limiter");
-                }
+                let ownership = self.follow_hosts().unwrap_or_else(|error| {
+                    if self.warnings.allow("offer", now()).is_some() {
+                        tracing::warn!(name = &*self.state.name, %error, "this replica cannot own keys of a rate limiter");
+                    }
+                    Ownership::Unsettled
+                });
                 tokio::select! {
                     biased;
-                    Ok(()) = changes.changed() => {}
-                    () = sleep(INTERVAL) => {}
+                    Ok(()) = host_changes.changed() => {}
+                    Ok(()) = standing_changes.changed() => {}
+                    () = sleep(INTERVAL), if ownership == Ownership::Unsettled => {}
+                    // The registry has been dropped. The debts can still be transferred.
+                    else => std::future::pending().await,
                 }
             }
         };
@@ -127,9 +140,9 @@ impl Upkeep {
     }
 
     /// Offers or withdraws this replica as an owner, and updates the owners of the slots.
-    pub(super) fn follow_hosts(&self) -> Result<(), ServicesError> {
+    pub(super) fn follow_hosts(&self) -> Result<Ownership, ServicesError> {
         let Some((inner, node)) = self.inner.upgrade().zip(self.node().filter(Cluster::is_running)) else {
-            return Ok(());
+            return Ok(Ownership::Unsettled);
         };
         let (name, mut has_ended) = (&self.state.name, lock(&self.has_ended));
         let competitors = |state: &_| {
@@ -157,14 +170,16 @@ impl Upkeep {
             _ => {}
         }
         let hosts = owners::hosts(&inner.read(), name);
+        let offers = hosts.len();
         let hosts = Owners::reachable(&node, name, hosts);
+        let is_settled = should_offer && hosts.len() == offers;
         if !self.state.owners().has_exactly(&hosts) {
             let owners = self.state.owners().next(hosts, &node.view(), self.state.now());
             *ignore_poison(self.state.owners.write()) = owners;
             self.state.has_transfers.notify_one();
             self.owners_changed.notify_one();
         }
-        result
+        result.map(|()| if is_settled { Ownership::Settled } else { Ownership::Unsettled })
     }
 
     /// Runs one transfer at a time for each owner, so that a silent owner does not delay the other transfers.
@@ -195,13 +210,13 @@ impl Upkeep {
 
     async fn next_transfer(&self) {
         sleep(TRANSFER_PAUSE).await;
-        let _ = timeout(INTERVAL, self.state.has_transfers.notified()).await;
+        self.state.has_transfers.notified().await;
     }
 
     /// Returns the slots that have debts or charges for another owner, by owner.
     fn due_transfers(&self) -> Vec<(NodeId, Peer, Vec<u16>)> {
         let mut by_owner = SortedMap::<NodeId, (Peer, Vec<u16>)>::default();
-        for slot in 0..SLOTS {
+        for slot in self.state.used_slots() {
             let (owners, mut shard) = (self.state.owners(), self.state.shard(slot));
             match owners.of(slot) {
                 None => shard.settle_locally(self.state.settings.rules, self.state.now()),
@@ -263,7 +278,7 @@ impl Upkeep {
         };
         let _ = timeout_at(deadline.into(), pass_on).await;
         let keys = self.own_keys();
-        (0..SLOTS).for_each(|slot| self.state.shard(slot).has_own_debts = false);
+        self.state.used_slots().for_each(|slot| self.state.shard(slot).has_own_debts = false);
         lock(&self.metrics).forgotten += keys;
         if keys > 0 && self.node().is_some_and(|node| !stops_alone(&node)) {
             let name = &*self.state.name;
@@ -281,58 +296,6 @@ impl Upkeep {
             let shard = self.state.shard(slot);
             if shard.has_own_debts { shard.debts.debts(self.state.now()).count() as u64 } else { 0 }
         };
-        (0..SLOTS).map(count).sum()
-    }
-
-    /// Drops repaid keys and updates the metrics, until the limiter is dropped.
-    async fn sweep(&self) {
-        for first in (0..SLOTS).step_by(SWEPT_SLOTS.into()).cycle() {
-            sleep(INTERVAL).await;
-            let (mut keys, mut forgotten, now) = (0, 0, self.state.now());
-            for slot in 0..SLOTS {
-                let shard = &mut *self.state.shard(slot);
-                if !shard.has_own_debts {
-                    // The table has only remembered refusals, which the owner can repeat.
-                    shard.debts.forgotten = 0;
-                }
-                for table in [&mut shard.debts, &mut shard.share, &mut shard.charges] {
-                    if (first..first + SWEPT_SLOTS).contains(&slot) {
-                        table.sweep(now);
-                    }
-                    keys += table.len() as u64;
-                    forgotten += std::mem::take(&mut table.forgotten);
-                }
-            }
-            let is_stopped = self.is_stopped();
-            self.report(if is_stopped { 0 } else { keys }, forgotten);
-            if is_stopped {
-                return;
-            }
-        }
-    }
-
-    fn report(&self, keys: u64, forgotten: u64) {
-        let (counters, name) = (&self.state.counters, &*self.state.name);
-        let fallbacks = counters.fallbacks.swap(0, Relaxed);
-        let mut metrics = lock(&self.metrics);
-        metrics.allowed += counters.allowed.swap(0, Relaxed);
-        metrics.refused += counters.refused.swap(0, Relaxed);
-        (metrics.keys, metrics.fallbacks, metrics.forgotten) =
-            (keys, metrics.fallbacks + fallbacks, metrics.forgotten + forgotten);
-        drop(metrics);
-        if fallbacks > 0 && self.warnings.allow("fallback", now()).is_some() {
-            tracing::info!(
-                name,
-                fallbacks,
-                "a rate limiter decided without the owner of a key, which was late or had just crashed"
-            );
-        }
-        if forgotten > 0 && self.warnings.allow("full", now()).is_some() {
-            tracing::warn!(
-                name,
-                forgotten,
-                "a rate limiter is full and forgets the usage of keys; raise max_keys if the keys are genuine"
-            );
-        }
+        self.state.used_slots().map(count).sum()
     }
 }
