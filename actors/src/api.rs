@@ -22,6 +22,7 @@ pub(crate) mod shared_types;
 pub(crate) mod shared_value;
 pub(crate) mod shutdown;
 pub(crate) mod signals;
+pub(crate) mod simulation;
 pub(crate) mod subscription;
 pub(crate) mod traced_addr;
 pub(crate) mod traced_response;

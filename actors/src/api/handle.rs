@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use crate::api::client_streams::ClientStreams;
 use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
+use crate::api::simulation::NetworkKind;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
@@ -40,6 +41,7 @@ pub(crate) struct HandleNode {
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
     /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,
+    pub(super) network_kind: NetworkKind,
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
     pub(super) endpoint: Weak<dyn Endpoint>,
     /// The actors to notify before the node leaves.
@@ -69,6 +71,7 @@ impl HandleNode {
     pub(crate) fn new(
         joining: Arc<JoiningNode>,
         network: Arc<dyn Network>,
+        network_kind: NetworkKind,
         endpoint: &Arc<dyn Endpoint>,
         own_thread: bool,
     ) -> Self {
@@ -82,6 +85,7 @@ impl HandleNode {
             member_states: Mutex::default(),
             shared_values: Mutex::default(),
             network,
+            network_kind,
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             readiness: ReadinessState::default(),

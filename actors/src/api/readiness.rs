@@ -11,10 +11,11 @@ use tokio::time::sleep;
 
 use crate::api::cluster::{Cluster, WeakCluster};
 use crate::api::handle::HandleNode;
+use crate::api::simulation::is_clock_paused;
 use crate::joining::attempts::SLOW_START_THRESHOLD;
 use crate::public_types::JoinState;
 use crate::public_types::readiness::{DRAIN_TAG, Eligibility, Readiness, ReadinessCheck};
-use crate::runtime::{clock, now, thread};
+use crate::runtime::{now, thread};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -196,7 +197,7 @@ fn start_polling(node: &Cluster) {
     }
     let poller = Poller { node: node.downgrade(), is_polling: is_polling.clone() };
     // A check must not stall the node's thread. However, another thread would not share a paused clock.
-    if clock::is_paused() {
+    if is_clock_paused(node) {
         let _stopped = node.spawn(poller.run());
     } else if let Err(error) = thread::start("readiness", || poller.run()) {
         tracing::error!(node = node.view().local().name(), %error, "cannot start a thread for the readiness checks");

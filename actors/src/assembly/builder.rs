@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
+use crate::api::simulation::NetworkKind;
 use crate::assembly::plan::StartPlan;
 use crate::assembly::{environment, start};
 use crate::joining::discover::{Discover, SeedSource};
@@ -85,6 +86,7 @@ impl ClusterBuilder {
             tags: Tags::new(),
             ping_payload: Bytes::new(),
             network: Arc::new(SystemNetwork),
+            network_kind: NetworkKind::System,
             #[cfg(feature = "tls")]
             tls: None,
             resolver: resolve::default_resolver(),
@@ -416,6 +418,14 @@ impl ClusterBuilder {
     #[doc(alias = "transport")]
     pub fn network<N: Network>(mut self, n: N) -> Self {
         self.plan.network = Arc::new(n);
+        self.plan.network_kind = NetworkKind::of::<N>();
+        self
+    }
+
+    /// Declares that the current network is that of a `TestCluster`, which always runs in virtual time.
+    #[cfg(feature = "testing")]
+    pub(crate) fn in_test_cluster(mut self) -> Self {
+        self.plan.network_kind = NetworkKind::TestCluster;
         self
     }
 

@@ -17,6 +17,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
+use crate::api::simulation::NetworkKind;
 use crate::joining::advertise::Advertised;
 use crate::joining::discover::{MAX_SOURCES, SeedSource};
 use crate::joining::resolve::Resolver;
@@ -48,6 +49,7 @@ pub(crate) struct StartPlan {
     pub(crate) tags: Tags,
     pub(crate) ping_payload: Bytes,
     pub(crate) network: Arc<dyn Network>,
+    pub(crate) network_kind: NetworkKind,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
     pub(crate) resolver: Arc<dyn Resolver>,

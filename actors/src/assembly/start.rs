@@ -143,7 +143,8 @@ pub(crate) async fn start(
     if plan.bootstraps {
         joining.attempts.bootstrap();
     }
-    let handle = HandleNode::new(joining.clone(), plan.network.clone(), &endpoint, own_thread);
+    let handle =
+        HandleNode::new(joining.clone(), plan.network.clone(), plan.network_kind, &endpoint, own_thread);
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());
     let handle = Arc::new(handle);

@@ -8,10 +8,15 @@ pub fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// Returns whether a test has paused the clock of the current runtime, which tokio does not report.
-pub fn is_paused() -> bool {
+/// Returns whether a test has paused the clock of the current runtime, which tokio does not report. Prefer
+/// [`is_clock_paused`](crate::internal::is_clock_paused), which usually knows the answer.
+pub(crate) fn is_paused() -> bool {
+    // Enough for a clock with steps of 10 ms. The limit is for simulators that also stop the system's clock.
+    const MAX_READINGS: usize = 1 << 22;
+
     let before = now();
-    std::thread::sleep(Duration::from_micros(10));
+    let real = Instant::now();
+    let _ = (0..MAX_READINGS).find(|_| Instant::now() > real);
     now() == before
 }
 

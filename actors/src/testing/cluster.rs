@@ -264,6 +264,7 @@ impl TestCluster {
             .bind(identity.addr)
             .plaintext()
             .network(clock.clone())
+            .in_test_cluster()
             .resolver(dns.resolver(fault == Some(StartupFault::Lookup)))
             .seeds(environment::SERVICE_NAME)
             .arbiter(Arbiter::current())

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
 use actix_memberlist::PeerMessage;
-use actix_memberlist::internal::is_paused;
+use actix_memberlist::internal::is_clock_paused;
 
 use super::activation::Limits;
 use super::actor::{Restore, Start};
@@ -138,9 +138,10 @@ impl Services {
         build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
     ) -> Result<Keyed, ServicesError> {
         let services = self.clone();
-        let started = host::on_arbiter(move || {
+        let is_paused = self.inner.node.upgrade().is_some_and(|node| is_clock_paused(&node));
+        let start = move || {
             let builder = build(&services);
-            if is_paused() {
+            if is_paused {
                 return builder.start_host(|_, new_body| Runner::Local(new_body));
             }
             // Requests refer to these handlers by index, so all threads must use the same list.
@@ -151,7 +152,10 @@ impl Services {
             let threads = threads.clamp(1, MAX_THREADS);
             builder
                 .start_host(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
-        });
+        };
+
+        // Another thread would not share a paused clock.
+        let started = if is_paused { start() } else { host::on_arbiter(start) };
         started.map(|(keyed, _)| keyed)
     }
 }

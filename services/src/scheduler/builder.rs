@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{ArbiterHandle, System};
-use actix_memberlist::internal::is_paused;
+use actix_memberlist::internal::is_clock_paused;
 use actix_memberlist::{MapOptions, Stopped};
 
 use super::candidate::Mode;
@@ -51,11 +51,11 @@ impl JobSettings {
 
 /// Returns the arbiter for `start_on_thread`, or `None` for the current thread.
 fn job_thread(inner: &Inner) -> Result<Option<ArbiterHandle>, JobError> {
+    let node = inner.node.upgrade().ok_or(Stopped)?;
     // Another thread would not share a paused clock.
-    if is_paused() {
+    if is_clock_paused(&node) {
         return Ok(None);
     }
-    let node = inner.node.upgrade().ok_or(Stopped)?;
     NodeJobs::of(inner).arbiter(&node).map(Some).map_err(|error| JobError::Thread(error.to_string()))
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use actix::{Context, System};
 use actix_memberlist::Stopped;
-use actix_memberlist::internal::{Backoff, can_run_actors, is_paused, max_message_size, now, start_system};
+use actix_memberlist::internal::{Backoff, can_run_actors, max_message_size, now, start_system};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -112,8 +112,7 @@ pub(in crate::keyed) fn start(
 pub(in crate::keyed) fn on_arbiter<T: Send + 'static>(
     start: impl FnOnce() -> Result<(T, HostHandle), ServicesError> + Send + 'static,
 ) -> Result<(T, HostHandle), ServicesError> {
-    // Another thread would not share a paused clock.
-    if System::is_registered() || is_paused() {
+    if System::is_registered() {
         return start();
     }
     let setup = move || {
