@@ -10,7 +10,7 @@ use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, PeerMessage, cluster_test};
 use actix_memberlist_services::rate_limit::RateLimiter;
 use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedStats, Services};
-use memberlist_tests::{ms, secs, wakeups_during};
+use memberlist_tests::{IMMEDIATE, ms, secs, wakeups_during};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -161,7 +161,8 @@ async fn handed_over_states_expire_on_time_on_an_idle_host(cluster: TestCluster)
 
     tokio::time::sleep_until(expiry - secs(1)).await;
     assert_eq!(total(&cluster, |stats| stats.states), KEYS);
-    cluster.run_for(secs(1) + TICK).await;
+    // A state travels with its age, so the latency of the handoff postpones its expiry.
+    cluster.run_for(secs(1) + IMMEDIATE + TICK).await;
     assert_eq!(total(&cluster, |stats| stats.states), 0);
 }
 
