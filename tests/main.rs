@@ -36,6 +36,8 @@ mod overload;
 #[cfg(feature = "full")]
 mod partitions;
 #[cfg(feature = "full")]
+mod paused_clock;
+#[cfg(feature = "full")]
 mod rate_limits;
 #[cfg(feature = "full")]
 mod scheduled_jobs;
