@@ -16,7 +16,7 @@ use crate::actor_messages::ToDelegates;
 pub use crate::api::readiness::{eligibility, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::shared_types::LocalCopy;
-pub use crate::api::simulation::is_clock_paused;
+pub use crate::api::simulation::{is_clock_paused, simulation_rng};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use crate::api::client_streams::ClientStreams;
 use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
-use crate::api::simulation::NetworkKind;
+use crate::api::simulation::{NetworkKind, SimulationRng};
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
@@ -42,6 +42,7 @@ pub(crate) struct HandleNode {
     /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,
     pub(super) network_kind: NetworkKind,
+    pub(super) simulation_rng: Option<SimulationRng>,
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
     pub(super) endpoint: Weak<dyn Endpoint>,
     /// The actors to notify before the node leaves.
@@ -72,6 +73,7 @@ impl HandleNode {
         joining: Arc<JoiningNode>,
         network: Arc<dyn Network>,
         network_kind: NetworkKind,
+        simulation_rng: Option<SimulationRng>,
         endpoint: &Arc<dyn Endpoint>,
         own_thread: bool,
     ) -> Self {
@@ -86,6 +88,7 @@ impl HandleNode {
             shared_values: Mutex::default(),
             network,
             network_kind,
+            simulation_rng,
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             readiness: ReadinessState::default(),

@@ -503,6 +503,9 @@ impl ClusterBuilder {
     /// becomes a new instance. The id of that instance is the same in every test run. Other networks may not
     /// track restarts (see [`Network::note_start`](crate::network::Network::note_start)), so use a different
     /// seed for each start on those networks.
+    ///
+    /// On a `MemoryNetwork` with a paused clock, the seed also determines session keys, new cookie keys, and the
+    /// ids and election timeouts of Raft voters. Everywhere else, those values stay unpredictable.
     pub fn rng_seed(mut self, s: u64) -> Self {
         self.plan.seed = Some(s);
         self

@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
 use crate::api::registration::Registration;
+use crate::api::simulation::SimulationRng;
 use crate::assembly::end::{CloseGuard, run_until_end};
 use crate::assembly::plan::{Attach, StartPlan};
 use crate::assembly::supervised::{ActorStates, start_actors};
@@ -104,6 +105,7 @@ pub(crate) async fn start(
     }
     let endpoint = plan.network.bind(bind).await.map_err(|error| StartError::Bind(bind, error))?;
     let mut rng = plan.rng()?;
+    let simulation_rng = plan.seed.and_then(|_| SimulationRng::new(plan.network_kind, &plan.name, &rng));
     let start = now();
     let addr = advertise(&advertised, canonical(endpoint.local_addr()));
     // The threads of the seed sources exit if this function returns an error.
@@ -143,8 +145,14 @@ pub(crate) async fn start(
     if plan.bootstraps {
         joining.attempts.bootstrap();
     }
-    let handle =
-        HandleNode::new(joining.clone(), plan.network.clone(), plan.network_kind, &endpoint, own_thread);
+    let handle = HandleNode::new(
+        joining.clone(),
+        plan.network.clone(),
+        plan.network_kind,
+        simulation_rng,
+        &endpoint,
+        own_thread,
+    );
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());
     let handle = Arc::new(handle);

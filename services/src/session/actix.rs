@@ -106,15 +106,16 @@ impl Calls<'_> {
         let (intent, has_old_key) =
             self.request(|request| (request.intent, request.has_old_key)).unwrap_or_default();
         let now = self.0.sessions.now();
+        let random = &self.0.sessions.random;
         let (prefix, origin) = match renewed {
             Some((old, key)) => (old.renewed(now), Origin::Renewal(key)),
-            None if intent == Intent::Renew => (KeyPrefix::random(now), Origin::KnownClient),
-            None => (KeyPrefix::random(now), Origin::FirstVisit),
+            None if intent == Intent::Renew => (KeyPrefix::random(random, now), Origin::KnownClient),
+            None => (KeyPrefix::random(random, now), Origin::FirstVisit),
         };
         self.0.sessions.check_size(&state)?;
         self.synced().await?;
         self.check_cookie_key()?;
-        let (key, session) = prefix.issue_key();
+        let (key, session) = prefix.issue_key(random);
         // The middleware withholds the cookie of a request that has an old key.
         if self.0.sessions.has_ended(&session) || has_old_key && origin == Origin::FirstVisit {
             discard_write();
@@ -141,7 +142,7 @@ impl Calls<'_> {
             None if sessions.has_ended(&session) || !sessions.may_recreate(&session) => discard_write(),
             None => {
                 // The new key keeps the ID, so that a revocation that has not arrived yet applies to it too.
-                let (key, session) = prefix.issue_key();
+                let (key, session) = prefix.issue_key(&sessions.random);
                 return sessions
                     .create(&session, state, duration(ttl), Origin::KnownClient)
                     .await

@@ -5,9 +5,6 @@ use std::sync::{Arc, Mutex, Weak};
 use actix_memberlist::internal::{LocalCopy, lock};
 use actix_memberlist::{Cluster, MapOptions, ShareError, SharedSet};
 use hkdf::Hkdf;
-use rand::Rng;
-use rand::rand_core::UnwrapErr;
-use rand::rngs::SysRng;
 use sha2::Sha256;
 
 /// The HKDF salt for the cookie key. It keeps the cookie key independent of all other uses of the cluster
@@ -87,10 +84,9 @@ impl CookieKey {
             && self.current().is_some_and(|current| fixed.iter().any(|secret| **secret != current))
     }
 
-    /// Replaces the secret with a random one.
-    pub(super) fn replace(&self) -> Result<(), ShareError> {
-        let (old, mut secret) = (self.proposals.to_vec(), Secret::default());
-        UnwrapErr(SysRng).fill_bytes(&mut secret);
+    /// Replaces the secret with `secret`, which must be random.
+    pub(super) fn replace(&self, secret: Secret) -> Result<(), ShareError> {
+        let old = self.proposals.to_vec();
         // The new secret is dated back, so that it also wins against an outdated copy of the set.
         let time =
             old.iter().map(|(time, _)| time.saturating_sub(1)).min().unwrap_or_else(|| self.copy.now());

@@ -11,11 +11,8 @@
 
 use std::ops::Range;
 
-use rand::Rng;
-use rand::rand_core::UnwrapErr;
-use rand::rngs::SysRng;
-
 use super::id::{Id, Session, hash};
+use super::random::Random;
 
 /// The prefix of every session key that this store issues. Without the prefix, part of a key from another
 /// store could be misread as a creation time.
@@ -39,8 +36,8 @@ pub(super) struct KeyPrefix {
 }
 
 impl KeyPrefix {
-    pub(super) fn random(now: u64) -> Self {
-        Self { lineage: MARKER.to_owned() + &random_text(LINEAGE_LEN - MARKER.len()), created: now }
+    pub(super) fn random(random: &Random, now: u64) -> Self {
+        Self { lineage: MARKER.to_owned() + &random_text(random, LINEAGE_LEN - MARKER.len()), created: now }
     }
 
     /// Returns the prefix of a key, or `None` if the key does not have this store's format.
@@ -61,8 +58,8 @@ impl KeyPrefix {
     }
 
     /// Creates a session key from this prefix and a new random secret.
-    pub(super) fn issue_key(&self) -> (String, Session) {
-        let key = self.text() + &random_text(SECRET_LEN);
+    pub(super) fn issue_key(&self, random: &Random) -> (String, Session) {
+        let key = self.text() + &random_text(random, SECRET_LEN);
         let session = self.session(&key);
         (key, session)
     }
@@ -81,11 +78,11 @@ impl KeyPrefix {
     }
 }
 
-/// Returns alphanumeric characters from the operating system's random generator.
-fn random_text(len: usize) -> String {
-    let (mut text, mut bytes) = (String::with_capacity(len), [0; 48]);
+/// Returns random alphanumeric characters.
+fn random_text(random: &Random, len: usize) -> String {
+    let mut text = String::with_capacity(len);
     while text.len() < len {
-        UnwrapErr(SysRng).fill_bytes(&mut bytes);
+        let bytes = random.bytes::<48>();
         // Skipping the two values beyond the alphabet keeps all characters equally likely.
         let characters = bytes.iter().filter_map(|byte| ALPHABET.get(usize::from(byte % 64)));
         text.extend(characters.take(len - text.len()).map(|character| char::from(*character)));

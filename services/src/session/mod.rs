@@ -32,6 +32,7 @@ mod files;
 mod id;
 mod key;
 mod options;
+mod random;
 mod record;
 #[cfg(test)]
 mod released;

@@ -12,6 +12,7 @@ use super::cookie_key::CookieKey;
 use super::error::{ErrorLog, SessionError};
 use super::id::{Hash, Id, Session};
 use super::options::{SessionOptions, microseconds};
+use super::random::Random;
 use super::record::{Record, Records, SLOTS, Slot, State, Stored, Summary, entry_key};
 use super::revocations::{Revocation, Revocations};
 
@@ -44,6 +45,7 @@ pub(super) struct Sessions {
     pub(super) copy: LocalCopy,
     pub(super) revocations: Revocations,
     pub(super) cookie_key: CookieKey,
+    pub(super) random: Random,
     pub(super) errors: ErrorLog,
 }
 
@@ -59,7 +61,8 @@ impl Sessions {
         )?;
         let revocations = Revocations { copy: LocalCopy::of_set(&set), set, allow_lists };
         let copy = LocalCopy::of_map(&records);
-        Ok(Self { options, records, copy, revocations, cookie_key, errors: ErrorLog::default() })
+        let random = Random::of(node);
+        Ok(Self { options, records, copy, revocations, cookie_key, random, errors: ErrorLog::default() })
     }
 
     pub(super) fn now(&self) -> u64 {

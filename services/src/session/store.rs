@@ -151,7 +151,7 @@ impl ClusterSessionStore {
         if key.is_fixed() {
             return Err(SessionError::CookieKey);
         }
-        key.replace().map_err(SessionError::of_write)?;
+        key.replace(self.sessions.random.bytes()).map_err(SessionError::of_write)?;
         let save_error =
             confirm(timeout, key.proposals.flush(timeout)).await.map_err(|error| self.explain(error))?;
         save_error.map_or(Ok(()), |error| Err(SessionError::Unsaved(error)))

@@ -93,7 +93,7 @@ impl Calls<'_> {
         sessions.check_size(&state)?;
         self.synced().await?;
         // The given ID may come from the client's cookie.
-        record.id = SessionId::default();
+        record.id = SessionId(i128::from_le_bytes(sessions.random.bytes()));
         let mut session = first_session(key_of(&record.id), sessions.now());
         // `cycle_id` gives the record another ID, whereas `flush` leaves the deleted one.
         let renewed = self.request(|request| request.take_renewed(old_key)).flatten();

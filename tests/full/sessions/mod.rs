@@ -34,6 +34,7 @@ mod own_middleware;
 mod persistence;
 mod revocations;
 mod secrets;
+mod seeds;
 mod tower;
 
 type State = Map<String, Value>;
