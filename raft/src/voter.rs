@@ -34,6 +34,7 @@ mod machine;
 mod network;
 mod panics;
 mod peer_types;
+mod random;
 mod readiness;
 mod records;
 mod recovery;
@@ -51,6 +52,7 @@ mod types;
 
 pub(crate) use self::codec::Codec;
 use self::disk::{Opener, Owner};
+use self::random::Random;
 
 /// Maximum number of voters in a group. The limit is low because every write must wait for a quorum of the
 /// voters.
@@ -194,7 +196,8 @@ impl VoterBuilder {
         if !self.file.exists() {
             return Err(self.error_of_file("does not exist".to_owned()));
         }
-        let recovered = disk::blocking(move || recovery::recover(&open()?, owner)).await;
+        let random = Random::of(&self.group);
+        let recovered = disk::blocking(move || recovery::recover(&open()?, owner, &random)).await;
         recovered.map_err(|why| self.error_of_file(why))
     }
 

@@ -86,7 +86,8 @@ async fn initial_voters(session: &Session) -> Result<BTreeMap<u64, Node>, String
         async |name: &String| (name.clone(), session.group.inquire(name, session.timing.absence()).await);
     let answers = join_all(session.initial_voters.iter().map(ask)).await;
     check_logs(session, &answers)?;
-    let (group, mut initial_voters) = (rand::random(), BTreeMap::new());
+    let group = session.random.number();
+    let mut initial_voters = BTreeMap::new();
     for (name, answer) in answers {
         let state = working(&name, answer)?;
         if state.initial_voters != session.initial_voters {

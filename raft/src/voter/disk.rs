@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use super::random::Random;
 use super::records;
 use super::stored_types::StoredTypes;
 use super::types::{self, Entry, LogId, Types, Vote};
@@ -89,10 +90,10 @@ pub(super) struct Disk(mpsc::UnboundedSender<DiskRequest>);
 
 impl Disk {
     /// Opens and reads the file. A new file gets a new voter id.
-    pub(super) async fn open(open: Opener, owner: Owner) -> Result<(Self, Contents), String> {
+    pub(super) async fn open(open: Opener, owner: Owner, random: Random) -> Result<(Self, Contents), String> {
         let opened = blocking(move || {
             let database = open()?;
-            load(&database, owner).map(|contents| (database, contents))
+            load(&database, owner, &random).map(|contents| (database, contents))
         });
         let (database, contents) = opened.await?;
         let (sender, requests) = mpsc::unbounded_channel();
@@ -238,10 +239,10 @@ impl Tables<'_> {
 }
 
 /// Reads the file, and checks that it belongs to `owner`.
-pub(super) fn load(database: &Database, owner: Owner) -> Result<Contents, String> {
+pub(super) fn load(database: &Database, owner: Owner, random: &Random) -> Result<Contents, String> {
     let unreadable = |error: Failure| format!("is damaged or is not a voter file: {error}");
     if is_new(database).map_err(unreadable)? {
-        commit(database, &[Write::Identity(rand::random(), owner.clone())])?;
+        commit(database, &[Write::Identity(random.number(), owner.clone())])?;
     }
     match get::<u32>(database, "format").map_err(unreadable)? {
         Some(FORMAT) => {}

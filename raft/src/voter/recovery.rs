@@ -6,6 +6,7 @@ use openraft::EntryPayload;
 use redb::Database;
 
 use super::disk::{self, Owner, Write};
+use super::random::Random;
 use super::types::{Entry, LogId, Membership, Node, Vote};
 
 /// Turns a voter's file into the log of a new group that has only this voter. The function appends a
@@ -13,12 +14,13 @@ use super::types::{Entry, LogId, Membership, Node, Vote};
 /// the former voters cannot interfere.
 ///
 /// On failure, the error string is worded to follow the prefix "the voter's file".
-pub(super) fn recover(database: &Database, owner: Owner) -> Result<(), String> {
-    let contents = disk::load(database, owner.clone())?;
+pub(super) fn recover(database: &Database, owner: Owner, random: &Random) -> Result<(), String> {
+    let contents = disk::load(database, owner.clone(), random)?;
     let in_log = contents.entries.last().map(|entry| entry.log_id);
     let in_snapshot = contents.snapshot.and_then(|snapshot| snapshot.meta.last_log_id);
     let last = in_log.max(in_snapshot).ok_or("contains no log")?;
-    let (id, node) = (rand::random(), Node { name: owner.node.clone(), group: rand::random() });
+    let id = random.number();
+    let node = Node { name: owner.node.clone(), group: random.number() };
     let term = contents.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term) + 1;
     let vote = Vote::new_committed(term, id);
     let list = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));

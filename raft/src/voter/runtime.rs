@@ -7,8 +7,11 @@
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
 
 use super::panics;
+use super::random::Random;
 
 /// A wrapper around openraft's tokio runtime that spawns tasks on the current `LocalSet`.
 #[derive(Debug)]
@@ -21,7 +24,7 @@ impl AsyncRuntime for LocalRuntime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = Xoshiro256PlusPlus;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -31,7 +34,7 @@ impl AsyncRuntime for LocalRuntime {
     fn spawn<T: Future<Output: OptionalSend> + OptionalSend + 'static>(
         task: T,
     ) -> Self::JoinHandle<T::Output> {
-        tokio::task::spawn_local(panics::reporting(task))
+        tokio::task::spawn_local(Random::current().scope(panics::reporting(task)))
     }
 
     fn sleep(time: Duration) -> Self::Sleep {
@@ -58,7 +61,7 @@ impl AsyncRuntime for LocalRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        TokioRuntime::thread_rng()
+        Xoshiro256PlusPlus::seed_from_u64(Random::current().number())
     }
 
     fn new(threads: usize) -> Self {

@@ -18,6 +18,7 @@ use super::machine::Machine;
 use super::network::Network;
 use super::panics::TaskPanics;
 use super::peer_types::PeerTypes;
+use super::random::Random;
 use super::reversions::Reversions;
 use super::types::{Command, Types};
 use super::{Timing, VoterBuilder, stored_types};
@@ -42,8 +43,13 @@ pub(super) struct Store {
 impl Store {
     /// Opens the voter's storage. On failure, the error string is worded to follow the prefix "the voter's
     /// file".
-    pub(super) async fn open(open: Opener, owner: Owner, codec: Codec) -> Result<Self, String> {
-        let (disk, contents) = Disk::open(open, owner).await?;
+    pub(super) async fn open(
+        open: Opener,
+        owner: Owner,
+        codec: Codec,
+        random: Random,
+    ) -> Result<Self, String> {
+        let (disk, contents) = Disk::open(open, owner, random).await?;
         let store = Self::load(disk.clone(), contents, codec).await;
         if store.is_err() {
             disk.close().await;
@@ -78,6 +84,7 @@ pub(super) struct Session {
     pub(super) peer_types: Arc<PeerTypes>,
     pub(super) reversions: Arc<Reversions>,
     pub(super) panics: TaskPanics,
+    pub(super) random: Random,
     /// A lock that is held during a membership change, so that only one change runs at a time.
     pub(super) changing: Mutex<()>,
     /// Notified when a new incoming snapshot transfer begins, which cancels the previous transfer.
@@ -97,7 +104,8 @@ impl Session {
     /// prefix "the voter's file".
     pub(super) async fn start(settings: &VoterBuilder, owner: &Owner) -> Result<Self, String> {
         let VoterBuilder { group, timing, codec, .. } = settings;
-        let store = Store::open(settings.open.clone(), owner.clone(), *codec).await?;
+        let random = Random::of(group);
+        let store = Store::open(settings.open.clone(), owner.clone(), *codec, random.clone()).await?;
         let config = Arc::new(openraft::Config { cluster_name: owner.group.clone(), ..timing.config() });
         let (log, machine) = (store.log.clone(), store.machine.clone());
         let retention = REFUSAL_RETENTION.max(2 * timing.absence());
@@ -110,7 +118,8 @@ impl Session {
             reversions: reversions.clone(),
         };
         let panics = TaskPanics::default();
-        match panics.scope(openraft::Raft::new(store.id, config, network, log, machine)).await {
+        let start = random.clone().scope(openraft::Raft::new(store.id, config, network, log, machine));
+        match panics.scope(start).await {
             Ok(raft) => Ok(Self {
                 raft,
                 store,
@@ -122,6 +131,7 @@ impl Session {
                 peer_types,
                 reversions,
                 panics,
+                random,
                 changing: Mutex::default(),
                 next_snapshot: Notify::new(),
                 waits_for: RefCell::default(),

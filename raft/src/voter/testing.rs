@@ -11,6 +11,7 @@ pub use {openraft, redb};
 use super::disk::{Opener, Owner};
 pub use super::log::Log;
 pub use super::machine::Machine;
+use super::random::Random;
 pub use super::records::{SnapshotMeta, Vote};
 pub use super::rpc::{Append, Appended, Ballot, Heartbeat, Install, RequestVote};
 use super::rpc::{HasSeenGroup, Transfer};
@@ -59,7 +60,7 @@ pub async fn open_on<S: StateMachine, D: redb::StorageBackend>(
 
 async fn open_store<S: StateMachine>(open: Opener, node: &str) -> Result<(u64, Log, Machine), String> {
     let owner = Owner { group: S::NAME.to_owned(), node: node.to_owned() };
-    let store = Store::open(open, owner, Codec::of::<S>()).await?;
+    let store = Store::open(open, owner, Codec::of::<S>(), Random::default()).await?;
     Ok((store.id, store.log, store.machine))
 }
 

@@ -16,6 +16,7 @@ mod panics;
 mod power_cuts;
 mod real_time;
 mod replaced_files;
+mod seeds;
 mod types;
 mod voter_list;
 mod voters;
