@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use actix::{Arbiter, System};
+use futures_util::future::LocalBoxFuture;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::sleep;
@@ -103,6 +104,17 @@ impl TestCluster {
     /// # Panics
     /// Panics if called inside another async runtime.
     pub fn run<T>(seed: u64, test: impl AsyncFnOnce(Self) -> T) -> T {
+        let mut result = None;
+        let slot = &mut result;
+        Self::run_boxed(
+            seed,
+            Box::new(move |cluster| Box::pin(async move { *slot = Some(test(cluster).await) })),
+        );
+        result.unwrap_or_else(|| unreachable!("the test has finished"))
+    }
+
+    /// The non-generic part of [`run`](Self::run), so that each test does not compile the runtime again.
+    fn run_boxed<'a>(seed: u64, test: Box<dyn FnOnce(Self) -> LocalBoxFuture<'a, ()> + 'a>) {
         let runtime = || {
             let built =
                 tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -110,10 +122,9 @@ impl TestCluster {
         };
         System::with_tokio_rt(runtime).block_on(async {
             let cluster = Self::new(seed);
-            let result = test(cluster.clone()).await;
+            test(cluster.clone()).await;
             cluster.shut_down().await;
-            result
-        })
+        });
     }
 
     /// Implements [`cluster_test`](crate::cluster_test). Runs the test once for each random seed in
