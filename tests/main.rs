@@ -20,6 +20,8 @@ mod deploys;
 #[cfg(feature = "full")]
 mod hidden_api;
 #[cfg(feature = "full")]
+mod idle_services;
+#[cfg(feature = "full")]
 mod joining;
 #[cfg(feature = "full")]
 mod keyed_actors;

@@ -68,10 +68,14 @@ fn nodes_on_an_in_memory_or_custom_network_start_no_threads() {
     });
 }
 
-#[test]
-fn node_on_an_in_memory_network_starts_threads_in_real_time() {
-    real(async {
-        let node = started(World::new(1, Config::lan()).builder(0)).await;
-        assert!(!threads(&node).await.contains(&thread::current().id()));
-    });
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn node_on_an_in_memory_network_starts_threads_in_real_time() {
+        real(async {
+            let node = started(World::new(1, Config::lan()).builder(0)).await;
+            assert!(!threads(&node).await.contains(&thread::current().id()));
+        });
+    }
 }

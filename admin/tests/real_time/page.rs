@@ -1,5 +1,5 @@
-//! Tests the live page in a real browser. Outside CI, the tests are skipped with a message if Chromium is
-//! missing or cannot run.
+//! Tests the live page in a real browser. Unless `REQUIRE_TOOLS` is set, the tests are skipped with a message
+//! if Chromium is missing or cannot run.
 
 use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use actix_memberlist::{Cluster, MapOptions, Until};
@@ -34,6 +34,7 @@ struct Browser {
     dir: PathBuf,
     session: Value,
     number: u64,
+    _turn: MutexGuard<'static, ()>,
 }
 
 /// Returns the command line for a headless Chromium that connects only to this host.
@@ -60,6 +61,10 @@ fn chromium(profile: &Path) -> Vec<String> {
 impl Browser {
     /// Opens the live page on a phone-sized screen. Returns `None` if Chromium does not work on this host.
     fn open(addr: SocketAddr) -> Option<Self> {
+        // Browsers that start together can starve each other beyond the page's own request timeout.
+        static TURN: Mutex<()> = Mutex::new(());
+        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+
         let dir =
             std::env::temp_dir().join(format!("memberlist-page-{}-{}", std::process::id(), addr.port()));
         // Load an empty page first, to distinguish a broken browser from a broken live page.
@@ -82,7 +87,8 @@ impl Browser {
         // The shell opens the pipes in this order, and each open waits for the other end.
         let requests = OpenOptions::new().write(true).open(requests).unwrap();
         let answers = BufReader::new(File::open(answers).unwrap());
-        let mut browser = Self { process, requests, answers, dir, session: Value::Null, number: 0 };
+        let mut browser =
+            Self { process, requests, answers, dir, session: Value::Null, number: 0, _turn: turn };
         let url = format!("http://{addr}/cluster");
         let page = browser.call("Target.createTarget", json!({ "url": url }))["targetId"].take();
         let attached = json!({ "targetId": page, "flatten": true });

@@ -59,16 +59,20 @@ fn restarted_node_gets_a_new_voter_id_for_a_new_file() {
     });
 }
 
-#[test]
-fn voter_id_ignores_the_seed_on_a_real_network() {
-    let run = || {
-        real(async {
-            let node = started(local("a").rng_seed(1)).await;
-            let raft = Raft::<Rows>::new(&node, ["a"]);
-            let disk = Disk::default();
-            let _voter = raft.voter("simulated").start_here(move || disk.connect()).await.unwrap();
-            raft.voters().status(WAIT_LIMIT).await.voters[0].id.clone().unwrap()
-        })
-    };
-    assert_ne!(run(), run());
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn voter_id_ignores_the_seed_on_a_real_network() {
+        let run = || {
+            real(async {
+                let node = started(local("a").rng_seed(1)).await;
+                let raft = Raft::<Rows>::new(&node, ["a"]);
+                let disk = Disk::default();
+                let _voter = raft.voter("simulated").start_here(move || disk.connect()).await.unwrap();
+                raft.voters().status(WAIT_LIMIT).await.voters[0].id.clone().unwrap()
+            })
+        };
+        assert_ne!(run(), run());
+    }
 }

@@ -84,18 +84,22 @@ fn simulated_nodes_with_one_seed_repeat_no_keys_after_a_restart_or_among_each_ot
     assert_all_differ(&parts[0], &parts[2]);
 }
 
-#[test]
-fn keys_ignore_the_seed_outside_a_simulation() {
-    let on_sockets = || real(first_parts(local("a")));
-    let in_real_time = || real(async { first_parts(World::new(1, Config::lan()).builder(0)).await });
-    let on_a_custom_network = || {
-        paused(async {
-            let world = World::new(1, Config::lan());
-            first_parts(world.builder(0).network(WallClock::new(&world.network))).await
-        })
-    };
+mod real_time {
+    use super::*;
 
-    for run in [on_sockets, in_real_time, on_a_custom_network] {
-        assert_all_differ(&run(), &run());
+    #[test]
+    fn keys_ignore_the_seed_outside_a_simulation() {
+        let on_sockets = || real(first_parts(local("a")));
+        let in_real_time = || real(async { first_parts(World::new(1, Config::lan()).builder(0)).await });
+        let on_a_custom_network = || {
+            paused(async {
+                let world = World::new(1, Config::lan());
+                first_parts(world.builder(0).network(WallClock::new(&world.network))).await
+            })
+        };
+
+        for run in [on_sockets, in_real_time, on_a_custom_network] {
+            assert_all_differ(&run(), &run());
+        }
     }
 }

@@ -97,7 +97,7 @@ impl Catalog {
                 let _ = write!(report, "\n{}: {problem}", release.file_name().unwrap_or_default().display());
             }
         }
-        assert!(report.is_empty(), "incompatible messages; see tests/released/fixtures/README.md:{report}");
+        assert!(report.is_empty(), "incompatible messages; see tests/released/README.md:{report}");
     }
 
     fn find(&self, name: &str) -> Option<&Entry> {
