@@ -15,7 +15,7 @@ use serde_json::Value;
 
 /// Time for an update to reach all nodes, and for a process to start or to end. Updates that gossip
 /// misses come by push/pull, every 15 s.
-pub const NEWS: Duration = Duration::from_secs(60);
+pub const NEWS: Duration = Duration::from_secs(120);
 
 /// Timeout for all nodes to detect a crash with the `local` preset: 2 x 8 probe intervals of 1 s, a suspicion
 /// of at most 18 s and 4 gossip rounds, doubled for slow machines.

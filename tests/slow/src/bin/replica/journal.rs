@@ -14,8 +14,9 @@ use crate::{Result, TIMEOUT};
 /// log.
 const LOG_SIZE: usize = 4096;
 
-/// The Raft heartbeat interval. Longer than the default, because the test machine may be busy with builds.
-const HEARTBEAT: Duration = Duration::from_millis(200);
+/// The Raft heartbeat interval. A vote must arrive within a few intervals, so with a short interval, voters that
+/// wait for the CPU repeat their election forever.
+const HEARTBEAT: Duration = Duration::from_secs(1);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Journal(Vec<u64>);
@@ -70,7 +71,7 @@ impl Groups {
     }
 
     pub async fn status(&self) -> [Status; 2] {
-        let timeout = Duration::from_secs(1);
+        let timeout = 5 * HEARTBEAT;
         tokio::join!(self.journal.voters().status(timeout), self.register.voters().status(timeout)).into()
     }
 }

@@ -38,6 +38,7 @@ impl Sessions {
     pub async fn execute(&self, node: &Cluster, action: Action) -> Result<Value> {
         let map = || self.0.get().ok_or("the map is not open");
         let keep = |map| self.0.set(map).map_err(|_| "the map is already open");
+        let is_opening = map().is_err();
         match action {
             Action::Open => keep(node.shared_map(NAME).await?)?,
             Action::Insert(keys) => {
@@ -67,6 +68,12 @@ impl Sessions {
                 let confirmed: Vec<_> = report.confirmed.iter().map(|holder| holder.name()).collect();
                 return Ok(json!({ "is_complete": report.is_complete(), "confirmed": confirmed }));
             }
+        }
+
+        // On a busy machine, opening a map can reach its time limit before the entries have arrived.
+        if is_opening {
+            #[cfg(not(feature = "before_0_1_3"))]
+            map()?.synced().await?;
         }
         Ok(Value::Null)
     }
