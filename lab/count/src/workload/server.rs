@@ -1,0 +1,168 @@
+//! The process of the handler or of the backup.
+
+use std::net::SocketAddr;
+
+use actix::prelude::*;
+use actix_memberlist::{Cluster, handler_fn};
+use actix_memberlist_services::session::ClusterSessionStore;
+use actix_memberlist_services::{Keyed, Services, TopicEvent};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+use tower_sessions_core::SessionStore;
+use tower_sessions_core::session::Id;
+
+use super::{
+    BeginCounting, Change, Echo, EndCounting, Load, NAME, OpenSlots, PAYLOAD, Ping, Received, Remaining,
+    VISITS, Visits, node, rate_limiter,
+};
+use crate::operation::Operation;
+use crate::{Error, preload};
+
+/// Serves `operation` until the process is ended.
+pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>) -> Result<(), Error> {
+    let node = node(role).seeds(seeds).serve(handler_fn(async |Ping| ())).start().await?;
+    let receiver = Receiver { node: node.clone(), loads: 0, bytes_before: 0 }.start();
+    let _begin = node.serve::<BeginCounting>(receiver.clone().recipient())?;
+    let _end = node.serve::<EndCounting>(receiver.clone().recipient())?;
+
+    match operation {
+        Operation::Send => serve(&node, node.serve::<Load>(receiver.recipient())?).await,
+        Operation::Ask => serve(&node, node.serve::<Echo>(receiver.recipient())?).await,
+        Operation::Keyed => {
+            let services = Services::start(&node).await?;
+            let actors = services.keyed(NAME, async |_| Ok(Entity::default())).handles::<Echo>();
+            host(&node, actors.start()?).await
+        }
+        Operation::KeptState => {
+            let services = Services::start(&node).await?;
+            let actors = services.keyed(NAME, async |_| Ok(Entity::default())).handles::<Change>();
+            host(&node, actors.keep_state().start()?).await
+        }
+        Operation::Topic => {
+            let services = Services::start(&node).await?;
+            serve(&node, services.topic::<Load>(NAME).subscribe(receiver.recipient())?).await
+        }
+        Operation::SessionRead | Operation::SessionChange => {
+            let store = ClusterSessionStore::open(&node).await?;
+            let visits = handler_fn(async move |Visits(id)| {
+                store.load(&Id(id)).await.ok()??.data.get(VISITS)?.as_u64()
+            });
+            serve(&node, node.serve(visits)?).await
+        }
+        Operation::RateLimit => {
+            let services = Services::start(&node).await?;
+            let limiter = rate_limiter(&services)?;
+            // Only the owner of a key decides without waiting.
+            let remaining = handler_fn(async move |Remaining(key)| {
+                limiter.check_cost(&key, 0).now_or_never().map(|decision| decision.remaining)
+            });
+            serve(&node, node.serve(remaining)?).await
+        }
+    }
+}
+
+async fn host(node: &Cluster, actors: Keyed) -> Result<(), Error> {
+    let open_slots = handler_fn(async move |OpenSlots| {
+        actors.stats().filter(|stats| stats.is_ready).map(|stats| stats.open_slots)
+    });
+    serve(node, node.serve(open_slots)?).await
+}
+
+/// Prints the node's address, which lets the next process start, and keeps `_handler` registered.
+async fn serve<T>(node: &Cluster, _handler: T) -> Result<(), Error> {
+    println!("{}", node.view().local().addr);
+    std::future::pending().await
+}
+
+/// Handles plain messages, topic messages and the caller's commands.
+struct Receiver {
+    node: Cluster,
+    loads: u64,
+    bytes_before: u64,
+}
+
+impl Receiver {
+    fn count(&mut self, Load(bytes): &Load) {
+        self.loads += u64::from(bytes.len() == PAYLOAD.len());
+    }
+}
+
+impl Actor for Receiver {
+    type Context = Context<Self>;
+}
+
+impl Handler<Load> for Receiver {
+    type Result = ();
+
+    fn handle(&mut self, load: Load, _: &mut Context<Self>) {
+        self.count(&load);
+    }
+}
+
+impl Handler<TopicEvent<Load>> for Receiver {
+    type Result = ();
+
+    fn handle(&mut self, event: TopicEvent<Load>, _: &mut Context<Self>) {
+        if let TopicEvent::Message(message) = event {
+            self.count(&message);
+        }
+    }
+}
+
+impl Handler<Echo> for Receiver {
+    type Result = MessageResult<Echo>;
+
+    fn handle(&mut self, Echo(bytes): Echo, _: &mut Context<Self>) -> Self::Result {
+        MessageResult(bytes)
+    }
+}
+
+impl Handler<BeginCounting> for Receiver {
+    type Result = Result<(), String>;
+
+    fn handle(&mut self, _: BeginCounting, _: &mut Context<Self>) -> Self::Result {
+        self.loads = 0;
+        self.bytes_before = self.node.metrics().stream_bytes_received;
+        preload::dump_profile().map_err(|error| error.to_string())
+    }
+}
+
+impl Handler<EndCounting> for Receiver {
+    type Result = Result<Received, String>;
+
+    fn handle(&mut self, _: EndCounting, _: &mut Context<Self>) -> Self::Result {
+        preload::dump_profile().map_err(|error| error.to_string())?;
+        let bytes = self.node.metrics().stream_bytes_received - self.bytes_before;
+        Ok(Received { loads: self.loads, bytes })
+    }
+}
+
+/// A keyed actor.
+#[derive(Default, Serialize, Deserialize)]
+struct Entity {
+    changes: u64,
+    bytes: Bytes,
+}
+
+impl Actor for Entity {
+    type Context = Context<Self>;
+}
+
+impl Handler<Echo> for Entity {
+    type Result = MessageResult<Echo>;
+
+    fn handle(&mut self, Echo(bytes): Echo, _: &mut Context<Self>) -> Self::Result {
+        MessageResult(bytes)
+    }
+}
+
+impl Handler<Change> for Entity {
+    type Result = u64;
+
+    fn handle(&mut self, Change(bytes): Change, _: &mut Context<Self>) -> u64 {
+        self.bytes = bytes;
+        self.changes += 1;
+        self.changes
+    }
+}
