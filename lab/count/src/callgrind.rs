@@ -13,7 +13,7 @@ use crate::operation::Operation;
 use crate::{Error, preload};
 
 /// How long a process may take to start, or the caller to make all calls. Either takes seconds on an idle machine.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 const OPTIONS: [&str; 8] = [
     "--tool=callgrind",
@@ -99,7 +99,7 @@ impl Process {
             Ok(Some(line)) => Ok(line?),
             Ok(None) => Err(format!("has failed ({})", self.0.wait()?).into()),
             Err(_) => Err(format!(
-                "timed out after {TIMEOUT:?}; a call may be waiting for a timer, although the clocks are stopped"
+                "timed out after {TIMEOUT:?}; a call may be waiting for timers, or the machine is overloaded"
             )
             .into()),
         }

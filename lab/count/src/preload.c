@@ -34,6 +34,10 @@ static struct {
     atomic_bool is_stopped;
     struct timespec times[CLOCKS];
     atomic_bool has_first_turn_begun;
+    // The number of consecutive turns without work, and the real time in seconds at which they became a stall.
+    long idle_turns;
+    time_t stalled_since;
+    _Atomic long jumps;
     struct {
         atomic_bool is_taken;
         sem_t turn;
@@ -65,17 +69,21 @@ static bool is_stopped(void) {
     return shared && shared->is_stopped;
 }
 
+static void advance_clocks(long milliseconds) {
+    for (struct timespec *time = shared->times; time < shared->times + CLOCKS; time++) {
+        long nanoseconds = time->tv_nsec + milliseconds * 1000000;
+        time->tv_sec += nanoseconds / 1000000000;
+        time->tv_nsec = nanoseconds % 1000000000;
+    }
+}
+
 // Receives the commands of preload.rs. Safe Rust can call `chdir`, and the node never does.
 int chdir(const char *path) {
     if (strcmp(path, "/count/stop-clocks") == 0) {
         for (int clock = 0; clock < CLOCKS; clock++) syscall(SYS_clock_gettime, clock, &shared->times[clock]);
         shared->is_stopped = true;
     } else if (strcmp(path, "/count/advance-clocks") == 0) {
-        for (struct timespec *time = shared->times; time < shared->times + CLOCKS; time++) {
-            long nanoseconds = time->tv_nsec + 1000000;
-            time->tv_sec += nanoseconds / 1000000000;
-            time->tv_nsec = nanoseconds % 1000000000;
-        }
+        advance_clocks(1);
     } else if (strcmp(path, "/count/dump") == 0) {
         CALLGRIND_DUMP_STATS;
     } else {
@@ -138,17 +146,36 @@ static void take_place(void) {
     if (atomic_exchange(&shared->has_first_turn_begun, true)) await_turn();
 }
 
-// Returns when it is this thread's turn and `epoll` has an event. profile.rs subtracts the cost of this function by
+// On a loaded machine, the clocks may stop while a node is recovering from a late ping, which needs timers. So if no
+// thread has had work for two seconds, the clocks jump forward and all threads check their timers.
+static void jump_if_stalled(void) {
+    if (++shared->idle_turns < PLACES) return;
+
+    struct timespec now;
+    syscall(SYS_clock_gettime, CLOCK_MONOTONIC, &now);
+    if (shared->idle_turns == PLACES) shared->stalled_since = now.tv_sec;
+    if (now.tv_sec - shared->stalled_since <= 2) return;
+
+    fputs("note: no thread has work; advancing the clocks by 250 ms\n", stderr);
+    advance_clocks(250);
+    shared->jumps++;
+}
+
+// Returns when it is this thread's turn and the thread has work. profile.rs subtracts the cost of this function by
 // its name, so the compiler must neither inline nor rename it.
 __attribute__((noinline)) void count_wait_for_work(int epoll) {
+    long jumps = shared->jumps;
     if (place < 0) take_place();
 
-    while (poll(&(struct pollfd){.fd = epoll, .events = POLLIN}, 1, 0) < 1) {
+    while (shared->jumps == jumps && poll(&(struct pollfd){.fd = epoll, .events = POLLIN}, 1, 0) < 1) {
+        jump_if_stalled();
+
         int next = (place + 1) % PLACES;
         while (!shared->places[next].is_taken) next = (next + 1) % PLACES;
         sem_post(&shared->places[next].turn);
         await_turn();
     }
+    shared->idle_turns = 0;
 }
 
 int epoll_wait(int epoll, struct epoll_event *events, int capacity, int timeout) {

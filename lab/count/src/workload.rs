@@ -45,7 +45,9 @@ fn node(role: &str) -> ClusterBuilder {
 }
 
 fn rate_limiter(services: &Services) -> Result<RateLimiter, Error> {
-    Ok(services.rate_limiter(NAME, RATE_LIMIT, Duration::from_secs(3600)).timeout(TIMEOUT).start()?)
+    // With this period, no allowance returns during a run.
+    let period = Duration::from_secs(5 * 365 * 24 * 3600);
+    Ok(services.rate_limiter(NAME, RATE_LIMIT, period).timeout(TIMEOUT).start()?)
 }
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ const SLOTS: usize = 1024;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Lets the work of the startup end, which could otherwise wait for a timer forever.
+/// Lets the work of the startup end, which would otherwise stall until the clocks jump.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// Makes the calls of `operation`, and returns when all processes have written their profiles.
@@ -118,7 +118,8 @@ impl Caller {
         let (store, mut sessions) = self.create_sessions().await?;
         let first = sessions[0].id;
         self.count(&mut sessions, async |session, round| {
-            // A round takes about this long without Valgrind. If no time passed, the map would wait for the end of a burst.
+            // A round takes about this long without Valgrind. If no time passed, the writes would count as one
+            // burst, after which the shared map pauses.
             if session.id == first {
                 preload::advance_clocks()?;
             }
@@ -151,7 +152,7 @@ impl Caller {
         })
         .await?;
 
-        // No allowance returns while the clocks are stopped. A fallback would count down from a share of the limit.
+        // A fallback would count down from a share of the limit.
         let remaining_after = |round| u64::from(RATE_LIMIT) - round;
         self.count(&mut keys, async |key, round| {
             let decision = limiter.check(key).await;
@@ -259,7 +260,7 @@ async fn run_rounds<L>(
         }
         Ok::<_, Error>(())
     };
-    try_join_all(lanes.iter_mut().map(|lane| run_lane(lane))).await?;
+    try_join_all(lanes.iter_mut().map(&run_lane)).await?;
     Ok(())
 }
 
