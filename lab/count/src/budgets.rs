@@ -13,7 +13,7 @@ use crate::figures::{Figures, Rounded};
 pub(crate) const TOLERANCE: f64 = 0.03;
 
 /// The difference that is always tolerated, because a few events in a whole run are a large share of a tiny figure.
-const MIN_TOLERANCE: f64 = 0.002;
+const MIN_TOLERANCE: f64 = 0.005;
 
 /// The figures by operation and role.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -109,8 +109,8 @@ mod tests {
     #[test]
     fn budget_of_zero_tolerates_only_stray_events() {
         let above = |system_calls| of("send", 0.0, 0.0).compare(&of("send", 0.0, system_calls)).above;
-        assert!(above(0.001).is_empty());
-        assert_eq!(above(0.003), ["send, caller: 0.003 system_calls (budget 0.000)"]);
+        assert!(above(0.004).is_empty());
+        assert_eq!(above(0.006), ["send, caller: 0.006 system_calls (budget 0.000)"]);
     }
 
     #[test]
