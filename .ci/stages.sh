@@ -24,17 +24,15 @@ required_programs() {
 # Every optimized command selects the whole workspace, so that they all use the same features and share one build.
 optimized=(--profile optimized --workspace --locked)
 
-# The unit tests of these two packages run in the stage `test`, and would take minutes to optimize.
-without_unit_tests=(--exclude memberlist-protocol --exclude actix-memberlist)
-
-test_programs=(cargo test "${optimized[@]}" "${without_unit_tests[@]}" --tests)
+# The unit tests of the node run in the stage `test`, and would take minutes to optimize.
+all_tests=("${optimized[@]}" --exclude actix-memberlist --tests)
 
 slow_tests=(cargo test "${optimized[@]}" --test slow --)
 
 stage_test() { some_tests cargo test --locked; }
 
 # The short tests of processes run this example.
-stage_build() { step cargo build "${optimized[@]}" "${without_unit_tests[@]}" --tests --example web_service; }
+stage_build() { step cargo build "${all_tests[@]}" --example web_service; }
 
 stage_clippy() {
     step cargo fmt --all -- --check
@@ -43,7 +41,11 @@ stage_clippy() {
 
 stage_api() { step tests/released/api; }
 
-stage_virtual() { some_tests "${test_programs[@]}" -- --skip real_time::; }
+stage_virtual() {
+    some_tests cargo test "${all_tests[@]}" -- --skip real_time::
+    # The unit tests that are too slow for the stage `test`.
+    some_tests cargo test "${all_tests[@]}" tests:: -- --ignored
+}
 
 stage_short() {
     [[ $(uname) == Linux ]] || { echo "Skipping the short tests of processes, which require Linux." && return; }
@@ -92,7 +94,7 @@ stage_simulate() {
     step "$target/optimized/simulate" campaign --seeds 0..100
 }
 
-stage_real-time() { some_tests "${test_programs[@]}" real_time:: -- --skip ::short:: --test-threads 6; }
+stage_real-time() { some_tests cargo test "${all_tests[@]}" real_time:: -- --skip ::short:: --test-threads 6; }
 
 # Runs the slow tests that belong to no other stage, so that no new module is left out. They mostly wait, so many run
 # concurrently.

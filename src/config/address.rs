@@ -218,6 +218,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn addresses_round_trip_and_never_panic() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let some = [

@@ -142,6 +142,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn forged_origins_do_not_evict_members() {
         let (mut seen, member) = (DuplicateFilter::default(), NodeId::new("member", 1));
         assert!(seen.of(&member, 1));

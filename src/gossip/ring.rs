@@ -269,6 +269,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn each_member_is_reached_once_and_within_few_hops() {
         for n in (1..40).chain([300, 1000]) {
             let (got, hops) = relayed(n, n / 2, |_, _| true);
@@ -280,6 +281,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn hop_count_grows_slowly_with_cluster_size() {
         let hops = |n| {
             let (mut ring, mut rng) = (ring(0, 1..n), Xoshiro256PlusPlus::seed_from_u64(1));
@@ -303,6 +305,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn member_missing_in_a_few_views_is_still_reached() {
         // Each member is missing from a few views.
         let (got, _) = relayed(500, 0, |by, of| (by * 31 + of * 17) % 50 != 0);

@@ -189,6 +189,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn keyring_file_records_transmitted_keys_during_rotation() {
         let mut keys = ring(1);
         let new = Key::from_bytes(&bytes(9)).unwrap();

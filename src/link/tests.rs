@@ -418,6 +418,7 @@ fn run(seed: u64, fault: Option<Fault>) -> (Sim, CheckResult) {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn link_delivers_at_most_once_in_order_and_reports_true_outcomes() {
     let mut counts = BTreeMap::<String, usize>::new();
     for seed in 0..SEEDS {
@@ -433,6 +434,7 @@ fn link_delivers_at_most_once_in_order_and_reports_true_outcomes() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn link_simulation_detects_each_injected_fault() {
     for fault in [
         Fault::Repetition,

@@ -233,6 +233,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn only_differing_and_requested_dead_records_are_sent() {
         use MemberState::{Alive, Dead, Left, Suspect};
         for seed in 0..200 {
@@ -267,6 +268,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn bytes_grow_with_the_differences_and_not_with_the_members() {
         let (a, mut b) = (view(table(50_000, 1)), table(50_000, 2));
         // Only one side remembers these members.
@@ -291,6 +293,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn malformed_summary_or_comparison_is_rejected_or_harmless() {
         let (own, mut rng) = (view(table(100, 1)), Xoshiro256PlusPlus::seed_from_u64(1));
         for len in [0, 3, 5, 4 * MAX_BUCKETS + 4] {

@@ -73,6 +73,7 @@ impl Ledger {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn events_after_a_snapshot_follow_each_other_and_lead_to_the_view() {
     paused(async {
         let config = Config {
@@ -152,6 +153,7 @@ fn replay_of_events_gives_each_living_member_and_no_replay_gives_none() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn subscriber_that_never_reads_costs_little_and_gets_a_snapshot_later() {
     const DEPTH: usize = 16;
     const UPDATES: usize = 2100;

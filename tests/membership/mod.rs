@@ -7,11 +7,13 @@ use tokio::time::timeout;
 
 mod clock_steps;
 mod events_and_views;
+#[cfg(feature = "full")]
 mod flapping;
 mod intervals;
 mod leave;
 mod ping;
 mod protocol;
+#[cfg(feature = "full")]
 mod reachability;
 mod socket_errors;
 mod start_and_shutdown;

@@ -1,7 +1,5 @@
 //! Application messages: raw and typed, unicast and broadcast, and their outcomes.
 
-mod delivery_results;
-mod listener;
 mod peer_messages;
 mod typed_messages;
 
@@ -22,6 +20,8 @@ mod deadlines;
 #[cfg(feature = "full")]
 mod deadlines_after_pause;
 #[cfg(feature = "full")]
+mod delivery_results;
+#[cfg(feature = "full")]
 mod fairness;
 #[cfg(feature = "full")]
 mod flow_control;
@@ -29,6 +29,8 @@ mod flow_control;
 mod functions_and_channels;
 #[cfg(feature = "full")]
 mod json;
+#[cfg(feature = "full")]
+mod listener;
 #[cfg(feature = "full")]
 mod message_types;
 #[cfg(feature = "full")]

@@ -321,6 +321,7 @@ fn pieces(n: u64, len: usize) -> impl Stream<Item = io::Result<Bytes>> + Send {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn upload_of_any_length_arrives_and_is_answered() {
     with_cluster(9, Config::lan(), 2, async |world| {
         let to = world.peer(0, 1);

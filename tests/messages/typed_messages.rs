@@ -152,6 +152,7 @@ async fn spread<M: PeerMessage<Result = ()>>(world: &World, msg: &M) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn typed_broadcast_reaches_each_handler_of_its_type_once_at_any_size() {
     with_cluster(1, Config::lan(), 40, async |world| {
         let recorders: Vec<_> = world.nodes.iter().map(|_| ear(Duration::ZERO)).collect();
@@ -197,6 +198,7 @@ fn messages_without_a_handler_or_unreadable_ones_are_counted() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn slow_handler_loses_only_its_own_excess_messages() {
     with_cluster(3, Config::lan(), 3, async |world| {
         let (slow, sleeper) = ear(TIMEOUT);

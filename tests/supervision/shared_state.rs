@@ -40,6 +40,7 @@ async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "slow without optimization")]
 fn shared_map_is_replicated_after_a_panic_in_its_actor_or_tasks() {
     let restarted: BTreeSet<_> = (0..24).map(|reading| paused(replicate_with_a_panic(reading))).collect();
     // A task that panics is retried without a restart of the actor.

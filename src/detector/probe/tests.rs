@@ -349,6 +349,7 @@ fn each_pass_probes_live_members_once_and_skips_dead_and_left() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn members_with_colliding_marks_are_both_probed() {
     let mut fixture = Fixture::new(5);
     let mut names = std::collections::HashMap::new();

@@ -212,6 +212,7 @@ fn broadcast_reaches_each_member_once_in_a_few_latencies() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn lost_relays_are_repaired_with_few_extra_payloads() {
     for (loss, payloads) in [(0.1, 1.5), (0.3, 2.5)] {
         let (mut missed, mut all) = (0, 0);
@@ -228,6 +229,7 @@ fn lost_relays_are_repaired_with_few_extra_payloads() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn relays_route_around_crashed_members() {
     let mut missed = 0;
     for seed in 0..10 {

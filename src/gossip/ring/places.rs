@@ -87,6 +87,7 @@ mod tests {
     use crate::membership::{MemberState, NodeId};
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn incremental_update_matches_a_rebuild_and_visits_only_changes() {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
         let member = |i: u32, run, state| {

@@ -16,6 +16,7 @@ fn assert_same(map: &SortedMap<u32, u32>, model: &BTreeMap<u32, u32>) {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn behaves_like_a_btree_map() {
     for seed in 0..12 {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);

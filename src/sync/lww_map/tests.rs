@@ -55,6 +55,7 @@ fn merged(one: &LwwMap, other: &LwwMap) -> LwwMap {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn merging_writes_depends_neither_on_their_order_nor_on_repetition() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -75,6 +76,7 @@ fn merging_writes_depends_neither_on_their_order_nor_on_repetition() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn merging_copies_is_commutative_associative_and_idempotent() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -125,6 +127,7 @@ fn full_map_refuses_only_what_makes_it_grow() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn small_difference_transfers_few_entries() {
     let mut map = LwwMap::default();
     (0..100_000_u32).for_each(|n| drop(put(&mut map, &n.to_be_bytes(), Some(b"some value"), 1)));

@@ -165,6 +165,7 @@ fn a_window_agrees_with_a_set() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn windows_of_members_outlive_any_number_of_other_runs() {
     let ring = keys(&[1]);
     let mut b = Encryption::new(&ring);
@@ -181,6 +182,7 @@ fn windows_of_members_outlive_any_number_of_other_runs() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn members_are_rarely_enumerated() {
     let (ring, mut listed) = (keys(&[1]), 0);
     let (mut b, mut sender) = (Encryption::new(&ring), Encryption::new(&ring));

@@ -256,6 +256,7 @@ fn stream_messages_authenticate_the_stream_label() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn largest_encrypted_message_matches_memberlist_limit() {
     for protocol in [1, 2] {
         let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: protocol, ..Config::lan() };

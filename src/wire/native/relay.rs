@@ -137,6 +137,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimization; .ci/run quick runs it"]
     fn relay_messages_mean_the_same_when_written_again() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let broadcast = UserBroadcast {

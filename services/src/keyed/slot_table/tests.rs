@@ -66,6 +66,7 @@ fn by_view(services: &Services) -> KeyedBuilder<Counter> {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn idle_hosts_with_actors_and_handed_over_states_access_no_slot() {
     let build = |services: &_| {
         by_view(services).hand_over(|counter| counter.clone(), |counter, state| *counter = state)
@@ -74,6 +75,7 @@ fn idle_hosts_with_actors_and_handed_over_states_access_no_slot() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn idle_hosts_with_kept_states_access_no_slot() {
     for hosts in [1, 3] {
         assert_eq!(idle_accesses(hosts, |services| by_view(services).keep_state()), 0, "{hosts} hosts");
@@ -81,6 +83,7 @@ fn idle_hosts_with_kept_states_access_no_slot() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn idle_fenced_hosts_access_no_slot() {
     let store = MemoryLeaseStore::default();
     let build = move |services: &Services| {

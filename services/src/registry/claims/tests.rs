@@ -81,6 +81,7 @@ fn claim_number_is_raised_until_a_peer_responds() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn ended_claims_are_bounded_and_the_latest_are_kept() {
     let (mut ended, start) = (EndedClaims::default(), Instant::now());
     let key = |n: usize| (format!("{n:06}").into(), "quote/1".into());

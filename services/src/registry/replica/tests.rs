@@ -47,6 +47,7 @@ fn held(registry: &Registry) -> Vec<(String, NodeId, u64)> {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn registries_converge_after_losses_and_up_and_down_events_alternate() {
     for seed in 0..300 {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -113,6 +114,7 @@ fn registries_converge_after_losses_and_up_and_down_events_alternate() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn joining_node_gets_100000_entries_in_pages_while_they_change() {
     let mut all = nodes(2);
     let mut events = Vec::new();
@@ -223,6 +225,7 @@ fn new_instance_ends_the_entries_of_the_previous_instance() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn registry_withstands_impossible_updates() {
     let mut registry = nodes(2).remove(0);
     let record = || Record { name: "a".into(), kind: "quote/1".into(), label: None, role: Role::Actor };

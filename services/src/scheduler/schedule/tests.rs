@@ -388,6 +388,7 @@ fn occurrences_end_with_the_calendar() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn mutated_input_is_rejected_or_round_trips() {
     let alphabet: Vec<char> = "0123456789*?,-/#@=LW \n\"'.+hé\u{0}\u{a0}".chars().collect();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(3);

@@ -29,6 +29,7 @@ fn assert_matches(table: &Table, model: &BTreeMap<EcoBytes, Version>, after: &[u
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn table_matches_a_btree_map_while_it_grows_and_shrinks() {
     const KEYS: u32 = 4_000;
     for seed in 0..4 {

@@ -93,6 +93,7 @@ fn entries_that_a_wrong_clock_has_dropped_can_be_restored() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn replicas_with_different_budgets_transfer_only_what_both_keep() {
     for seed in 0..50 {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);

@@ -123,6 +123,7 @@ fn assert_matches(map: &LwwMap, model: &Model, empty: &LwwMap, since: u64) {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn map_matches_a_model_under_random_operations() {
     let mut cache_changes = 0;
     for seed in 0..20 {
@@ -143,6 +144,7 @@ fn map_matches_a_model_under_random_operations() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn copies_that_expire_at_different_times_converge_on_recent_writes() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);

@@ -21,6 +21,7 @@ fn key(number: u64, len: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn estimate_is_a_close_upper_bound_of_the_heap() {
     const COUNT: u64 = 5_000;
     type Workload = fn(&mut dyn FnMut(u64, bool));
@@ -59,6 +60,7 @@ fn estimate_is_a_close_upper_bound_of_the_heap() {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn estimate_holds_for_small_maps_and_for_maps_that_have_shrunk() {
     for (written, kept) in
         (0..40).map(|count| (count, count)).chain([(5_000, 0), (5_000, 30), (5_000, 2_500)])

@@ -233,6 +233,7 @@ fn leaves(value: &Value, path: &str, out: &mut BTreeMap<String, String>) {
 }
 
 #[test]
+#[ignore = "slow without optimization; .ci/run quick runs it"]
 fn types_that_the_comparison_accepts_are_read_as_written() {
     let (mut passed, mut refused, mut read) = (0, 0, 0);
     for seed in 0..20_000 {
