@@ -15,7 +15,7 @@ required_programs() {
     postgres) echo initdb openssl pgbouncer ;;
     kubernetes) echo etcd kube-apiserver kubectl openssl ;;
     released | nightly-released) echo etcd initdb kube-apiserver kubectl openssl ;;
-    nightly-pairs) echo promtool ;;
+    pairs | nightly-pairs) echo promtool ;;
     nightly-load) echo redis-server wrk ;;
     nightly-counts) echo c++ valgrind ;;
     esac
@@ -42,7 +42,7 @@ stage_clippy() {
 stage_api() { step tests/released/api; }
 
 stage_virtual() {
-    some_tests cargo test "${all_tests[@]}" -- --skip real_time::
+    some_tests cargo test "${all_tests[@]}" -- --skip real_time:: --skip fault_pairs::each
     # The unit tests that are too slow for the stage `test`.
     some_tests cargo test "${all_tests[@]}" tests:: -- --ignored
 }
@@ -87,6 +87,8 @@ stage_prepare() {
 }
 
 stage_packages() { step tests/packages/run; }
+
+stage_pairs() { some_tests cargo test "${optimized[@]}" --test admin fault_pairs::each; }
 
 stage_simulate() {
     step cargo build "${optimized[@]}" --examples --bin simulate

@@ -46,7 +46,7 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - quick simulate real-time hosts postgres kubernetes released load
+          - quick pairs simulate real-time hosts postgres kubernetes released load
           - lint
           - semver fuzz packages
           - msrv

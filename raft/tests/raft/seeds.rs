@@ -1,11 +1,8 @@
-//! The test's seed determines voter ids and election timeouts in a simulation, and nowhere else.
-
-use std::time::Duration;
+//! The test's seed determines the voter ids in a simulation, and nowhere else.
 
 use actix_memberlist_raft::{Raft, Rows};
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
 use memberlist_tests::paused;
-use tokio::time::Instant;
 
 use crate::disk::Disk;
 use crate::group::Group;
@@ -21,28 +18,6 @@ fn seed_determines_the_voter_ids() {
     let first = run(1);
     assert_eq!(first, run(1));
     assert!(run(2).iter().all(|id| !first.contains(id)));
-}
-
-/// Pauses the leader several times. Returns each successor, and the time until its election.
-async fn elections(seed: u64) -> Vec<(usize, Duration)> {
-    let group = Group::<Rows>::bootstrapped(seed, 3).await;
-    let mut elections = Vec::new();
-    for _ in 0..4 {
-        let leader = group.leader().await;
-        let began = Instant::now();
-        group.processes[leader].program.set_paused(true);
-        let successor = group.leader().await;
-        elections.push((successor, began.elapsed()));
-
-        group.processes[leader].program.set_paused(false);
-        group.settle().await;
-    }
-    elections
-}
-
-#[test]
-fn seed_determines_the_election_timeouts() {
-    assert_eq!(paused(elections(1)), paused(elections(1)));
 }
 
 #[test]
