@@ -75,7 +75,8 @@ fn wrong_imports(directory: &str, rows: Rows, allows_re_exports: bool) -> Vec<St
             && (src.join(name).exists() || src.join(format!("{name}.rs")).exists())
     };
     let mut all = rust_files(&src);
-    all.retain(|path| !path.ends_with("tests.rs"));
+    // These files are compiled only for unit tests.
+    all.retain(|path| !path.ends_with("tests.rs") && !path.ends_with("released.rs"));
     assert!(all.len() > 100, "too few source files found");
     let mut wrong = Vec::new();
     for file in all {

@@ -21,7 +21,8 @@ use tokio::time::sleep;
 
 mod clients;
 
-/// Returns the settings for both implementations: memberlist's local profile with more time for each probe, and faster gossip.
+/// Returns the settings for both implementations: memberlist's local profile with more time for each probe, and
+/// faster gossip.
 fn config() -> Config {
     Config {
         wire: Wire::HashiCorp,
@@ -232,8 +233,8 @@ fn check_mixed_cluster(options: impl FnOnce() -> ClusterOptions) {
         })
         .await;
 
-        // Drop all datagrams between two nodes for ten probe intervals, in which each probes the other. Indirect probes and the TCP
-        // fallback must prevent any suspicion.
+        // Drop all datagrams between two nodes for ten probe intervals, in which each probes the other.
+        // Indirect probes and the TCP fallback must prevent any suspicion.
         let incarnations = || {
             let of = |name: &str| ours[1].cluster.view().get(name).unwrap().incarnation;
             [of("rust-0"), of("go-0")]

@@ -12,10 +12,10 @@ use std::time::Duration;
 use memberlist_tests::process::Process;
 use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Timeout for an expected event, long enough for a slow machine.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether tests may start third-party programs. If not, prints the reason once.
 pub fn allowed() -> bool {
@@ -107,8 +107,11 @@ impl GoNode {
         if let Some(event) = self.events.iter().find(|event| wanted(event)) {
             return event.clone();
         }
+
+        // One deadline for all events, because the node keeps reporting its periodic merges.
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let Some(event) = self.next().await else {
+            let Ok(Some(event)) = timeout_at(deadline, self.next()).await else {
                 panic!("timed out waiting until {} {what}; events so far: {:#?}", self.name, self.events);
             };
             self.events.push(event.clone());
