@@ -410,7 +410,9 @@ fn key_rotation_under_traffic_loses_no_member() {
 #[test]
 fn a_minute_of_joins_and_leaves_ends_in_agreement() {
     run_interop(async {
-        let options = ClusterOptions::new("", 0, "", config());
+        // Frequent probes, because dozens of nodes crash. A false death does not prevent the final agreement.
+        let config = Config { probe_interval: ms(200), probe_timeout: ms(100), ..config() };
+        let options = ClusterOptions::new("", 0, "-probe-interval 200ms -probe-timeout 100ms", config);
         let (ours, theirs) = meet(&options).await;
         let (mut ours, mut theirs) = (Vec::from(ours), Vec::from(theirs));
         let start = Instant::now();

@@ -108,7 +108,8 @@ impl Deployment {
             .env("DATA_DIR", self.disks.file(&name))
             .env("MEMBERLIST_SOCKET", self.socket(identity))
             .env("JOB_PERIOD_SECS", "1")
-            .env("JOB_WORK_SECS", "0.6")
+            // Short enough that the job catches up after a delay, instead of skipping occurrences.
+            .env("JOB_WORK_SECS", "0.3")
             .env("NO_COLOR", "1")
             .stderr(Stdio::piped());
         let (stdout, log) = (self.stdout.clone(), self.log.clone());
