@@ -139,7 +139,7 @@ stage_fresh() {
     tar -c --exclude=./target --exclude=./.git . | tar -x -C "$copy"
     (
         trap 'rm -rf "$copy"' EXIT
-        cd "$copy"
+        cd "$copy" || exit
         # Otherwise cargo would prefer the versions that the minimum Rust version can build.
         step env CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=allow cargo update
         step cargo check --workspace --all-targets
