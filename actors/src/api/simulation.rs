@@ -1,4 +1,4 @@
-//! What a node knows about running in a simulation, which is a test on an in-memory network with a paused clock.
+//! Tells whether a node runs in a simulation, which is a test on an in-memory network with a paused clock.
 
 use std::any::TypeId;
 use std::sync::Mutex;

@@ -37,7 +37,7 @@ impl Budgets {
         self.0.entry(operation.to_owned()).or_default().insert(role.to_owned(), figures);
     }
 
-    /// Replaces the budgets of the operations in `measured`, and keeps the others.
+    /// Replaces the budgets of the operations in `measured`, and keeps all other budgets.
     pub(crate) fn update(&mut self, measured: Self) {
         self.0.extend(measured.0);
     }

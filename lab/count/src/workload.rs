@@ -90,7 +90,7 @@ struct BeginCounting;
 #[rtype(result = "Result<Received, String>")]
 struct EndCounting;
 
-/// What a process has received while it was counted.
+/// The calls that a process has received while it was counted.
 #[derive(Serialize, Deserialize)]
 struct Received {
     /// The number of `Load` messages with the whole payload.

@@ -16,6 +16,7 @@ fn seed_determines_the_voter_ids() {
     let run = |seed| paused(async { ids(&Group::bootstrapped(seed, 3).await).await });
 
     let first = run(1);
+    assert_eq!(first.len(), 3);
     assert_eq!(first, run(1));
     assert!(run(2).iter().all(|id| !first.contains(id)));
 }

@@ -1,4 +1,4 @@
-//! What the hosts of keyed actors exchange, for the comparison with each release.
+//! The messages between hosts of keyed actors, for the comparison with each release.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -65,7 +65,7 @@ impl RemoteStore {
     }
 }
 
-/// What the result of a review depends on, besides the other stores.
+/// The inputs of a review, besides the other stores.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ReviewInputs {
     store_revision: u64,

@@ -68,7 +68,8 @@ impl Upkeep {
     }
 
     fn report(&self, keys: u64, forgotten: u64) {
-        let (counters, name) = (&self.state.counters, &*self.state.name);
+        let counters = &self.state.counters;
+        let name = &*self.state.name;
         let fallbacks = counters.fallbacks.swap(0, Relaxed);
         let mut metrics = lock(&self.metrics);
         metrics.allowed += counters.allowed.swap(0, Relaxed);

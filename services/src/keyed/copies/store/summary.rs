@@ -1,4 +1,4 @@
-//! What a host needs to know about all copies in its store on each tick.
+//! A summary of all copies in a store, which the host reads on each tick.
 
 use std::time::Instant;
 
