@@ -3,14 +3,15 @@
 
 use std::io;
 use std::io::IoSlice;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
+use bytes::BufMut;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::encryption::{MAX_RECORD, StreamEncryption, TAG};
 use memberlist_protocol::wire::stream::REFUSED;
 use memberlist_protocol::wire::stream::StreamRejection;
-use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, BufReader, ReadBuf};
 use zeroize::Zeroize;
 
 use super::Connection;
@@ -123,15 +124,14 @@ impl Channel {
     /// false if the stream ends before the record's first byte.
     fn poll_record(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<bool>> {
         while self.record.len() < len {
-            let at = self.record.len();
-            self.record.resize(len, 0);
-            let mut buf = ReadBuf::new(&mut self.record[at..]);
-            let read = Pin::new(&mut self.inner).poll_read(cx, &mut buf);
-            let got = buf.filled().len();
-            self.record.truncate(at + got);
-            ready!(read)?;
-            match got {
-                0 if at == 0 => return Poll::Ready(Ok(false)),
+            let missing = len - self.record.len();
+            self.record.reserve(missing);
+
+            // Read into the spare capacity. Filling it with zeros before each partial read would take quadratic time.
+            let mut spare = (&mut self.record).limit(missing);
+            let received = ready!(pin!(self.inner.read_buf(&mut spare)).poll(cx))?;
+            match received {
+                0 if self.record.is_empty() => return Poll::Ready(Ok(false)),
                 0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 _ => {}
             }
@@ -270,7 +270,7 @@ impl AsyncWrite for Channel {
 mod tests {
     use memberlist_protocol::keyring::Key;
     use memberlist_protocol::wire::encryption::{Encryption, Opening, StreamEnd};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::io::{AsyncWriteExt, duplex};
 
     use super::*;
 
