@@ -30,6 +30,7 @@ use self::resume::Resuming;
 use self::supervisor::HostSetup;
 pub(super) use self::supervisor::{HostHandle, on_arbiter, start};
 use self::takeover::Takeovers;
+use self::timer::{Ticks, Timer};
 use self::watchdog::{hung_timeout, watchdog};
 use super::activation::{HostShared, Limits};
 use super::clock;
@@ -69,6 +70,7 @@ mod resume;
 mod successors;
 mod supervisor;
 mod takeover;
+mod timer;
 mod watchdog;
 
 /// The maximum time between two calls of [`Host::advance`]. An idle host ticks too, because its watchdog needs the
@@ -148,8 +150,7 @@ pub(super) struct Host {
     resuming: Resuming,
     leaving: Option<Leaving>,
     last_host: LastHost,
-    /// The timer for the next call of `advance`.
-    timer: Option<(Instant, SpawnHandle)>,
+    timer: Timer,
 }
 
 impl Host {
@@ -225,7 +226,7 @@ impl Host {
             resuming: Resuming::default(),
             leaving: None,
             last_host: LastHost::default(),
-            timer: None,
+            timer: Timer::new(),
         };
         Ok((ctx, host))
     }
@@ -258,7 +259,7 @@ impl Host {
         if is_member {
             self.update_standing();
             self.follow_stopping_peers(&node, now);
-            self.follow_view(&node, now, ctx);
+            self.follow_view(&node, now);
             self.follow_lease_store(&node, now, ctx);
         }
         self.recover(&node, now, ctx);
@@ -268,12 +269,12 @@ impl Host {
         self.follow_busy_keys(&node, now, ctx);
         self.ask_previous_owners(&node, now, ctx);
         self.send_updates(&node, now);
-        self.sweep(now, ctx);
+        self.sweep(now);
         self.expire_states(now);
         self.retry_resuming(now, ctx);
         self.follow_leave(is_member, now, ctx);
         self.publish();
-        self.advance_at(now + TICK_INTERVAL, ctx);
+        self.advance_at(now + TICK_INTERVAL);
     }
 
     fn expire_states(&mut self, now: Instant) {
@@ -292,26 +293,6 @@ impl Host {
         if self.settings.resumes_after_move {
             self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle, String::new);
         }
-    }
-
-    /// Schedules `advance` for `at`, unless it is already scheduled earlier.
-    fn advance_at(&mut self, at: Instant, ctx: &mut Context<Self>) {
-        if self.timer.is_some_and(|(armed, _)| armed <= at) {
-            return;
-        }
-        let timer = ctx.run_later(at.saturating_duration_since(clock::now()), |host, ctx| {
-            host.timer = None;
-            host.advance(ctx);
-        });
-        if let Some((_, later)) = self.timer.replace((at, timer)) {
-            ctx.cancel_future(later);
-        }
-    }
-
-    /// Schedules `advance` to run very soon, so that all events in the current millisecond are handled by one
-    /// call.
-    fn advance_soon(&mut self, ctx: &mut Context<Self>) {
-        self.advance_at(clock::now() + Duration::from_micros(1), ctx);
     }
 
     /// Gives up all slots if this node has left the cluster or has rejoined under a new instance ID. Returns
@@ -391,6 +372,7 @@ impl Actor for Host {
     fn started(&mut self, ctx: &mut Context<Self>) {
         self.watch_hosts(self.hosts_changed.clone(), ctx);
         self.watch_store(ctx);
+        ctx.spawn(Ticks);
     }
 }
 

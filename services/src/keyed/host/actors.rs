@@ -154,7 +154,7 @@ impl Handler<ActivationEnded> for Host {
         });
         let is_straggler = activation.late.get().is_some();
         if is_straggler {
-            self.straggler_ended(&(slot, key.clone()), state, ctx);
+            self.straggler_ended(&(slot, key.clone()), state);
         } else if let Some(copies) = self.copies() {
             if copies.lock().detach(slot, &key).is_some() {
                 self.resume_later();
@@ -193,7 +193,7 @@ impl Handler<ActivationEnded> for Host {
         if !is_straggler && self.slots.at(slot).ended() {
             self.slots.at(slot).reset_age(clock::now());
             self.handoffs.has_more();
-            self.advance_soon(ctx);
+            self.advance_soon();
         }
         self.start_if_wanted(slot, &key, ctx);
     }

@@ -203,7 +203,7 @@ impl Host {
         };
         ctx.spawn(has_work.into_actor(self).map(|(), host, ctx| {
             host.send_backups(ctx);
-            host.announce_late_states(ctx);
+            host.announce_late_states();
             host.watch_store(ctx);
         }));
     }
@@ -330,7 +330,7 @@ impl Host {
         if !deposed.is_empty() {
             deposed.into_iter().for_each(|slot| self.slots.reopen(slot));
             self.take_steps(ctx);
-            self.advance_soon(ctx);
+            self.advance_soon();
         }
     }
 
@@ -346,10 +346,10 @@ impl Host {
         let peer = peer_of(node, &id);
         let verdicts =
             async move { peer.ok_or(AskError::Send(SendError::Gone))?.ask(&message, BATCH_TIMEOUT).await };
-        ctx.spawn(verdicts.into_actor(self).map(move |verdicts, host, ctx| {
+        ctx.spawn(verdicts.into_actor(self).map(move |verdicts, host, _| {
             host.handle_verdicts(&id, now, &sent, verdicts);
             if host.leaving.is_some() || host.busy_keys.awaits_backup() {
-                host.advance_soon(ctx);
+                host.advance_soon();
             }
         }));
     }

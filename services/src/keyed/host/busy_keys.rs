@@ -70,6 +70,10 @@ fn of_slot<T>(all: &BTreeMap<SlotKey, T>, slot: Slot) -> impl Iterator<Item = (&
 }
 
 impl BusyKeys {
+    fn is_empty(&self) -> bool {
+        self.stragglers.is_empty() && self.awaited.is_empty() && self.collections.is_empty()
+    }
+
     pub(super) fn has_stragglers(&self) -> bool {
         !self.stragglers.is_empty()
     }
@@ -142,12 +146,7 @@ impl Host {
     }
 
     /// Records the end of a straggler, with the state that it has saved for `hand_over`.
-    pub(super) fn straggler_ended(
-        &mut self,
-        key: &SlotKey,
-        state: Option<HandedState>,
-        ctx: &mut Context<Self>,
-    ) {
+    pub(super) fn straggler_ended(&mut self, key: &SlotKey, state: Option<HandedState>) {
         let Some(straggler) = self.busy_keys.stragglers.get_mut(key) else { return };
         straggler.ended = Some(clock::now());
         if state.is_some() {
@@ -158,17 +157,17 @@ impl Host {
         }
         self.handoffs.notify(self.slots.owner(key.0).cloned());
         self.handoffs.has_more();
-        self.advance_soon(ctx);
+        self.advance_soon();
     }
 
     /// Asks the new owners to collect the changes of the stragglers.
-    pub(super) fn announce_late_states(&mut self, ctx: &mut Context<Self>) {
+    pub(super) fn announce_late_states(&mut self) {
         let changed =
             self.busy_keys.stragglers.iter().filter(|(_, busy)| busy.late.lock().unstored().is_some());
         let owners: Vec<_> = changed.filter_map(|((slot, _), _)| self.slots.owner(*slot).cloned()).collect();
         if !owners.is_empty() {
             self.handoffs.notify(owners);
-            self.advance_soon(ctx);
+            self.advance_soon();
         }
     }
 
@@ -215,11 +214,11 @@ impl Host {
 impl Handler<Collect> for Host {
     type Result = MessageResult<Collect>;
 
-    fn handle(&mut self, Collect(keys): Collect, ctx: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, Collect(keys): Collect, _: &mut Context<Self>) -> Self::Result {
         let (mut room, now) = (MAX_SLOT_STATES / 4, clock::now());
         let collected = keys.into_iter().map(|(key, receipt)| self.collect(key, receipt, &mut room, now));
         let collected = collected.collect();
-        self.advance_soon(ctx);
+        self.advance_soon();
         MessageResult(collected)
     }
 }
@@ -227,6 +226,10 @@ impl Handler<Collect> for Host {
 /// Methods of the host that waits for the busy keys.
 impl Host {
     pub(super) fn follow_busy_keys(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        if self.busy_keys.is_empty() {
+            return;
+        }
+
         self.abandon_stragglers(clock::before(now, STATE_RETENTION), Loss::NoSuccessor);
         let returned =
             self.busy_keys.stragglers.keys().filter(|(slot, _)| self.slots.phase(*slot) != Phase::Elsewhere);
@@ -261,7 +264,7 @@ impl Host {
             let response = async move { (peer.ask(&request, RELEASE_TIMEOUT).await, request) };
             ctx.spawn(response.into_actor(self).map(move |(response, request), this, ctx| {
                 this.handle_collected(&host, request, response, ctx);
-                this.advance_soon(ctx);
+                this.advance_soon();
             }));
         }
     }

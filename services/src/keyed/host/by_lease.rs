@@ -147,7 +147,7 @@ impl Host {
             by_lease.row.read()
         });
         let next = by_lease.lease.next_change().into_iter().fold(by_lease.next_read, Instant::min);
-        self.advance_at(next.min(now + lease / 20), ctx);
+        self.advance_at(next.min(now + lease / 20));
         if let Some(read) = read {
             self.call(read, false, ctx);
         }

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use actix::Context;
 use actix_memberlist::internal::is_presumed_alone;
 use actix_memberlist::{Cluster, JoinState};
 
@@ -75,12 +74,12 @@ impl ByView {
 impl Host {
     /// Recomputes the placement if the set of ready hosts has changed, and opens the slots that no other host
     /// can still own.
-    pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+    pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant) {
         let permit = self.permit.clone();
         let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
         self.follow_join(node, now);
         node.with_view(|view| self.partitions.follow(view, now));
-        let offers = self.offers_by_view(now, ctx);
+        let offers = self.offers_by_view(now);
         let Source::View(by_view) = &mut self.source else { return };
         let oldest = by_view.seen.passed(now);
         if !by_view.placement.lists_exactly(&offers) {
@@ -113,7 +112,7 @@ impl Host {
         let is_settled = *self.inner.complete.borrow() && (settles <= now || view.alive_count() == 1);
         self.slots.open_ready(is_settled, now);
         if now < settles {
-            self.advance_at(settles, ctx);
+            self.advance_at(settles);
         }
     }
 
@@ -155,14 +154,14 @@ impl Host {
     ///
     /// Peers do not take over the slots of this host until they learn that it has withdrawn its offer. Until
     /// then, the host still includes itself in the result.
-    fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
+    fn offers_by_view(&mut self, now: Instant) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
         let Source::View(ByView { announced: Some(announced), .. }) = self.source else { return offers };
         let announced = self.leaving.as_ref().map_or(announced, |leaving| leaving.announced.min(announced));
         if now < announced && self.hosts.all.len() > 1 {
             offers.push(Offer { host: self.slots.me.clone(), lease: Duration::ZERO });
             offers.sort();
-            self.advance_at(announced, ctx);
+            self.advance_at(announced);
         }
         offers
     }

@@ -170,7 +170,7 @@ impl Host {
                 this.handle_response(&host, response, dialect);
                 this.take_steps(ctx);
                 this.publish();
-                this.advance_soon(ctx);
+                this.advance_soon();
             }));
         }
     }
@@ -293,7 +293,7 @@ impl Handler<HostUpdate> for Host {
     fn handle(
         &mut self,
         HostUpdate { from, number, unclaimed, acknowledged }: HostUpdate,
-        ctx: &mut Context<Self>,
+        _: &mut Context<Self>,
     ) {
         self.learn_number(number);
         if matches!(self.source, Source::View(_)) {
@@ -304,7 +304,7 @@ impl Handler<HostUpdate> for Host {
             requests.retry_at = None;
         }
         self.busy_keys.ask_again(&from);
-        self.advance_soon(ctx);
+        self.advance_soon();
     }
 }
 

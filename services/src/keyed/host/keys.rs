@@ -164,15 +164,15 @@ impl Host {
         if is_new {
             self.keys.backlog.push((slot, key));
         }
-        self.sweep_by(clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
+        self.sweep_by(clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1));
         false
     }
 
     /// Ensures that the next scan for expired requests runs no later than `at`.
-    fn sweep_by(&mut self, at: Instant, ctx: &mut Context<Self>) {
+    fn sweep_by(&mut self, at: Instant) {
         let at = self.keys.sweep_at.map_or(at, |planned| planned.min(at));
         self.keys.sweep_at = Some(at);
-        self.advance_at(at, ctx);
+        self.advance_at(at);
     }
 
     /// Applies the pending slot actions to the actors and queued requests in each
@@ -232,9 +232,9 @@ impl Host {
         }
         if has_stopped_actors {
             // By then, the slots can be released without the actors that are still busy.
-            ctx.run_later(DRAIN_TIME, |host, ctx| {
+            ctx.run_later(DRAIN_TIME, |host, _| {
                 host.handoffs.has_more();
-                host.advance_soon(ctx);
+                host.advance_soon();
             });
         }
     }
@@ -245,9 +245,9 @@ impl Host {
 
     /// Rejects the queued requests that are about to time out. Each caller is told why its request could not
     /// be handled in time.
-    pub(super) fn sweep(&mut self, now: Instant, ctx: &mut Context<Self>) {
+    pub(super) fn sweep(&mut self, now: Instant) {
         if self.keys.sweep_at.take_if(|at| *at <= now).is_none() {
-            return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at, ctx));
+            return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at));
         }
         let (time, may_begin) = (internal::now(), self.permit.may_begin());
         let mut next: Option<Instant> = None;
@@ -270,7 +270,7 @@ impl Host {
             }
         }
         if let Some(next) = next {
-            self.sweep_by(now + (next - time).clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
+            self.sweep_by(now + (next - time).clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1));
         }
     }
 }

@@ -169,9 +169,9 @@ impl Host {
         }
         let limits = schedule.into_iter().flat_map(|schedule| [schedule.suspend, schedule.finish]);
         if let Some(next) = limits.chain([successor_deadline]).filter(|at| now < *at).min() {
-            self.advance_at(next, ctx);
+            self.advance_at(next);
         }
-        if self.is_handed_over(is_member, now, ctx) || is_over {
+        if self.is_handed_over(is_member, now) || is_over {
             self.finish_leave(ctx);
         }
         self.describe_wait(now);
@@ -217,7 +217,7 @@ impl Host {
         has_time && (!self.backups.is_settled() || (0..SLOTS).any(is_needed))
     }
 
-    fn is_handed_over(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) -> bool {
+    fn is_handed_over(&mut self, is_member: bool, now: Instant) -> bool {
         // A response in flight may make this host responsible for more states.
         let may_receive = self.settings.state_types.has_state() && self.handoffs.is_expecting_states();
         let is_drained = self.slots.is_drained()
@@ -233,7 +233,7 @@ impl Host {
         match (leaving.drained_since, &self.source) {
             (None, _) => false,
             (Some(since), _) if now < since + linger => {
-                self.advance_at(since + linger, ctx);
+                self.advance_at(since + linger);
                 false
             }
             (Some(_), Source::Lease(by_lease)) if is_member => !by_lease.may_be_awaited(&self.slots.me),

@@ -61,7 +61,7 @@ impl Host {
             }
             self.slots.may_release(*slot, &from)
                 && (takes_busy_keys || !self.busy_keys.has_any_in(*slot))
-                && (!exports || self.export(*slot, ctx))
+                && (!exports || self.export(*slot))
         });
         let released = self.slots.release(&from, &slots, max_bytes, now);
         if released.len() < wanted {

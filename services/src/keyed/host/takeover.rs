@@ -28,14 +28,24 @@ pub(super) struct Takeovers {
     orphans: BTreeMap<Slot, Instant>,
 }
 
+impl Takeovers {
+    fn are_in_progress(&self) -> bool {
+        !self.recoveries.is_empty() || !self.asked.is_empty() || !self.exports.is_empty()
+    }
+}
+
 impl Host {
     /// Advances the recoveries of the slots that no other host can still own, and opens the recovered slots.
     pub(super) fn recover(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let free = self.slots.take_free();
+        if free.is_empty() && !self.takeovers.are_in_progress() {
+            return;
+        }
+
         let (Some(copies), Some(server)) = (self.copies().cloned(), &self.store) else { return };
         let (slots, takeovers) = (&mut self.slots, &mut self.takeovers);
         takeovers.exports.retain(|slot| slots.phase(*slot) == Phase::Elsewhere && slots.has_custody(*slot));
-        let mut wanted: BTreeSet<_> =
-            slots.take_free().into_iter().chain(takeovers.exports.clone()).collect();
+        let mut wanted: BTreeSet<_> = free.into_iter().chain(takeovers.exports.clone()).collect();
         wanted.retain(|_| self.backups.can_protect());
         takeovers.recoveries.retain(|slot, _| wanted.contains(slot));
         takeovers.asked.retain(|_, retry| retry.is_none_or(|at| now < at));
@@ -103,9 +113,9 @@ impl Host {
         };
         self.takeovers.asked.insert(id.clone(), None);
         let response = async move { peer.ask(&claim, CLAIM_TIMEOUT).await };
-        ctx.spawn(response.into_actor(self).map(move |response, host, ctx| {
+        ctx.spawn(response.into_actor(self).map(move |response, host, _| {
             host.handle_claimed(id, response);
-            host.advance_soon(ctx);
+            host.advance_soon();
         }));
     }
 
@@ -130,7 +140,7 @@ impl Host {
 
     /// Moves the states of a slot from the store into the handoff, for a new owner without a store. Returns
     /// `false` if the slot cannot be released yet.
-    pub(super) fn export(&mut self, slot: Slot, ctx: &mut Context<Self>) -> bool {
+    pub(super) fn export(&mut self, slot: Slot) -> bool {
         let Some(copies) = self.copies().cloned().filter(|_| self.slots.has_custody(slot)) else {
             return true;
         };
@@ -138,14 +148,14 @@ impl Host {
         if !store.owns(slot) {
             drop(store);
             self.takeovers.exports.insert(slot);
-            self.advance_soon(ctx);
+            self.advance_soon();
             return false;
         }
         store
             .export(slot, clock::now())
             .into_iter()
             .for_each(|(key, state)| self.slots.at(slot).keep_state(key, state));
-        self.advance_soon(ctx);
+        self.advance_soon();
         true
     }
 
