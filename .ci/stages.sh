@@ -42,7 +42,9 @@ stage_clippy() {
 stage_api() { step tests/released/api; }
 
 stage_virtual() {
-    some_tests cargo test "${all_tests[@]}" -- --skip real_time:: --skip fault_pairs::each
+    # With spare threads, the long tests start earlier, and the tests that wait for files or the CLI leave no core idle.
+    local threads=$((2 * $(getconf _NPROCESSORS_ONLN)))
+    some_tests cargo test "${all_tests[@]}" -- --test-threads "$threads" --skip real_time:: --skip fault_pairs::each
     # The unit tests that are too slow for the stage `test`.
     some_tests cargo test "${all_tests[@]}" tests:: -- --ignored
 }
