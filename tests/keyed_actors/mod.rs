@@ -8,4 +8,5 @@ pub(crate) mod lease_store;
 mod ledger;
 mod lifecycle;
 mod moves;
+mod replaced_hosts;
 mod storage;

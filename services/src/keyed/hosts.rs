@@ -133,8 +133,31 @@ impl Hosts {
         self.offers.binary_search_by(|offer| offer.host.cmp(host)).is_ok()
     }
 
+    /// Returns whether `host` has stopped, and its node runs a newer host. A missing entry alone proves nothing,
+    /// because the entry may not have arrived yet.
+    pub(super) fn is_replaced(&self, host: &HostId) -> bool {
+        let is_newer = |other: &HostId| other.is_beside(host) && other.number > host.number;
+        self.all.binary_search(host).is_err() && self.all.iter().any(is_newer)
+    }
+
     /// Returns the nodes other than `own` that offer to own slots.
     pub(super) fn competitors(&self, own: &NodeId) -> Vec<NodeId> {
         self.offers.iter().map(|offer| offer.host.node()).filter(|node| node != own).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_is_replaced_only_if_it_is_gone_and_its_node_has_a_newer_host() {
+        let host = |name, number| HostId::new(&NodeId::new(name, 1), number);
+        let is_replaced_among = |all| Hosts { all, ..Hosts::default() }.is_replaced(&host("a", 5));
+
+        assert!(is_replaced_among(vec![host("a", 6)]));
+        assert!(!is_replaced_among(vec![host("a", 4)]));
+        assert!(!is_replaced_among(vec![host("a", 5), host("a", 6)]));
+        assert!(!is_replaced_among(vec![host("b", 6)]));
     }
 }

@@ -52,8 +52,8 @@ pub(super) struct PeerView<'a> {
     pub(super) offers: &'a [Offer],
     /// The number of hosts in the placement whose nodes are suspected, dead or unknown.
     pub(super) unreachable: usize,
-    /// Whether the nodes of all hosts in the placement have left or restarted. If so, none of those hosts
-    /// will update the placement.
+    /// Whether each host in the placement has been replaced, or its node has left or restarted. If so, none of
+    /// those hosts will update the placement.
     pub(super) is_abandoned: bool,
     /// Whether this node has had recent contact with its peers, or has no peers.
     pub(super) is_in_touch: bool,

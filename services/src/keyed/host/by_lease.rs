@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::successors::Successors;
 use super::{Host, Source};
 use crate::keyed::clock;
-use crate::keyed::hosts::Hosting;
+use crate::keyed::hosts::{Hosting, Hosts};
 use crate::keyed::key::FencingToken;
 use crate::keyed::lease::{CallStart, Lease, PeerView, Renewal};
 use crate::keyed::permit::Basis;
@@ -96,16 +96,25 @@ impl ByLease {
 
 /// Summarizes the health of the hosts listed in the placement. A host whose node has left or restarted is not
 /// treated as unreachable, because it cannot be on the other side of a partition.
-fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_touch: bool) -> PeerView<'a> {
+fn peer_view<'a>(view: &View, placement: &Placement, hosts: &'a Hosts, is_in_touch: bool) -> PeerView<'a> {
     let (mut unreachable, mut is_abandoned) = (0, true);
-    for node in placement.listed().map(|offer| offer.host.node()) {
+    for Offer { host, .. } in placement.listed() {
+        let node = host.node();
         match view.get(node.name()).map(|member| (member.state, member.id == node)) {
             Some((MemberState::Left, _) | (MemberState::Alive, false)) => {}
+            Some((MemberState::Alive, true)) if hosts.is_replaced(host) => {}
             Some((MemberState::Alive, true)) => is_abandoned = false,
             _ => (unreachable, is_abandoned) = (unreachable + 1, false),
         }
     }
-    PeerView { offers, unreachable, is_abandoned, is_in_touch, is_alone: view.alive_count() == 1 }
+
+    PeerView {
+        offers: &hosts.offers,
+        unreachable,
+        is_abandoned,
+        is_in_touch,
+        is_alone: view.alive_count() == 1,
+    }
 }
 
 impl Host {
@@ -215,7 +224,7 @@ impl Host {
             }
             None => {
                 let is_in_touch = node.is_in_touch() && *self.inner.complete.borrow();
-                let peer_view = peer_view(&node.view(), &lease.placement, offers, is_in_touch);
+                let peer_view = peer_view(&node.view(), &lease.placement, &self.hosts, is_in_touch);
                 lease.proposal(me, &peer_view, now)
             }
         };
