@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use memberlist_full_tests::agents::{Agents, CRASH, NEWS, name};
+use memberlist_full_tests::agents::{Agents, CRASH, DETECTING, NEWS, name};
 use memberlist_tests::directory::Directory;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -28,6 +28,8 @@ const STABLE_PERIOD: Duration = Duration::from_secs(1);
 struct Mixed {
     agents: Agents,
     released: PathBuf,
+    /// Whether the release can read the patient settings.
+    is_patient: bool,
     /// The running nodes, and whether each runs the released version.
     running: BTreeMap<usize, bool>,
     dir: Directory,
@@ -44,6 +46,9 @@ impl Mixed {
             vec!["--keyring-file", keys.to_str().unwrap(), "--rejoin-file", members.to_str().unwrap()];
         if seed.is_some() || self.running.is_empty() {
             more.extend(["--key", KEY]);
+        }
+        if !self.is_patient {
+            more.extend(DETECTING);
         }
         self.agents.start(number, program, seed, &more);
         self.running.insert(number, old);
@@ -152,7 +157,8 @@ since_0_1_1!(registries_agree_through_upgrades,);
 fn registries_agree_through_upgrades(version: &str) {
     let released = released("registry", version);
     let (agents, dir) = (Agents::default(), Directory::new());
-    let mut mixed = Mixed { agents, released, running: BTreeMap::new(), dir, rounds: 0 };
+    let is_patient = version != "0.1.1";
+    let mut mixed = Mixed { agents, released, is_patient, running: BTreeMap::new(), dir, rounds: 0 };
 
     // Current nodes join through released nodes, and vice versa.
     for (number, old, seed) in [(0, true, None), (1, false, Some(0)), (2, true, Some(1)), (3, false, Some(2))]

@@ -9,8 +9,8 @@
 //! leave          leaves the cluster and exits
 //! ```
 //!
-//! This program is also compiled against released versions, so it must use only their APIs and no additional
-//! crates.
+//! This program is also compiled against released versions, so it must use only their APIs and the crates in
+//! `tests/released/programs.toml`.
 
 use std::fmt::Debug;
 use std::io::{BufRead, Write};
@@ -100,7 +100,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let value = |flag: &str| Some(arguments[arguments.iter().position(|each| each == flag)? + 1].clone());
     let name = value("--name").ok_or("--name is missing")?;
     let bind = value("--bind").ok_or("--bind is missing")?;
-    let mut builder = Cluster::builder(&name).config(Config::local()).bind_addr(&*bind);
+    let config = match value("--config") {
+        Some(file) => toml::from_str(&std::fs::read_to_string(file)?)?,
+        None => Config::local(),
+    };
+
+    let mut builder = Cluster::builder(&name).config(config).bind_addr(&*bind);
     if let Some(key) = value("--key") {
         builder = builder.key(key.parse()?);
     }
