@@ -46,7 +46,8 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - quick pairs simulate real-time hosts postgres kubernetes released load
+          # The stages of `quick` are named, so that the campaigns run with all their seeds.
+          - test build clippy api virtual short doctests pairs simulate real-time hosts postgres kubernetes released load
           - lint
           - semver fuzz packages
           - msrv
