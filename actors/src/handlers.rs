@@ -1,7 +1,7 @@
 //! The handlers for user messages.
 //!
 //! Each handler has a queue, which is filled as messages arrive. A task called the pump moves
-//! the messages from the queue into the handler's mailbox.
+//! the messages from the queues of an actor's handlers into the actor's mailbox.
 //!
 //! ```text
 //!   deliver ──► table: KIND ──► read ──► queue ──► pump ──► at most 64 requests to the actor
@@ -37,21 +37,25 @@ use crate::send_queues::link::ReceivedTypes;
 
 mod blocked;
 mod deadline;
+mod feed;
 mod flow_control;
 mod gate;
+mod label;
 mod pump;
+mod pumps;
 mod queue;
 mod registration;
 mod remote_types;
 pub(crate) mod route;
 mod table;
 mod uploads;
+mod wakeups;
 mod window;
 
 pub(crate) use self::deadline::Deadline;
 pub(crate) use self::flow_control::PausedKinds;
 pub use self::gate::FlowGate;
-pub(crate) use self::queue::Handled;
+pub(crate) use self::queue::{Handled, Owner};
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
 pub(crate) use self::route::{Forward, read};
@@ -59,6 +63,7 @@ pub(crate) use self::table::HandlerTable;
 pub(crate) use self::uploads::StartedUpload;
 pub(crate) use self::window::without_arbiter;
 
+use pumps::Pumps;
 use remote_types::RemoteTypes;
 use uploads::UploadRoute;
 
@@ -137,6 +142,7 @@ impl<'a> IncomingMessage<'a> {
 #[derive(Default)]
 pub(crate) struct Handlers {
     pub(crate) table: Arc<HandlerTable>,
+    pumps: Pumps,
     uploads: RefCell<SortedMap<HandlerName<'static>, Rc<UploadRoute>>>,
     pub(crate) remote_types: RemoteTypes,
 }
@@ -150,7 +156,7 @@ impl Handlers {
     /// does not support version 4 of the wire protocol.
     pub(crate) fn begin_upload(
         &self,
-        node: &Core,
+        node: &Arc<Core>,
         name: HandlerName<'_>,
         from: NodeId,
         (head, schema): (&[u8], Option<&[u8]>),
@@ -185,6 +191,13 @@ impl Handlers {
     pub(crate) fn close(&self) {
         self.uploads.take();
         self.table.close();
+    }
+}
+
+impl Drop for Handlers {
+    /// Ends the pumps that run on other threads, even if the node's thread ends without a shutdown.
+    fn drop(&mut self) {
+        self.close();
     }
 }
 

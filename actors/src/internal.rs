@@ -13,6 +13,7 @@ pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
 use crate::actor_messages::ToDelegates;
+pub use crate::api::library_handlers::LibraryHandlers;
 pub use crate::api::readiness::{eligibility, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::shared_types::LocalCopy;

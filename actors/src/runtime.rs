@@ -6,6 +6,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod inbox;
+pub(crate) mod intake;
 pub(crate) mod last_contact;
 pub(crate) mod latest;
 pub(crate) mod logs;
@@ -49,6 +50,7 @@ use crate::public_types::trace_hook::TraceHook;
 use crate::public_types::{LinkEvent, NodeEvent, Pinged};
 use crate::runtime::clock::NodeClock;
 use crate::runtime::inbox::{BATCH, Item};
+use crate::runtime::intake::Intake;
 use crate::runtime::last_contact::{ContactClock, TimeOfDay};
 use crate::runtime::logs::Logs;
 use crate::runtime::refused_peers::RefusedPeers;
@@ -84,6 +86,7 @@ pub(crate) struct Core {
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
     pub(crate) waits: Waits,
+    pub(crate) intake: Intake,
     /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
     /// A copy of the `closing` flag that can be shared with handles that outlive the node.
@@ -120,6 +123,7 @@ impl Core {
             pings: Publisher::default(),
             is_established: AtomicBool::new(false),
             waits: Waits::default(),
+            intake: Intake::default(),
             closing: Latest::new(false),
             stopped: Arc::default(),
             numbers: 1.into(),

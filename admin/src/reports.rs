@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
-use actix_memberlist::internal::{Eligibility, eligibility, readiness};
+use actix_memberlist::internal::{Eligibility, LibraryHandlers, eligibility, readiness};
 use actix_memberlist::{
     AskError, Cause, Cluster, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View,
 };
@@ -272,13 +272,14 @@ pub(crate) fn instances(view: &View) -> Instances {
 /// Starts the actor that answers the admin queries of peers.
 pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     let reporter = Reporter(Arc::downgrade(admin)).start();
-    admin.node.serve::<AskReport>(reporter.clone().recipient())?.detach();
-    admin.node.serve::<AskReports>(reporter.clone().recipient())?.detach();
-    admin.node.serve::<AskStates>(reporter.clone().recipient())?.detach();
-    admin.node.serve::<AskInstances>(reporter.clone().recipient())?.detach();
-    admin.node.serve::<AskForceLeave>(reporter.clone().recipient())?.detach();
+    let library = LibraryHandlers(&admin.node);
+    library.serve::<AskReport>(reporter.clone().recipient())?.detach();
+    library.serve::<AskReports>(reporter.clone().recipient())?.detach();
+    library.serve::<AskStates>(reporter.clone().recipient())?.detach();
+    library.serve::<AskInstances>(reporter.clone().recipient())?.detach();
+    library.serve::<AskForceLeave>(reporter.clone().recipient())?.detach();
     admin.node.subscribe_pings(reporter.clone().recipient())?.detach();
-    admin.node.serve::<AskRoundTrip>(reporter.recipient())?.detach();
+    library.serve::<AskRoundTrip>(reporter.recipient())?.detach();
     Ok(())
 }
 

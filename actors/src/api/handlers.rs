@@ -18,10 +18,14 @@ impl Cluster {
     /// instead of an actor. If the handler needs the sender or the deadline, use
     /// [`serve_requests`](Cluster::serve_requests).
     ///
-    /// Each message is handled at most once. Messages from one peer on one [`Lane`](crate::Lane) are handled
-    /// in the order in which they were sent. A message is lost if the handler panics, or if it is still
-    /// queued when the actor stops. The sender of a lost request receives
-    /// [`AskError::HandlerGone`](crate::AskError::HandlerGone).
+    /// Each message is handled at most once. A message is lost if the handler panics, or if it is still queued when
+    /// the actor stops. The sender of a lost request receives [`AskError::HandlerGone`](crate::AskError::HandlerGone).
+    /// A [leave](Cluster::leave) waits for the queued messages.
+    ///
+    /// # Order
+    /// Messages from one sender on the ordered [`Lane`](crate::Lane) enter an actor's mailbox in the order of sending,
+    /// whatever their types. The exception is backpressure: while 64 messages or 4 MiB of one type are unfinished,
+    /// other types may overtake the further messages of that type. On the other lanes, the order holds within a type.
     ///
     /// # Backpressure
     /// The handler's queue holds 1,024 messages or 4 MiB. In addition, up to 64 messages or 4 MiB are passed

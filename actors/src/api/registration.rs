@@ -11,7 +11,7 @@ use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
 use crate::handlers::Handled;
-use crate::handlers::{FlowGate, Forward, HandlerRegistration};
+use crate::handlers::{FlowGate, Forward, HandlerRegistration, Owner};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -92,6 +92,19 @@ impl Registration {
         (!(self.connected)()).then_some(&self.purpose)
     }
 
+    /// Marks a handler as one of the library's own; see [`Owner::Library`].
+    pub(crate) fn of_library(self) -> Self {
+        let build = self.message;
+        let message: MessageConstructor = Box::new(move |node, number| {
+            let mut message = build(node, number);
+            if let ToDelegates::Serve(handler) = &mut message {
+                handler.owner = Owner::Library;
+            }
+            message
+        });
+        Self { message, ..self }
+    }
+
     pub(crate) fn into_message(self, node: &Arc<NodeShared>, number: u64) -> ToDelegates {
         (self.message)(node, number)
     }
@@ -140,13 +153,14 @@ impl Registration {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::from_peer(number, at, to))
     }
 
-    /// Creates a registration for a handler that receives messages of type `M` as a variant of `T`; see
+    /// Creates a registration for a library handler that receives messages of type `M` as a variant of `T`; see
     /// [`HandlerRegistration::variant`].
     pub(crate) fn variant<M: PeerMessage, T: Handled, V: FnOnce(M) -> T + 'static>(
         to: Recipient<T>,
         variant: impl Fn(Option<&NodeId>) -> Option<V> + Send + Sync + 'static,
     ) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::variant(number, to, variant))
+            .of_library()
     }
 
     pub(crate) fn requests<M: PeerMessage>(at: u64, to: Recipient<Request<M>>) -> Self {

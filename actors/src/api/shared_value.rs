@@ -277,7 +277,7 @@ impl<T: SharedValue> Shared<T> {
         *place = Some((node, actor.downgrade()));
         Ok([
             Registration::share_as(actor.clone(), Some(MessageType::of::<Change<T>>())),
-            Registration::messages::<Change<T>>(0, None, actor.recipient()),
+            Registration::messages::<Change<T>>(0, None, actor.recipient()).of_library(),
         ])
     }
 }

@@ -11,7 +11,7 @@ use actix_rt::ArbiterHandle;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::pump::HandlerLabel;
+use super::label::HandlerLabel;
 use crate::runtime::{Core, LogLine};
 
 /// How long a thread may be blocked before a warning is logged. This is also the interval between checks.

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, OnceLock};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
 use std::thread::ThreadId;
 use std::time::Instant;
 
@@ -14,9 +14,11 @@ use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
 
+use super::wakeups::FeedWaker;
+use crate::metrics::DropReason;
+use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
-use crate::runtime::inbox::keep_waker;
-use crate::runtime::thread;
+use crate::runtime::Core;
 use crate::send_queues::answers::{Answer, IntoHandlerResult};
 use crate::supervisor::catch;
 
@@ -106,18 +108,34 @@ pub(super) struct HandlerItem<T> {
     /// The request's deadline.
     pub(super) until: Option<Instant>,
     pub(super) span: HandlerSpan,
+    /// The result of [`HandlerQueue::accept`].
+    pub(super) arrival: u64,
+}
+
+/// The reason why no message can be taken from a queue.
+pub(super) enum NotTaken {
+    /// The next message, which has this arrival number, would exceed the limit of requests or bytes in flight.
+    AtLimit(u64),
+    Empty,
+    /// The queue is empty and closed.
+    Closed,
+}
+
+/// The code to which a handler belongs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// A leaving node refuses new messages for the handler, and waits for the accepted messages.
+    Application,
+    /// The handler works throughout a leave, and its messages are not ordered relative to other types.
+    Library,
 }
 
 struct HandlerQueueState<T> {
     items: BoundedQueue<HandlerItem<T>>,
-    /// Whether the pump has ended, so that nothing takes messages from the queue any more.
-    has_pump_ended: bool,
-    /// The waker of the pump, while the pump waits for a message.
-    pump: Option<Waker>,
-    /// The waker of the task that calls [`HandlerQueue::poll_relay`], and that task's thread.
-    relay: Option<(Waker, ThreadId)>,
-    /// Whether the relay has been woken and has not run yet.
-    is_relaying: bool,
+    /// Whether the feed has ended, so that nothing takes messages from the queue any more.
+    has_feed_ended: bool,
+    /// Whether the feed must be woken for the next message.
+    is_feed_waiting: bool,
     /// The wakers of the tasks that are waiting for capacity in this queue.
     capacity_wakers: Vec<Waker>,
     /// Number of messages that the handler must still process before it is no longer considered too slow.
@@ -144,23 +162,45 @@ pub(super) struct HandlerQueue<T: Handled> {
     waiting: Mutex<HandlerQueueState<T>>,
     /// Changes only while `waiting` is locked.
     is_closed: AtomicBool,
-    /// Set when the pump moves from the node's thread to the handler's thread.
-    pub(super) thread: OnceLock<(ThreadId, ArbiterHandle)>,
+    pub(super) feed: FeedWaker,
+    owner: Owner,
+    core: Arc<Core>,
     excess: Arc<ExcessBytes>,
 }
 
 impl<T: Handled> HandlerQueue<T> {
-    pub(super) fn new(to: Recipient<T>, excess: Arc<ExcessBytes>) -> Arc<Self> {
+    pub(super) fn new(
+        to: Recipient<T>,
+        feed: FeedWaker,
+        owner: Owner,
+        core: Arc<Core>,
+        excess: Arc<ExcessBytes>,
+    ) -> Arc<Self> {
         let waiting = Mutex::new(HandlerQueueState {
             items: BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES),
-            has_pump_ended: false,
-            pump: None,
-            relay: None,
-            is_relaying: false,
+            has_feed_ended: false,
+            is_feed_waiting: false,
             capacity_wakers: Vec::new(),
             no_wait: 0,
         });
-        Arc::new(Self { to, waiting, is_closed: AtomicBool::new(false), thread: OnceLock::new(), excess })
+        Arc::new(Self { to, waiting, is_closed: AtomicBool::new(false), feed, owner, core, excess })
+    }
+
+    /// Returns the arrival number for a new message, or `None` if the node refuses the message because it is leaving.
+    /// The caller must then [`push`](Self::push) the message, or [`finish`](Self::finish) it.
+    #[inline]
+    pub(super) fn accept(&self, from: &Sender) -> Option<u64> {
+        match self.owner {
+            Owner::Application => self.core.accept_message(from.id()),
+            Owner::Library => Some(0),
+        }
+    }
+
+    /// Records that `count` accepted messages have been handled or dropped.
+    pub(super) fn finish(&self, count: usize) {
+        if self.owner == Owner::Application {
+            self.core.intake.finish(count);
+        }
     }
 
     fn is_closed(&self) -> bool {
@@ -177,53 +217,45 @@ impl<T: Handled> HandlerQueue<T> {
     }
 
     /// Queues a message, and returns whether the queue is now full, in which case peers must be asked to
-    /// pause sending. If the pump has ended, returns the message as the error.
+    /// pause sending. If the feed has ended, returns the message as the error.
     pub(super) fn push(&self, item: HandlerItem<T>) -> Result<bool, HandlerItem<T>> {
         let mut guard = lock(&self.waiting);
         let waiting = &mut *guard;
-        if waiting.has_pump_ended {
+        if waiting.has_feed_ended {
+            self.finish(1);
             return Err(item);
         }
         let (len, before) = (item.len, waiting.items.bytes());
         waiting.items.push_over(item, len);
         self.excess.note(before, before + len);
         let is_full = !waiting.items.has_room(1);
-        let waker = match &waiting.relay {
-            Some((relay, thread)) if waiting.pump.is_some() && *thread == thread::id() => {
-                (!std::mem::replace(&mut waiting.is_relaying, true)).then(|| relay.clone())
-            }
-            _ => waiting.pump.take(),
-        };
+
+        // Mark the feed under the lock, so that the mark is set when a concurrent call for another sender returns.
+        let waker = if std::mem::take(&mut waiting.is_feed_waiting) { self.feed.mark() } else { None };
         drop(guard);
         waker.into_iter().for_each(Waker::wake);
         Ok(is_full)
     }
 
-    /// Wakes a pump on another thread for the messages that this thread has queued. Returns `Ready` when the
-    /// pump has ended.
-    ///
-    /// Waking another thread costs more than handling a small message. The task that calls this function runs
-    /// only after the reading task has yielded, so it wakes the pump once for a whole batch.
-    pub(super) fn poll_relay(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut waiting = lock(&self.waiting);
-        if waiting.has_pump_ended {
-            return Poll::Ready(());
-        }
-        waiting.relay.get_or_insert_with(|| (cx.waker().clone(), thread::id()));
-        let pump = if std::mem::take(&mut waiting.is_relaying) { waiting.pump.take() } else { None };
-        drop(waiting);
-        pump.into_iter().for_each(Waker::wake);
-        Poll::Pending
-    }
-
-    /// Moves up to `max` messages to `taken`, stopping before the bytes in flight would exceed
-    /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size.
+    /// Moves up to `max` messages to the empty list `taken`, stopping before the bytes in flight would exceed
+    /// [`PAUSE_BYTES`]. If nothing is in flight, one message is moved regardless of its size. If the queue is empty,
+    /// the next message wakes the feed.
     ///
     /// `bytes` is the number of bytes already in flight. Returns the updated number of bytes in flight.
-    pub(super) fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, mut bytes: usize) -> usize {
+    pub(super) fn take(
+        &self,
+        taken: &mut VecDeque<HandlerItem<T>>,
+        max: usize,
+        mut bytes: usize,
+    ) -> Result<usize, NotTaken> {
         let mut waiting = lock(&self.waiting);
-        let (count, before) = (taken.len(), waiting.items.bytes());
-        while taken.len() < count + max
+        let Some(first) = waiting.items.front().map(|(item, _)| item.arrival) else {
+            waiting.is_feed_waiting = true;
+            return Err(if self.is_closed() { NotTaken::Closed } else { NotTaken::Empty });
+        };
+
+        let before = waiting.items.bytes();
+        while taken.len() < max
             && let Some((_, len)) = waiting.items.front()
             && (bytes == 0 || bytes + len <= PAUSE_BYTES)
             && let Some(item) = waiting.items.pop()
@@ -231,53 +263,25 @@ impl<T: Handled> HandlerQueue<T> {
             bytes += len;
             taken.push_back(item);
         }
+        if taken.is_empty() {
+            return Err(NotTaken::AtLimit(first));
+        }
+
         self.excess.note(before, waiting.items.bytes());
-        waiting.no_wait = waiting.no_wait.saturating_sub(taken.len() - count);
+        waiting.no_wait = waiting.no_wait.saturating_sub(taken.len());
         if !waiting.capacity_wakers.is_empty() && waiting.is_half_free() {
             let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
             drop(waiting);
             capacity_wakers.into_iter().for_each(Waker::wake);
         }
-        bytes
+        Ok(bytes)
     }
 
-    /// Returns whether the queue is closed and empty. If not, the calling task is woken when a message is
-    /// available.
-    ///
-    /// Call this only when the pump has capacity for another request. `bytes` is the number of bytes in
-    /// flight.
-    pub(super) fn is_done(&self, bytes: usize, cx: &Context<'_>) -> bool {
+    /// Records that the feed has ended. Call [`cancel`](MessageQueue::cancel) afterwards.
+    pub(super) fn end_feed(&self) {
         let mut waiting = lock(&self.waiting);
-        match waiting.items.front() {
-            None => {
-                keep_waker(&mut waiting.pump, cx.waker());
-                return self.is_closed();
-            }
-            // The message arrived after the pump last checked.
-            Some((_, len)) if bytes == 0 || bytes + len <= PAUSE_BYTES => cx.waker().wake_by_ref(),
-            Some(_) => {}
-        }
-        false
-    }
-
-    /// Closes the queue immediately, and returns the number of dropped messages. Senders of requests get an
-    /// error.
-    pub(super) fn abandon(&self) -> usize {
-        let mut waiting = lock(&self.waiting);
-        self.excess.note(waiting.items.bytes(), 0);
-        let items = waiting.items.take_all();
-        drop(waiting);
-        self.close();
-        drop_all(items)
-    }
-
-    /// Records that the pump has ended. Call [`abandon`](Self::abandon) afterwards.
-    pub(super) fn end_pump(&self) {
-        let mut waiting = lock(&self.waiting);
-        waiting.has_pump_ended = true;
-        let relay = waiting.relay.take();
-        drop(waiting);
-        relay.into_iter().for_each(|(relay, _)| relay.wake());
+        waiting.has_feed_ended = true;
+        waiting.is_feed_waiting = false;
     }
 }
 
@@ -287,7 +291,7 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
     }
 
     fn thread(&self) -> Option<&(ThreadId, ArbiterHandle)> {
-        self.thread.get()
+        self.feed.pump.thread.get()
     }
 
     fn is_half_free(&self, waker: &Waker) -> bool {
@@ -318,13 +322,22 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
         let mut waiting = lock(&self.waiting);
         self.is_closed.store(true, Relaxed);
         let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
-        let wakers = waiting.pump.take().into_iter().chain(capacity_wakers);
+        let feed = if std::mem::take(&mut waiting.is_feed_waiting) { self.feed.mark() } else { None };
+        let wakers = feed.into_iter().chain(capacity_wakers);
         drop(waiting);
         wakers.for_each(Waker::wake);
     }
 
     fn cancel(&self) {
-        self.abandon();
+        let mut waiting = lock(&self.waiting);
+        self.excess.note(waiting.items.bytes(), 0);
+        let items = waiting.items.take_all();
+        drop(waiting);
+        self.close();
+
+        let lost = drop_all(items);
+        self.core.counters.drop_many(DropReason::HandlerGone, lost);
+        self.finish(lost);
     }
 }
 

@@ -6,11 +6,14 @@ use std::time::Instant;
 
 use actix::Recipient;
 use actix_rt::Arbiter;
+use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 
-use super::pump::{self, HandlerLabel};
-use super::queue::{Handled, HandlerQueue};
+use super::feed::HandlerFeed;
+use super::label::HandlerLabel;
+use super::pumps::ActorId;
+use super::queue::{Handled, HandlerQueue, MessageQueue, Owner};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
 use super::{FlowGate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
@@ -26,12 +29,13 @@ use crate::runtime::{Core, thread};
 pub(crate) struct HandlerRegistration {
     /// The handler's number, which is 0 for the default handler of a KIND.
     pub(crate) at: u64,
+    pub(crate) owner: Owner,
     register: Box<Register>,
 }
 
 /// A closure that adds a handler to the handler table. It returns the task that feeds messages to the
 /// handler, if one is needed.
-type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
+type Register = dyn FnOnce(&Handlers, &Arc<Core>, Owner) -> Option<LocalTask> + Send;
 
 /// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
 /// sender and deadline, and returns a closure that does the wrapping. It returns `None` if the wrapper type
@@ -42,18 +46,18 @@ impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> Wr
 
 impl HandlerRegistration {
     fn new(at: u64, register: Box<Register>) -> Self {
-        Self { at, register }
+        Self { at, owner: Owner::Application, register }
     }
 
     /// Creates a registration for a handler of all untyped messages.
     pub(crate) fn bytes(number: u64, to: Recipient<UserBytes>) -> Self {
         Self::new(
             0,
-            Box::new(move |handlers, core| {
-                let queue = HandlerQueue::new(to, handlers.table.excess(core));
-                handlers.table.add_bytes(number, queue.clone());
+            Box::new(move |handlers, core, owner| {
                 let label = HandlerLabel { kind: "untyped bytes", name: None };
-                Some(Box::pin(pump::run(label, queue, core.clone())))
+                let (queue, pump) = create_queue(handlers, core, to, label, owner, Lane::Ordered);
+                handlers.table.add_bytes(number, queue);
+                pump
             }),
         )
     }
@@ -114,17 +118,18 @@ impl HandlerRegistration {
         let of = MessageType::of::<M>();
         Self::new(
             at,
-            Box::new(move |handlers, core| {
-                let queue = HandlerQueue::new(to, handlers.table.excess(core));
-                let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
+            Box::new(move |handlers, core, owner| {
+                let label = HandlerLabel { kind: M::KIND, name: name.clone() };
+                let (queue, pump) = create_queue(handlers, core, to, label, owner, M::LANE);
+
+                let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name));
                 let at = HandlerName { kind: M::KIND, number: at };
                 let route =
                     Route { number, name: at, of, queue: Some(queue.clone()), recipients: None, deliver };
                 if !handlers.table.add(core, route) {
-                    return None;
+                    queue.close();
                 }
-                let label = HandlerLabel { kind: M::KIND, name };
-                Some(Box::pin(pump::run(label, queue, core.clone())))
+                pump
             }),
         )
     }
@@ -143,7 +148,7 @@ impl HandlerRegistration {
         let recipients = Arc::new(Recipients { thread, are_behind: false.into(), gate });
         Self::new(
             at,
-            Box::new(move |handlers, core| {
+            Box::new(move |handlers, core, _| {
                 let name = HandlerName { kind: M::KIND, number: at };
                 let deliver = to_function(Mutex::new(call), recipients.clone(), label);
                 handlers.table.add(
@@ -165,7 +170,7 @@ impl HandlerRegistration {
         let route = Route { number, name, of, queue: None, recipients: None, deliver: to_responder(respond) };
         Self::new(
             at,
-            Box::new(move |handlers, core| {
+            Box::new(move |handlers, core, _| {
                 handlers.table.add(core, route);
                 None
             }),
@@ -178,11 +183,11 @@ impl HandlerRegistration {
         let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
         Self::new(
             at,
-            Box::new(move |handlers, core| {
+            Box::new(move |handlers, core, owner| {
                 let uploads = &mut handlers.uploads.borrow_mut();
                 let first = uploads.get(&name).filter(|first| (first.is_open)());
                 if check_same_type(core, first.map(|first| &first.of), &of) {
-                    uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
+                    uploads.insert(name, Rc::new(UploadRoute::new(number, of, owner, to)));
                 }
                 None
             }),
@@ -192,6 +197,23 @@ impl HandlerRegistration {
     /// Adds the handler to the handler table. Returns the task that feeds messages to the handler, if one is
     /// needed. The caller must spawn that task.
     pub(crate) fn add_to(self, handlers: &Handlers, core: &Arc<Core>) -> Option<LocalTask> {
-        (self.register)(handlers, core)
+        (self.register)(handlers, core, self.owner)
     }
+}
+
+/// Creates a handler's queue, and connects it to a pump. Also returns the pump's task if the pump is new.
+fn create_queue<T: Handled>(
+    handlers: &Handlers,
+    core: &Arc<Core>,
+    to: Recipient<T>,
+    label: HandlerLabel,
+    owner: Owner,
+    lane: Lane,
+) -> (Arc<HandlerQueue<T>>, Option<LocalTask>) {
+    let is_ordered = owner == Owner::Application && lane == Lane::Ordered;
+    let slot = handlers.pumps.reserve(core, is_ordered.then(|| ActorId::of(&to)));
+
+    let queue = HandlerQueue::new(to, slot.waker.clone(), owner, core.clone(), handlers.table.excess(core));
+    let pump = slot.fill(Box::new(HandlerFeed::new(label, queue.clone(), core.clone())));
+    (queue, pump)
 }

@@ -101,14 +101,19 @@ where
             busy(core);
             return refused(arrived.answer, Receipt::Busy);
         }
+        let Some(arrival) = queue.accept(arrived.from) else { return refused(arrived.answer, Receipt::Busy) };
+
         let wrap = |msg| {
             let span = arrived.span(core, &label);
             (wrap(msg, &span), span)
         };
         let Some((msg, span)) = read(core, &route.of, arrived.from, &arrived.bytes, wrap) else {
+            queue.finish(1);
             return refused(arrived.answer, Receipt::Undecodable);
         };
-        match queue.push(HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span }) {
+
+        let item = HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span, arrival };
+        match queue.push(item) {
             Ok(is_full) => {
                 pause_if(is_full, arrived.paused, route.name);
                 Receipt::Taken

@@ -83,9 +83,12 @@ impl Routes {
                 busy(core);
                 continue;
             }
+            let Some(arrival) = queue.accept(arrived.from) else { continue };
+
             let msg =
                 UserBytes { from: arrived.from.clone(), bytes: bytes.clone(), reliable: arrived.reliable };
-            match queue.push(HandlerItem { msg, len, answer: None, until: None, span: HandlerSpan::NONE }) {
+            let item = HandlerItem { msg, len, answer: None, until: None, span: HandlerSpan::NONE, arrival };
+            match queue.push(item) {
                 Ok(is_full) => {
                     pause_if(is_full, arrived.paused, HandlerName::of(""));
                     receipt = Receipt::Taken;
@@ -182,7 +185,9 @@ impl HandlerTable {
         let stopped = routes.find(name).filter(|route| !route.is_open()).map(|route| route.name);
         let stopped = stopped.and_then(|name| routes.remove(name));
         drop(routes);
-        drop(stopped);
+        if let Some(queue) = stopped.as_ref().and_then(|route| route.queue.as_ref()) {
+            queue.close();
+        }
     }
 
     /// Returns the route to the named handler, if its actor is running.

@@ -1,6 +1,4 @@
 use std::rc::Rc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -16,16 +14,12 @@ use memberlist_protocol::wire::packet::{Labels, PacketCodec};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::queue::HandlerQueue;
-use super::route::Route;
 use super::*;
 use crate::actor_messages::ToDelegates;
 use crate::network::{Network, SystemNetwork};
 use crate::node_context::{NodeLocal, NodeShared};
-use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage};
 use crate::runtime::Core;
 use crate::runtime::timers::Timers;
@@ -627,91 +621,4 @@ fn from_peer_handler_refuses_senders_without_a_name() {
         settle().await;
         assert_eq!(seen(&received), [7]);
     });
-}
-
-/// Counts messages, and notifies the test after the last message.
-struct Counter {
-    left: Arc<AtomicUsize>,
-    done: Arc<Notify>,
-}
-
-impl Actor for Counter {
-    type Context = Context<Self>;
-}
-
-impl Handler<Blob> for Counter {
-    type Result = ();
-    fn handle(&mut self, _: Blob, _: &mut Context<Self>) {
-        if self.left.fetch_sub(1, Relaxed) == 1 {
-            self.done.notify_one();
-        }
-    }
-}
-
-/// Returns the CPU time of this thread.
-fn cpu() -> Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
-}
-
-/// Measures the cost per message. Run this test after changing the module:
-/// `cargo test --release -p actix-memberlist --lib -- --ignored --nocapture cost`.
-#[test]
-#[ignore = "benchmark; run manually"]
-fn cost_of_a_message_from_its_bytes_to_its_handler() {
-    const ROUNDS: usize = 2000;
-    let cases = [(16, 64), (16, 1000), (1024, 64), (1024, 1000)];
-    for (capacity, batch, apart) in cases.iter().flat_map(|(c, b)| [(*c, *b, false), (*c, *b, true)]) {
-        actix_rt::System::new().block_on(async {
-            let node = self::node().await;
-            for kind in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
-                let actor = TestActor::default().start().recipient();
-                let queue = HandlerQueue::new(actor, node.handlers.table.excess(&node));
-                let (of, name) = (MessageType::of::<Number>(), HandlerName::of(kind));
-                let label = SpanLabel::child("number", None);
-                let deliver = route::to_queue::<Number, _, _>(
-                    queue.clone(),
-                    |_, _| Some(|msg, _: &HandlerSpan| msg),
-                    label,
-                );
-                let route = Route { number: 1, name, of, queue: Some(queue), recipients: None, deliver };
-                node.handlers.table.write().insert(route);
-            }
-            let (left, done) = (Arc::<AtomicUsize>::default(), Arc::<Notify>::default());
-            let parts = (left.clone(), done.clone());
-            let counter = move |ctx: &mut Context<Counter>| {
-                ctx.set_mailbox_capacity(capacity);
-                let (left, done) = parts;
-                Counter { left, done }
-            };
-            let other = Arbiter::new();
-            let counter = match apart {
-                true => Counter::start_in_arbiter(&other.handle(), counter),
-                false => Counter::create(counter),
-            };
-            open(&node, HandlerRegistration::typed::<Blob>(1, 0, None, counter.recipient()));
-            let (bytes, from) = (encoded(&Blob(Bytes::from(vec![7; 64]))), peer());
-            let (mut delivering, start, busy) = (Duration::ZERO, Instant::now(), cpu());
-            for _ in 0..ROUNDS {
-                left.store(batch, Relaxed);
-                let began = Instant::now();
-                for _ in 0..batch {
-                    let bytes = bytes.clone();
-                    let arrived = IncomingMessage::new(&from, Blob::KIND, Payload::Own(bytes));
-                    assert_eq!(node.handlers.deliver(&node, arrived), Receipt::Taken);
-                }
-                delivering += began.elapsed();
-                done.notified().await;
-            }
-            let each = |time: Duration| time.as_nanos() / (ROUNDS * batch) as u128;
-            println!(
-                "mailbox {capacity}, batch {batch}, separate thread: {apart}: deliver {} ns, node's \
-                    thread {} ns, handled after {} ns",
-                each(delivering),
-                each(cpu() - busy),
-                each(start.elapsed())
-            );
-            other.stop();
-        });
-    }
 }

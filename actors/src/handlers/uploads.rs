@@ -1,12 +1,14 @@
 //! Routes uploads to their handlers.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use actix::Recipient;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::oneshot;
 
+use super::queue::Owner;
 use crate::handlers::read;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
@@ -37,15 +39,20 @@ pub(crate) struct UploadRoute {
 
 /// A function that passes a new upload to the handler. Its arguments include the upload's sender, encoded
 /// head message and body.
-type Begin = dyn Fn(&Core, NodeId, &[u8], Body) -> StartedUpload;
+type Begin = dyn Fn(&Arc<Core>, NodeId, &[u8], Body) -> StartedUpload;
 
 impl UploadRoute {
     /// Creates the route to a handler of uploads whose head has type `M`.
-    pub(crate) fn new<M: PeerMessage>(number: u64, of: MessageType, to: Recipient<Upload<M>>) -> Self {
+    pub(crate) fn new<M: PeerMessage>(
+        number: u64,
+        of: MessageType,
+        owner: Owner,
+        to: Recipient<Upload<M>>,
+    ) -> Self {
         // A reference count. Each running upload holds a clone.
         let running = Rc::new(());
         let (open, head_type) = (to.clone(), of.clone());
-        let begin = move |core: &Core, from: NodeId, head: &[u8], body| {
+        let begin = move |core: &Arc<Core>, from: NodeId, head: &[u8], body| {
             if !to.connected() {
                 return Err(Receipt::NoHandler);
             }
@@ -53,6 +60,11 @@ impl UploadRoute {
                 core.counters.drop(DropReason::HandlerBusy);
                 return Err(Receipt::Busy);
             }
+            let accepted = match owner {
+                Owner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),
+                Owner::Library => None,
+            };
+
             let sender = Sender::Member(from.clone());
             let upload = |head| Upload { from, head, body };
             let upload = read(core, &head_type, &sender, head, upload).ok_or(Receipt::Undecodable)?;
@@ -61,7 +73,7 @@ impl UploadRoute {
             let asked = to.send(upload);
             let max = core.config.max_message_size;
             let task: LocalTask = Box::pin(async move {
-                let _counted = counted;
+                let _guards = (counted, accepted);
                 let answered = match asked.await {
                     Ok(result) => HandlerResult::encode(result, max),
                     Err(_) => HandlerResult::HandlerGone,
@@ -71,5 +83,20 @@ impl UploadRoute {
             Ok((answered, task))
         };
         Self { number, of, is_open: Box::new(move || open.connected()), begin: Box::new(begin) }
+    }
+}
+
+/// A guard that makes a leave wait for an upload.
+struct AcceptedUpload(Arc<Core>);
+
+impl AcceptedUpload {
+    fn new(core: &Arc<Core>, from: &NodeId) -> Option<Self> {
+        core.accept_message(Some(from)).map(|_| Self(core.clone()))
+    }
+}
+
+impl Drop for AcceptedUpload {
+    fn drop(&mut self) {
+        self.0.intake.finish(1);
     }
 }

@@ -28,7 +28,6 @@ use tokio::time::timeout_at;
 
 use super::deadline;
 use super::queue::Handled;
-use crate::runtime::inbox::keep_waker;
 use crate::runtime::{self, now};
 use crate::supervisor::catch;
 
@@ -65,30 +64,24 @@ pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
     wake()
 }
 
+/// The thread on which an actor runs, and its arbiter if it has one.
+pub(super) type ActorThread = (ThreadId, Option<ArbiterHandle>);
+
 /// Records which in-flight requests have been woken, and stores the waker of the task that polls them.
-#[derive(Default)]
 struct Woken {
     bits: AtomicU64,
-    task: Mutex<Option<Waker>>,
-    /// The thread and arbiter on which the actor runs. They are detected the first time that the actor wakes
-    /// a request.
-    actor_thread: OnceLock<(ThreadId, Option<ArbiterHandle>)>,
+    task: Waker,
+    /// Detected the first time that the actor wakes a request.
+    actor_thread: OnceLock<ActorThread>,
     /// Whether a request was woken by a panicking thread since the last check.
     panicked: AtomicBool,
 }
 
 impl Woken {
-    fn task(&self) -> MutexGuard<'_, Option<Waker>> {
-        lock(&self.task)
-    }
-
     fn add(&self, bits: u64) {
         // If any bit was already set, the task has already been woken.
         if bits != 0 && self.bits.fetch_or(bits, AcqRel) == 0 {
-            let task = self.task().clone();
-            if let Some(task) = task {
-                task.wake();
-            }
+            self.task.wake_by_ref();
         }
     }
 }
@@ -297,7 +290,8 @@ pub(super) struct RequestWindow<T: Handled, C> {
 pub(super) type Ended<T, C> = (C, Result<<T as Message>::Result, MailboxError>);
 
 impl<T: Handled, C> RequestWindow<T, C> {
-    pub(super) fn new() -> Self {
+    /// Creates a window that wakes `task` when a request completes.
+    pub(super) fn new(task: Waker) -> Self {
         let slots = Slots {
             all: Vec::new(),
             next: 0,
@@ -306,7 +300,8 @@ impl<T: Handled, C> RequestWindow<T, C> {
             next_check: None,
             release: None,
         };
-        let woken = Arc::<Woken>::default();
+        let woken =
+            Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
         let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
         Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
@@ -322,6 +317,10 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.busy.count_zeros() as usize
     }
 
+    pub(super) fn in_flight(&self) -> usize {
+        self.busy.count_ones() as usize
+    }
+
     /// Returns whether no request is pending.
     pub(super) fn is_idle(&self) -> bool {
         self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.state != SlotState::Pending)
@@ -333,13 +332,8 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.has_deadlines
     }
 
-    /// Returns the actor's thread and arbiter, if the actor is known to run on another thread.
-    pub(super) fn elsewhere(&self) -> Option<(ThreadId, ArbiterHandle)> {
-        let (thread, arbiter) = self.woken.actor_thread.get()?;
-        arbiter
-            .as_ref()
-            .filter(|_| *thread != runtime::thread::id())
-            .map(|arbiter| (*thread, arbiter.clone()))
+    pub(super) fn actor_thread(&self) -> Option<&ActorThread> {
+        self.woken.actor_thread.get()
     }
 
     /// Returns whether a panic in the actor has failed a request since the last call.
@@ -396,10 +390,7 @@ impl<T: Handled, C> RequestWindow<T, C> {
     }
 
     /// Passes each request that has completed since the last call to `ended`.
-    pub(super) fn poll_woken(&mut self, cx: &Context<'_>, mut ended: impl FnMut(Ended<T, C>)) {
-        let mut task = self.woken.task();
-        keep_waker(&mut task, cx.waker());
-        drop(task);
+    pub(super) fn poll_woken(&mut self, mut ended: impl FnMut(Ended<T, C>)) {
         let (mut bits, mut started_below) = (self.woken.bits.swap(0, AcqRel) & self.busy, 0);
         if bits == 0 {
             return;

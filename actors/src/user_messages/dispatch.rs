@@ -74,7 +74,7 @@ impl Handlers {
         if !self.has_upload_handler(name) {
             self.register_pending(node, name.number);
         }
-        self.begin_upload(node, name, from, head, body)
+        self.begin_upload(&node.core, name, from, head, body)
     }
 
     /// Returns the route to a running handler, including a handler whose registration is pending.

@@ -1,5 +1,6 @@
 //! Answers the surveys of peers.
 
+use actix_memberlist::internal::LibraryHandlers;
 use actix_memberlist::{Cluster, Stopped, concurrent_handler_fn};
 use actix_memberlist_services::JobStatus;
 
@@ -24,7 +25,7 @@ pub(crate) fn serve(node: &Cluster) -> Result<(), Stopped> {
             _ => String::new(),
         }
     };
-    node.serve(concurrent_handler_fn(MAX_SURVEYS, handle))?.detach();
+    LibraryHandlers(node).serve(concurrent_handler_fn(MAX_SURVEYS, handle))?.detach();
     Ok(())
 }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, MessageResult, ResponseFuture, Supervised};
+use actix_memberlist::internal::LibraryHandlers;
 use actix_memberlist::supervisor::{Child, RestartPolicy, Supervisor};
 use actix_memberlist::{BeforeLeave, Body, Cluster, Request, Stopped, Subscription, Upload};
 use bytes::Bytes;
@@ -70,18 +71,19 @@ impl Server {
         let server = Self { current, descriptions };
         let server = supervisor.supervise("voter", MAILBOX, move || server.clone());
         node.before_leave(server.clone().recipient());
+        let library = LibraryHandlers(node);
         let subscriptions = vec![
             // Registered before `Inquiry`, because a voter that handles `Inquiry` but not `Describe` is
             // assumed to run 0.1.2.
-            node.serve_at::<Describe>(number, server.clone().recipient())?,
-            node.serve_at::<HasSeenGroup>(number, server.clone().recipient())?,
-            node.serve_at::<Append>(number, server.clone().recipient())?,
-            node.serve_at::<Heartbeat>(number, server.clone().recipient())?,
-            node.serve_at::<RequestVote>(number, server.clone().recipient())?,
-            node.serve_at::<Transfer>(number, server.clone().recipient())?,
-            node.serve_upload_at::<Install>(number, server.clone().recipient())?,
-            node.serve_requests_at::<Call>(number, server.clone().recipient())?,
-            node.serve_at::<Inquiry>(number, server.recipient())?,
+            library.serve_at::<Describe>(number, server.clone().recipient())?,
+            library.serve_at::<HasSeenGroup>(number, server.clone().recipient())?,
+            library.serve_at::<Append>(number, server.clone().recipient())?,
+            library.serve_at::<Heartbeat>(number, server.clone().recipient())?,
+            library.serve_at::<RequestVote>(number, server.clone().recipient())?,
+            library.serve_at::<Transfer>(number, server.clone().recipient())?,
+            library.serve_upload_at::<Install>(number, server.clone().recipient())?,
+            library.serve_requests_at::<Call>(number, server.clone().recipient())?,
+            library.serve_at::<Inquiry>(number, server.recipient())?,
         ];
         Ok(Serving { _subscriptions: subscriptions, supervisor })
     }

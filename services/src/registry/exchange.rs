@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::internal::{now, start_supervisor, update_registry_metrics};
+use actix_memberlist::internal::{LibraryHandlers, now, start_supervisor, update_registry_metrics};
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
     AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, MemberEvent, Merge, NodeId, NotSent,
@@ -141,11 +141,12 @@ fn supervise(supervisor: &Supervisor, inner: &Arc<Inner>) -> Addr<Exchange> {
 }
 
 fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
-    node.serve_from::<Changes>(exchange.clone().recipient())?.detach();
-    node.serve::<Pull>(exchange.clone().recipient())?.detach();
-    node.serve_from::<known::HasChanges>(exchange.clone().recipient())?.detach();
-    node.serve::<PullClaims>(exchange.clone().recipient())?.detach();
-    node.serve::<OpenFor>(exchange.clone().recipient())?.detach();
+    let library = LibraryHandlers(node);
+    library.serve_from::<Changes>(exchange.clone().recipient())?.detach();
+    library.serve::<Pull>(exchange.clone().recipient())?.detach();
+    library.serve_from::<known::HasChanges>(exchange.clone().recipient())?.detach();
+    library.serve::<PullClaims>(exchange.clone().recipient())?.detach();
+    library.serve::<OpenFor>(exchange.clone().recipient())?.detach();
     node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
     node.before_leave(exchange.clone().recipient());
     node.subscribe_pings(exchange.clone().recipient())?.detach();

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::{Duration, SystemTime};
 
 use actix::Message;
-use actix_memberlist::internal::{SortedMap, lock};
+use actix_memberlist::internal::{LibraryHandlers, SortedMap, lock};
 use actix_memberlist::{Cluster, Json, PeerMessage, concurrent_handler_fn};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -168,8 +168,9 @@ fn serve(inner: Weak<Inner>, node: &Cluster) {
     let weak = node.downgrade();
     // Both calls fail only if the node has stopped.
     let _ = node.spawn(async move {
-        if let Some(Ok(serving)) =
-            weak.upgrade().map(|node| node.serve(concurrent_handler_fn(MAX_COMMANDS, handle)))
+        if let Some(Ok(serving)) = weak
+            .upgrade()
+            .map(|node| LibraryHandlers(&node).serve(concurrent_handler_fn(MAX_COMMANDS, handle)))
         {
             serving.detach();
         }

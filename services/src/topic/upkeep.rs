@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LinkObserver, has_version_5, lock, now, observe_links, spawn_supervised};
+use actix_memberlist::internal::{
+    LibraryHandlers, LinkObserver, has_version_5, lock, now, observe_links, spawn_supervised,
+};
 use actix_memberlist::{Cluster, FromPeer, NodeId, Peer, PeerMessage, Stopped, channel};
 use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
@@ -45,7 +47,9 @@ pub(crate) fn start(inner: &Arc<Inner>, node: &Cluster) -> Result<(), Stopped> {
 
 async fn serve_ages(inner: Arc<Inner>) {
     let (recipient, mut requests) = channel::<GetAges>();
-    let Some(Ok(_serving)) = inner.node.upgrade().map(|node| node.serve(recipient)) else { return };
+    let Some(Ok(_serving)) = inner.node.upgrade().map(|node| LibraryHandlers(&node).serve(recipient)) else {
+        return;
+    };
     while let Some((request, responder)) = requests.recv().await {
         let publisher = NodeTopics::of(&inner).publishers().get(&request.topic, &request.kind).cloned();
         responder.send(

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{now, panic_error};
+use actix_memberlist::internal::{LibraryHandlers, now, panic_error};
 use actix_memberlist::{Receiver, Subscription, channel};
 
 use super::messages::{Backup, Claim};
@@ -41,7 +41,8 @@ impl StoreServer {
             None,
             |node, number| {
                 let ((backups, received_backups), (claims, received_claims)) = (channel(), channel());
-                handlers = vec![node.serve_at(number, backups)?, node.serve_at(number, claims)?];
+                let library = LibraryHandlers(node);
+                handlers = vec![library.serve_at(number, backups)?, library.serve_at(number, claims)?];
                 node.spawn(serve(copies.clone(), name.clone(), received_backups, received_claims))?;
                 Ok(None)
             },

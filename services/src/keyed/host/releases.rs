@@ -1,6 +1,7 @@
 //! The previous owner's side of a handoff: the responses to release requests.
 
 use actix::prelude::*;
+use actix_memberlist::internal::LibraryHandlers;
 use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::{Host, Source};
@@ -14,13 +15,14 @@ use crate::keyed::slot::Winner;
 
 /// Registers the handlers for the messages between hosts.
 pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 6] {
+    let library = LibraryHandlers(node);
     [
-        node.serve_at::<Release>(number, host.clone().recipient()),
-        node.serve_at::<TypedRelease>(number, host.clone().recipient()),
-        node.serve_at::<EarlyRelease>(number, host.clone().recipient()),
-        node.serve_at::<Collect>(number, host.clone().recipient()),
-        node.serve_at::<HostUpdate>(number, host.clone().recipient()),
-        node.serve_at::<StatesRefused>(number, host.clone().recipient()),
+        library.serve_at::<Release>(number, host.clone().recipient()),
+        library.serve_at::<TypedRelease>(number, host.clone().recipient()),
+        library.serve_at::<EarlyRelease>(number, host.clone().recipient()),
+        library.serve_at::<Collect>(number, host.clone().recipient()),
+        library.serve_at::<HostUpdate>(number, host.clone().recipient()),
+        library.serve_at::<StatesRefused>(number, host.clone().recipient()),
     ]
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
-use actix_memberlist::internal::now;
+use actix_memberlist::internal::{LibraryHandlers, now};
 use actix_memberlist::{
     Cluster, JoinState, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
 };
@@ -50,7 +50,7 @@ impl RequestType {
             kind: M::KIND,
             check: Inner::check_type::<M>,
             serve: |node, number, host| {
-                node.serve_requests_at::<Deliver<M>>(number, host.clone().recipient())
+                LibraryHandlers(node).serve_requests_at::<Deliver<M>>(number, host.clone().recipient())
             },
         }
     }

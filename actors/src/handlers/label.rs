@@ -1,0 +1,23 @@
+//! The name of a handler in the log.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use crate::runtime::{Core, LogLine, Subject, log};
+
+/// Identifies a handler in log lines.
+#[derive(Clone)]
+pub(super) struct HandlerLabel {
+    /// The `KIND` constant of the message type that the handler receives.
+    pub(super) kind: &'static str,
+    pub(super) name: Option<Arc<str>>,
+}
+
+impl HandlerLabel {
+    /// Logs a warning about the handler.
+    pub(super) fn warn(&self, core: &Core, line: LogLine, warning: impl Display) {
+        let (kind, name) = (self.kind, self.name.as_deref());
+        let about = name.map_or(Subject::Kind(kind), |name| Subject::Messages(kind, name.into()));
+        log!(core, line.of(about), warn, kind, name, "{warning}");
+    }
+}
