@@ -45,9 +45,12 @@ mod large_messages;
 mod lending;
 mod loopback;
 mod outbound;
+mod receiving;
+mod sending;
 mod serving;
+mod stall_watch;
 
-use inbound::Inbounds;
+pub(crate) use inbound::Inbounds;
 
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
@@ -66,7 +69,7 @@ pub(crate) struct LinkNode {
     handlers: Rc<Handlers>,
     senders: Rc<Senders>,
     /// The receive-side state of the links from peers to this node.
-    inbounds: Inbounds,
+    inbounds: Arc<Inbounds>,
     /// Permits for concurrent dials.
     dials: Semaphore,
     capacity: Arc<LinkCapacity>,
@@ -84,11 +87,16 @@ struct LinkCapacity {
 deref_to!(LinkNode.node: Rc<NodeLocal>);
 
 impl LinkNode {
-    pub(crate) fn new(node: Rc<NodeLocal>, handlers: Rc<Handlers>, senders: Rc<Senders>) -> Self {
+    pub(crate) fn new(
+        node: Rc<NodeLocal>,
+        handlers: Rc<Handlers>,
+        senders: Rc<Senders>,
+        inbounds: Arc<Inbounds>,
+    ) -> Self {
         let room = Semaphore::new(node.config.max_links);
         let dials = Semaphore::new(MAX_CONCURRENT_DIALS);
         let capacity = Arc::new(LinkCapacity { last_refused: Mutex::default(), room });
-        Self { node, handlers, senders, inbounds: Inbounds::default(), dials, capacity }
+        Self { node, handlers, senders, inbounds, dials, capacity }
     }
 }
 
@@ -173,8 +181,13 @@ impl PeerLink {
     /// waited too long.
     fn on_timer(&self) {
         if let Some(cause) = self.link.gone() {
-            return self.end(cause);
+            let closing_until = self.link.close_after_leave(&self.node);
+            if closing_until.is_none() {
+                self.end(cause);
+            }
+            return self.timer.set(closing_until.or_else(|| Some(now())));
         }
+
         let now = now();
         for carrier in Carrier::ALL {
             let window = self.node.config.link_window;
@@ -200,6 +213,7 @@ impl PeerLink {
                 self.node.spawn("link", task);
             }
         }
+        self.set_timer();
     }
 
     fn set_timer(&self) {
@@ -224,7 +238,6 @@ impl actix::Supervised for PeerLink {}
 impl Child for PeerLink {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         self.on_timer();
-        self.set_timer();
         Self::add_stream(Wakeups::new(self.link.inbox.clone(), self.timer.clone(), None), ctx);
     }
 }
@@ -233,7 +246,6 @@ impl StreamHandler<Wakeup> for PeerLink {
     fn handle(&mut self, _: Wakeup, ctx: &mut Context<Self>) {
         self.node.turn(LINK, &self.link.inbox, |item| self.on_message(item));
         self.on_timer();
-        self.set_timer();
         if self.link.is_ended() {
             actix::ActorContext::stop(ctx);
         }

@@ -16,6 +16,7 @@ use crate::api::simulation::{NetworkKind, SimulationRng};
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
+use crate::peer_link::Inbounds;
 use crate::public_types::BeforeLeave;
 use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
@@ -47,6 +48,8 @@ pub(crate) struct HandleNode {
     pub(super) endpoint: Weak<dyn Endpoint>,
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
+    /// The links from peers, whose responses a leave delivers.
+    pub(crate) inbounds: Arc<Inbounds>,
     pub(crate) readiness: ReadinessState,
     pub(crate) client_streams: ClientStreams,
     /// Set if the node belongs to a `TestCluster`.
@@ -91,6 +94,7 @@ impl HandleNode {
             simulation_rng,
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
+            inbounds: Arc::default(),
             readiness: ReadinessState::default(),
             client_streams: ClientStreams::new(),
             #[cfg(feature = "testing")]

@@ -21,7 +21,7 @@ use crate::api::handle::HandleNode;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
-use crate::public_types::{AskError, NotSent, SendError, peer_message, readable};
+use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message, readable};
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
@@ -41,15 +41,15 @@ pub struct Peer {
     id: NodeId,
     /// The ID of the remote handler that receives the messages. A peer can register several handlers for one
     /// message type under different IDs. ID 0 selects the default handler.
-    number: u64,
+    pub(super) number: u64,
     datagrams: bool,
-    trace: TraceSource,
+    pub(super) trace: TraceSource,
     pub(crate) node: Arc<HandleNode>,
 }
 
 /// The source of the trace context that is attached to messages sent to a peer.
-#[derive(Clone, Copy)]
-enum TraceSource {
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TraceSource {
     Hook,
     Fixed(Option<TraceContext>),
 }
@@ -178,8 +178,8 @@ impl Peer {
 
     /// Queues a one-way message for the peer's [handler](crate::Cluster::serve). This method never blocks.
     ///
-    /// Messages on the same [`Lane`] arrive in order and without duplicates, even across reconnections. Await
-    /// the returned [`Sent`] to learn whether the message was delivered. Use [`ask`](Self::ask) if you need
+    /// Messages arrive [in order](crate::Cluster::serve#order) and without duplicates, even across reconnections.
+    /// Await the returned [`Sent`] to learn whether the message was delivered. Use [`ask`](Self::ask) if you need
     /// to know that the handler ran.
     ///
     /// # Errors
@@ -198,34 +198,14 @@ impl Peer {
     /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
     ///
     /// A sender that waits fills only half of the queue, so a bulk transfer leaves capacity for other messages.
+    /// Senders that wait for the same handler take turns. If the future is dropped, the message is not sent.
     ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
     pub async fn send_wait<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
         let bytes = peer_message::encode(msg)?;
-        self.retry_when_full(|| self.queue_typed::<M>(bytes.clone(), WhenFull::Wait)).await
-    }
-
-    /// Calls `queue`, and retries for as long as it returns `SendError::Full`. Waits for free capacity before
-    /// each retry.
-    async fn retry_when_full<T>(
-        &self,
-        mut queue: impl FnMut() -> Result<T, SendError>,
-    ) -> Result<T, SendError> {
-        loop {
-            let link = self.node.link_to(&self.id)?;
-            let mut room = std::pin::pin!(link.room.notified());
-            let mut global_capacity = std::pin::pin!(self.node.links.budget.room.notified());
-            room.as_mut().enable();
-            global_capacity.as_mut().enable();
-            match queue() {
-                Err(SendError::Full) => tokio::select! {
-                    () = room => {}
-                    () = global_capacity => {}
-                },
-                queued => return queued,
-            }
-        }
+        let queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
+        self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue).await
     }
 
     /// Sends a request to the peer's handler, and waits for the response until the timeout `within` expires.
@@ -258,7 +238,8 @@ impl Peer {
     /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
     ///
     /// The outer future completes when the request is queued, and returns a second future for the response.
-    /// Time spent waiting for capacity counts towards the timeout `within`.
+    /// Time spent waiting for capacity counts towards the timeout `within`. If the timeout expires during
+    /// that wait, the outer future completes, and the response future fails with `NotSent::Never(Expired)`.
     ///
     /// # Errors
     /// The outer future returns any [`SendError`] except `Full`. The response future returns the same errors
@@ -268,11 +249,18 @@ impl Peer {
         msg: &M,
         within: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
-        let (bytes, until) = (peer_message::encode(msg)?, Instant::from_std(after(within)));
-        let answer =
-            self.retry_when_full(|| self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)).await?;
+        let bytes = peer_message::encode(msg)?;
+        let until = Instant::from_std(after(within));
+
+        let queue = || self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait);
+        let queued = self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue);
+        let response = self.node.timers.timeout_at(until, queued).await.ok().transpose()?;
+
         let node = self.node.clone();
-        Ok(async move { node.response::<M>(answer, until).await })
+        Ok(async move {
+            let response = response.ok_or(AskError::NotSent(NotSent::Never(Cause::Expired)))?;
+            node.response::<M>(response, until).await
+        })
     }
 
     /// Queues an encoded request immediately, and returns a future for the response.

@@ -1,8 +1,13 @@
 //! Per-kind flow control on the receiving side. If a peer sends messages faster than their handler can
 //! process them, this node asks the peer to pause that kind of message. Other kinds are unaffected.
+//!
+//! The main connection carries every pause and every resume. The bulk connection also carries pauses, so that they
+//! precede the acknowledgement that lets the peer send its next large message. A resume can overtake such a pause.
+//! Versions up to 0.1.4 would then stay paused forever, so that resume is repeated.
 
 use std::cell::RefCell;
 use std::task::Waker;
+use std::time::{Duration, Instant};
 
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::FlowControl;
@@ -10,15 +15,36 @@ use memberlist_protocol::wire::message::MAX_KIND;
 
 use crate::handlers::HandlerTable;
 use crate::runtime::inbox::keep_waker;
+use crate::runtime::now;
+
+/// The delay before the first repetition of a resume. Each further delay is twice as long.
+const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(10);
+
+/// The repetitions end at this delay, because a peer gives up a bulk connection that is silent for so long.
+const MAX_REPEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// The message kinds that one peer must stop sending until the local handlers have caught up.
 #[derive(Default)]
 pub(crate) struct PausedKinds {
-    /// The paused message kinds. The flag of each entry is true once the pause frame has been sent over the
-    /// current connection.
-    paused: RefCell<Vec<(HandlerName<'static>, bool)>>,
+    paused: RefCell<Vec<Pause>>,
+    repeats: RefCell<Vec<RepeatedResume>>,
     /// Wakes the task that serves the link's main connection. That task sends the pause and resume frames.
     task: RefCell<Option<Waker>>,
+}
+
+struct Pause {
+    kind: HandlerName<'static>,
+    /// Whether the pause frame has been sent over the current main connection.
+    is_sent: bool,
+    /// Whether a pause frame for this kind may be in flight on the bulk connection.
+    is_sent_over_bulk: bool,
+}
+
+struct RepeatedResume {
+    kind: HandlerName<'static>,
+    due: Instant,
+    /// The time between the repetition that is due and the following repetition.
+    delay: Duration,
 }
 
 impl PausedKinds {
@@ -26,46 +52,101 @@ impl PausedKinds {
     /// full.
     pub(crate) fn add(&self, kind: HandlerName<'static>) {
         let mut paused = self.paused.borrow_mut();
-        if paused.iter().all(|(known, _)| *known != kind) {
-            paused.push((kind, false));
-            drop(paused);
-            self.task.borrow().iter().for_each(Waker::wake_by_ref);
+        if paused.iter().any(|pause| pause.kind == kind) {
+            return;
         }
+
+        let mut repeats = self.repeats.borrow_mut();
+        let is_sent_over_bulk = repeats.iter().any(|repeat| repeat.kind == kind);
+        repeats.retain(|repeat| repeat.kind != kind);
+
+        paused.push(Pause { kind, is_sent: false, is_sent_over_bulk });
+        self.task.borrow().iter().for_each(Waker::wake_by_ref);
     }
 
     /// Marks all pause frames as unsent, so that they are sent again. A pause applies only to the connection
     /// on which it was sent, so this is called whenever the link's main connection is re-established.
     pub(crate) fn begin(&self) {
-        self.paused.borrow_mut().iter_mut().for_each(|(_, sent)| *sent = false);
+        self.paused.borrow_mut().iter_mut().for_each(|pause| pause.is_sent = false);
     }
 
-    /// Returns the message kinds for which no pause frame has been sent yet, and marks their frames as sent.
-    pub(crate) fn unsent(&self) -> Vec<HandlerName<'static>> {
-        let mut paused = self.paused.borrow_mut();
-        paused
-            .iter_mut()
-            .filter_map(|(kind, sent)| (!std::mem::replace(sent, true)).then_some(*kind))
-            .collect()
+    /// Returns the kinds for which the bulk connection must send a pause frame, because the main connection has not.
+    pub(crate) fn for_bulk_connection(&self) -> Vec<HandlerName<'static>> {
+        let mut kinds = Vec::new();
+        for pause in self.paused.borrow_mut().iter_mut().filter(|pause| !pause.is_sent) {
+            pause.is_sent_over_bulk = true;
+            kinds.push(pause.kind);
+        }
+        kinds
     }
 
-    /// Calls `send` for each pause or resume frame that must be sent to the peer. `waker` is woken when the
-    /// handler of a paused message kind has capacity again.
+    /// Calls `send` for each pause or resume frame that the main connection must send. `waker` is woken when the
+    /// handler of a paused message kind has capacity again. Returns the time at which the next frame is due.
     pub(crate) fn send_changes(
         &self,
         handlers: &HandlerTable,
         waker: &Waker,
         mut send: impl FnMut(FlowControl<'_>),
-    ) {
+    ) -> Option<Instant> {
         keep_waker(&mut self.task.borrow_mut(), waker);
-        self.paused.borrow_mut().retain_mut(|(kind, sent)| {
+        let mut repeats = self.repeats.borrow_mut();
+
+        self.paused.borrow_mut().retain_mut(|Pause { kind, is_sent, is_sent_over_bulk }| {
             let has_room = handlers.is_half_free(*kind, waker);
-            let mut room = [0; MAX_KIND];
-            match (has_room, std::mem::replace(sent, true)) {
-                (true, true) => send(FlowControl::Resume(kind.write(&mut room))),
-                (false, false) => send(FlowControl::Pause(kind.write(&mut room))),
+            match (has_room, std::mem::replace(is_sent, true)) {
+                (true, _) if *is_sent_over_bulk => {
+                    repeats.push(RepeatedResume { kind: *kind, due: now(), delay: FIRST_REPEAT_DELAY });
+                }
+                (true, true) => send(FlowControl::Resume(kind.write(&mut [0; MAX_KIND]))),
+                (false, false) => send(FlowControl::Pause(kind.write(&mut [0; MAX_KIND]))),
                 _ => {}
             }
             !has_room
         });
+
+        for repeat in repeats.iter_mut().filter(|repeat| repeat.due <= now()) {
+            send(FlowControl::Resume(repeat.kind.write(&mut [0; MAX_KIND])));
+            repeat.due = now() + repeat.delay;
+            repeat.delay *= 2;
+        }
+        repeats.retain(|repeat| repeat.delay <= 2 * MAX_REPEAT_DELAY);
+        repeats.iter().map(|repeat| repeat.due).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep_until;
+
+    use super::*;
+
+    /// Pauses a kind whose handler has room again, and returns the times of the resume frames, in milliseconds.
+    async fn resumes(is_sent_over_bulk: bool) -> Vec<u128> {
+        let kinds = PausedKinds::default();
+        kinds.add(HandlerName::of("blob/1"));
+        if is_sent_over_bulk {
+            assert_eq!(kinds.for_bulk_connection(), [HandlerName::of("blob/1")]);
+        }
+        // The pause may still be in flight when a new main connection begins.
+        kinds.begin();
+
+        let start = now();
+        let mut times = Vec::new();
+        let mut record = |frame: FlowControl<'_>| {
+            assert_eq!(frame, FlowControl::Resume("blob/1"));
+            times.push((now() - start).as_millis());
+        };
+        while let Some(due) = kinds.send_changes(&HandlerTable::default(), Waker::noop(), &mut record) {
+            sleep_until(due.into()).await;
+        }
+        times
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn resume_is_repeated_for_over_a_minute_only_after_a_pause_on_the_bulk_connection() {
+        let times = resumes(true).await;
+        assert_eq!(times[..4], [0, 10, 30, 70]);
+        assert_eq!(times.last(), Some(&81_910));
+        assert!(resumes(false).await.is_empty());
     }
 }

@@ -65,6 +65,17 @@ pub(super) trait LinkEnd {
     /// Appends frames to `out` until the buffer is full. Called again when `cx` is woken or data arrives.
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError>;
 
+    /// Fails if the peer has stopped responding. Called after [`fill`](Self::fill), and also while `out` is full.
+    /// `has_read` tells whether data has arrived since the last call.
+    fn watch_peer(
+        &mut self,
+        _has_read: bool,
+        _: &mut WriteBuffer,
+        _: &mut Context<'_>,
+    ) -> Result<(), StreamError> {
+        Ok(())
+    }
+
     /// Returns the deadline for sending delayed frames, such as acknowledgements, if there are any.
     /// [`fill`](Self::fill) must be called by that deadline, even if the connection is otherwise idle.
     fn due(&self) -> Option<Instant> {
@@ -177,6 +188,7 @@ impl<E: LinkEnd> Connection<E> {
                 end.fill(out, cx)?;
                 progress |= blocked && !end.must_acknowledge();
             }
+            end.watch_peer(has_read, out, cx)?;
             if !out.is_empty()
                 && let Poll::Ready(written) = out.poll_write(channel, cx)?
             {

@@ -1,7 +1,8 @@
 //! The receiver's state for each link: the messages received from the peer and the answers queued for it.
 //! This state outlives connections.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::{Duration, Instant};
@@ -34,6 +35,9 @@ use crate::streams::StreamError;
 /// Maximum number of peers for which inbound link state is kept. At the limit, the state of a peer that has
 /// no open connection is evicted.
 const MAX_INBOUND: usize = 8192;
+
+/// The time for which a leaving node expects a peer to reconnect and fetch its responses.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The receiver's state of the link from one peer.
 pub(super) struct Inbound {
@@ -109,7 +113,7 @@ pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Re
 /// by its address.
 #[derive(Default)]
 pub(crate) struct Inbounds {
-    all: RefCell<SortedMap<(NodeId, bool), Arc<Inbound>>>,
+    all: Mutex<SortedMap<(NodeId, bool), Arc<Inbound>>>,
 }
 
 impl Inbounds {
@@ -117,7 +121,7 @@ impl Inbounds {
     /// of inbound links is at its limit, an idle link is evicted to make room. Returns `None` if room is
     /// needed but no link is idle.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Arc<Inbound>> {
-        let mut all = self.all.borrow_mut();
+        let mut all = lock(&self.all);
         // The sender keeps its state for one `link_window`, so two windows are enough here.
         let (now, window) = (now(), core.config.link_window);
         all.retain(|_, inbound| {
@@ -139,6 +143,38 @@ impl Inbounds {
         };
         Some(all.entry((from, proven)).or_insert_with(new).clone())
     }
+
+    /// Returns a function that tells whether a peer still has to acknowledge a response that is queued now. Later
+    /// responses do not count, because the library's handlers never stop responding.
+    pub(crate) fn watch_responses<'a>(&self, core: &'a Core) -> impl FnMut() -> bool + use<'a> {
+        let mut awaited = Vec::new();
+        for ((peer, _), inbound) in lock(&self.all).iter() {
+            let answers = inbound.lock().answers.clone();
+            awaited.push((peer.clone(), inbound.clone(), answers.unacknowledged().end, answers));
+        }
+
+        move || {
+            awaited.retain(|(peer, inbound, end, answers)| {
+                let state = inbound.lock();
+                let is_connected = state.closed.is_none_or(|closed| now() < closed + RECONNECT_TIMEOUT);
+                let is_same_link = Arc::ptr_eq(answers, &state.answers);
+                is_connected
+                    && is_same_link
+                    && answers.unacknowledged().start < *end
+                    && is_reachable(core, peer)
+            });
+            !awaited.is_empty()
+        }
+    }
+
+    /// Returns whether a reachable peer has a connection to this node.
+    pub(crate) fn has_connections(&self, core: &Core) -> bool {
+        lock(&self.all).iter().any(|((peer, _), inbound)| inbound.lock().open > 0 && is_reachable(core, peer))
+    }
+}
+
+fn is_reachable(core: &Core, peer: &NodeId) -> bool {
+    core.present(peer).is_some() && !core.view.borrow().is_unreachable(peer.name())
 }
 
 impl Inbound {
@@ -245,6 +281,13 @@ impl AnswerBox {
 
     pub(super) fn is_empty(&self) -> bool {
         self.lock().out.is_empty(Carrier::Main)
+    }
+
+    /// Returns the sequence numbers of the responses that the peer has not acknowledged.
+    fn unacknowledged(&self) -> Range<u64> {
+        let out = &self.lock().out;
+        let first = out.sent(Carrier::Main)[Lane::Ordered as usize].first;
+        first..first.saturating_add(out.held().0 as u64)
     }
 
     pub(super) fn arrived(&self, next: u64) -> Result<(), InvalidAck> {

@@ -58,9 +58,14 @@ pub(super) async fn send(
         let first = tokio::select! {
             biased;
             failure = stream.revoked() => return Err(failure),
-            first = poll_fn(|cx| next(link, &mut types, cx.waker())) => first,
-            () = sleep(IDLE_TIMEOUT) => return Ok(()),
+            first = poll_fn(|cx| {
+                if link.is_ended() { Poll::Ready(None) } else { next(link, &mut types, cx.waker()).map(Some) }
+            }) => first,
+            () = sleep(IDLE_TIMEOUT) => None,
         };
+        let Some(first) = first else { return Ok(()) };
+
+        link.begin_bulk_batch();
         let (mut waiting, mut ahead, mut unanswered) = (Poll::Ready(first), 0, 0);
         while let Poll::Ready((number, what, bytes, described, trace)) = waiting {
             if let Some(described) = described {
@@ -79,7 +84,7 @@ pub(super) async fn send(
         while unanswered > 0 {
             let answer = stream.answer(MAX_SCHEMA + MAX_AROUND).await?;
             if let Some(Ok(FlowControl::Pause(kind))) = FlowControl::read(&answer) {
-                link.pause(kind, now());
+                link.pause_unless_resumed(kind, now());
                 continue;
             }
             if let Some(Ok(TypeFrame::Served(name, served))) = TypeFrame::read(&answer) {
@@ -90,6 +95,7 @@ pub(super) async fn send(
                 Frame::Ack { lane: Lane::Bulk, next, refused } => {
                     let refused = frames::refused(refused)?;
                     link.acknowledged(node, Lane::Bulk, next, &refused)?;
+                    link.stalls.bulk_acknowledged();
                     unanswered -= 1;
                 }
                 _ => return Err(WireError::Kind.into()),
@@ -167,7 +173,7 @@ pub(super) async fn serve(
         place.clear_trace();
         let mut answers = Vec::new();
         place.types.send_differing(|of| answers.push(encoded(|out| of.write(out))));
-        for kind in inbound.lock().paused.unsent() {
+        for kind in inbound.lock().paused.for_bulk_connection() {
             answers.push(encoded(|out| FlowControl::Pause(kind.write(&mut [0; MAX_KIND])).write(out)));
         }
         let Some(ack) = inbound.lock().incoming.ack(lane) else {

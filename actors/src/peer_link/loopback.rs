@@ -133,7 +133,10 @@ impl Loopback<'_> {
         } else {
             // Only the main connection resumes paused kinds.
             let mut room = [0; MAX_KIND];
-            paused.unsent().into_iter().for_each(|kind| self.link.pause(kind.write(&mut room), now()));
+            paused
+                .for_bulk_connection()
+                .into_iter()
+                .for_each(|kind| self.link.pause(kind.write(&mut room), now()));
         }
         any || self.link.is_ended()
     }

@@ -15,7 +15,9 @@ pub(crate) mod message;
 pub(crate) mod peer_clock;
 pub(crate) mod peer_queue;
 mod shares;
+pub(crate) mod stalls;
 pub(crate) mod types;
+pub(crate) mod waiters;
 
 pub(crate) use self::actor_messages::ToLink;
 pub(crate) use self::links::Links;

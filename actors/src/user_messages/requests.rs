@@ -1,6 +1,6 @@
 //! Queues messages and requests on the link to a peer, and waits for their results.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select;
 use memberlist_protocol::link::{Carrier, Lane, Limits};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::trace_context::TraceContext;
@@ -21,6 +22,7 @@ use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{AskError, Cause, NotSent, SendError, readable};
 use crate::runtime::{Core, after};
 use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::waiters::RETRY_INTERVAL;
 use crate::send_queues::link::{MessageKind, OutboundMessage, WhenFull};
 
 /// The pending response to a request.
@@ -75,6 +77,39 @@ impl NodeShared {
         let response = self.timers.timeout_at(until, response).await.map_err(|_| AskError::Timeout)?;
         let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.stopped))))?;
         readable::decode_response(&bytes)
+    }
+
+    /// Calls `queue` until it no longer returns [`SendError::Full`], in turn with the other senders that wait.
+    pub(crate) async fn queue_in_turn<T>(
+        &self,
+        peer: &NodeId,
+        handler: HandlerName<'static>,
+        mut queue: impl FnMut() -> Result<T, SendError>,
+    ) -> Result<T, SendError> {
+        let link = self.link_to(peer)?;
+        if !link.waiters.has_line(self, handler) {
+            match queue() {
+                Err(SendError::Full) => {}
+                queued => return queued,
+            }
+        }
+
+        // Boxing keeps the future small for the senders that need not wait.
+        let wait = Box::pin(async {
+            let turn = link.waiters.turn(self, handler).await;
+            loop {
+                // These futures see all notifications from their creation onwards.
+                let room = pin!(link.room.notified());
+                let room_in_budget = pin!(self.links.budget.room.notified());
+                match queue() {
+                    Err(SendError::Full) => turn.found_queue_full(),
+                    queued => return queued,
+                }
+                let _ =
+                    self.timers.timeout_at(after(RETRY_INTERVAL).into(), select(room, room_in_budget)).await;
+            }
+        });
+        wait.await
     }
 
     pub(crate) fn queue_outbound(

@@ -16,7 +16,8 @@ messages! {
     /// Reports that a connection has ended. `up` is the time at which the connection was established, or
     /// `None` if connecting failed. Sent by the connection's task.
     "ended" Ended { carrier: Carrier, up: Option<std::time::Instant> },
-    /// Reports that the peer is alive or has a new address. Sent by NodeState.
+    /// Resets the backoff. Sent by NodeState if the peer is alive or has a new address, and by a connection's task
+    /// after a timeout.
     "alive" Alive,
     /// Reports that the peer is dead or has left the cluster. Sent by NodeState.
     "gone" Gone,

@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
-use memberlist_protocol::link::{Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender};
+use memberlist_protocol::link::{Carrier, InvalidAck, Lane, Limits, LinkSender};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::Notify;
@@ -17,6 +17,8 @@ use super::losses;
 use super::message::{EndedMessage, EndedMessages, MessageKind, OutboundMessage};
 use super::peer_clock::PeerClock;
 use super::shares::Shares;
+use super::stalls::Stalls;
+use super::waiters::Waiters;
 use crate::metrics::{DropReason, up};
 use crate::public_types::{Cause, LinkEvent, NotSent};
 use crate::runtime::inbox::keep_waker;
@@ -26,11 +28,13 @@ use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::ToLink;
 
 mod admission;
+mod closing;
 mod handshake;
 mod mismatches;
 mod pauses;
 mod requests;
 
+use pauses::RecentResumes;
 use requests::{PendingRequest, PendingRequests, end_message, fail_requests};
 
 /// Capacity of a PeerLink actor's inbox, in messages.
@@ -98,16 +102,27 @@ struct LinkState {
     clock: Option<PeerClock>,
     /// The message kinds that the peer has asked this node to stop sending for now.
     paused: Vec<Box<str>>,
+    resumed: RecentResumes,
     /// The message KINDs for which the peer's handler expects an incompatible type.
     differing: SortedSet<&'static str>,
     /// Whether the PeerLink actor for this link has been started.
     started: bool,
     /// The reason why the peer is gone, if it is. Once this is set, the PeerLink actor ends the link.
     gone: Option<Cause>,
+    /// Set while the link to a peer that has left only waits for acknowledgements, to the end of that wait.
+    closing_until: Option<Instant>,
     ended: Option<Cause>,
     status: LinkStatus,
     /// The thread that queues most of the messages.
     user: MainUser,
+}
+
+impl LinkState {
+    fn is_idle(&self, carrier: Carrier) -> bool {
+        // Answers and resume frames arrive over the main connection.
+        let is_answered = self.requests.is_empty() && self.paused.is_empty();
+        self.out.is_empty(carrier) && (carrier == Carrier::Bulk || is_answered)
+    }
 }
 
 /// The link to one peer.
@@ -121,6 +136,8 @@ pub(crate) struct Link {
     since: Instant,
     /// Notified when queue capacity may be available again.
     pub(crate) room: Notify,
+    pub(crate) waiters: Waiters,
+    pub(crate) stalls: Stalls,
     /// The memory budget that all links share.
     budget: Arc<QueueBudget>,
 }
@@ -139,15 +156,27 @@ impl Link {
             limits: None,
             clock: None,
             paused: Vec::new(),
+            resumed: RecentResumes::All,
             differing: SortedSet::new(),
             started: false,
             gone: None,
+            closing_until: None,
             ended: None,
             status: LinkStatus::default(),
             user: MainUser::default(),
         };
         let inbox = Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY);
-        Self { peer, number, inbox, state: Mutex::new(state), since: now(), room: Notify::new(), budget }
+        Self {
+            peer,
+            number,
+            inbox,
+            state: Mutex::new(state),
+            since: now(),
+            room: Notify::new(),
+            waiters: Waiters::default(),
+            stalls: Stalls::default(),
+            budget,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, LinkState> {
@@ -157,9 +186,7 @@ impl Link {
     /// Returns whether the connection is idle. An idle connection has no queued or unacknowledged messages.
     /// The main connection is idle only if it also has no pending requests and no paused message kinds.
     pub(crate) fn is_idle(&self, carrier: Carrier) -> bool {
-        let state = self.lock();
-        let answered = state.requests.is_empty() && state.paused.is_empty();
-        state.out.is_empty(carrier) && (carrier == Carrier::Bulk || answered)
+        self.lock().is_idle(carrier)
     }
 
     /// Returns whether every message sent over the connection has been acknowledged.
@@ -175,9 +202,7 @@ impl Link {
     /// expected. If this returns false, the next queued message notifies the PeerLink actor again.
     pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
-        // Answers and resume frames arrive over the main connection.
-        let awaited = carrier == Carrier::Main && !(state.requests.is_empty() && state.paused.is_empty());
-        let wanted = state.ended.is_none() && (awaited || !state.out.is_empty(carrier));
+        let wanted = state.ended.is_none() && !state.is_idle(carrier);
         state.connections[carrier as usize].asked &= wanted;
         wanted
     }
@@ -210,19 +235,6 @@ impl Link {
         std::mem::take(&mut self.lock().connections[carrier as usize].progress)
     }
 
-    /// Records that the peer is gone, and notifies the PeerLink actor. `cause` is the reason why the peer is
-    /// gone. It is stored in the link so that it survives a restart of the actor.
-    pub(crate) fn leave(&self, cause: Cause) {
-        self.lock().gone.get_or_insert(cause);
-        let _ = self.inbox.push_unbounded(ToLink::Gone);
-    }
-
-    /// Returns the reason why the peer is gone, or `None` if it is not gone. The PeerLink actor ends the link
-    /// to a peer that is gone.
-    pub(crate) fn gone(&self) -> Option<Cause> {
-        self.lock().gone
-    }
-
     /// Returns the peer's message size limits, once known.
     pub(crate) fn limits(&self) -> Option<Limits> {
         self.lock().limits
@@ -247,17 +259,18 @@ impl Link {
     }
 
     /// Passes queued messages to `write` until it returns false. If the queue was empty, `waker` is woken
-    /// when a message is queued.
+    /// when a message is queued. Returns whether the connection is [idle](Self::is_idle).
     pub(crate) fn next(
         &self,
         carrier: Carrier,
         waker: &Waker,
         mut write: impl FnMut(Lane, u64, &OutboundMessage) -> bool,
-    ) {
+    ) -> bool {
         let mut state = self.lock();
-        let LinkState { out, requests, unsent_requests, connections, ended, .. } = &mut *state;
-        if ended.is_some() {
-            return;
+        let LinkState { out, requests, unsent_requests, connections, closing_until, ended, .. } = &mut *state;
+        if ended.is_some() || closing_until.is_some() {
+            keep_waker(&mut connections[carrier as usize].waker, waker);
+            return true;
         }
         let (mut asked, mut any) = (false, false);
         while let Some((lane, number, outbound)) = out.next(carrier) {
@@ -278,9 +291,22 @@ impl Link {
             // costs the sender a system call.
             keep_waker(&mut connections[carrier as usize].waker, waker);
         }
-        // Answers always arrive over the main connection, even for requests sent over the bulk connection.
-        let ask = asked && connections[Carrier::Main as usize].ask();
+
+        let is_idle = !any && state.is_idle(carrier);
+        if asked && carrier == Carrier::Bulk {
+            self.await_peer(state);
+        }
+        is_idle
+    }
+
+    /// Establishes or wakes the main connection, over which all answers and resume frames arrive.
+    fn await_peer(&self, mut state: MutexGuard<'_, LinkState>) {
+        let main = &mut state.connections[Carrier::Main as usize];
+        let waker = main.waker.take();
+        let ask = main.ask();
         drop(state);
+
+        waker.into_iter().for_each(Waker::wake);
         if ask {
             let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Main));
         }
@@ -314,6 +340,9 @@ impl Link {
                 end_message(ended, requests, outbound, at, settled);
             })?;
             state.connections[lane.carrier() as usize].progress |= !ended.is_empty();
+            if state.closing_until.is_some() && state.out.is_settled(lane.carrier()) {
+                let _ = self.inbox.push_unbounded(ToLink::Gone);
+            }
             Ok(!ended.is_empty())
         })
     }
@@ -440,24 +469,6 @@ impl Link {
             let peer = self.peer.clone();
             core.link_event(&LinkEvent::Dropped { peer, lane, count, bytes, cause });
         }
-    }
-
-    /// Ends the link and fails all its messages, because the peer is gone or the node is stopping.
-    pub(crate) fn end(&self, core: &Core, cause: Cause) {
-        let (requests, wakers) = self.update(core, |state, ended| {
-            state.ended.get_or_insert(cause);
-            state.out.end(|lane, outbound, settled| {
-                let outcome = match settled {
-                    DeliveryOutcome::Unsent => NotSent::Never(cause),
-                    _ => NotSent::Unknown(cause),
-                };
-                ended.push(outbound.ended(lane, Err(outcome)));
-            });
-            let wakers = state.connections.each_mut().map(|connection| connection.waker.take());
-            (std::mem::take(&mut state.requests), wakers)
-        });
-        fail_requests(requests, cause);
-        wakers.into_iter().flatten().for_each(Waker::wake);
     }
 }
 

@@ -63,6 +63,9 @@ impl Link {
         if let Some(cause) = state.ended {
             return Err(if cause == Cause::Stopped { SendError::Stopped } else { SendError::Gone });
         }
+        if state.closing_until.is_some() {
+            return Err(SendError::Gone);
+        }
         let (handler, len) = (outbound.what.handler(), outbound.bytes.len());
         // Senders that do not wait could otherwise keep the queue half full, and starve a sender that waits.
         let when_full =
