@@ -9,6 +9,7 @@ pub(crate) mod handle;
 mod handlers;
 mod hooks;
 pub(crate) mod key_rotation;
+pub(crate) mod leave;
 pub(crate) mod library_handlers;
 pub(crate) mod member_states;
 pub(crate) mod node;

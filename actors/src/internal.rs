@@ -14,7 +14,7 @@ pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
 use crate::actor_messages::ToDelegates;
 pub use crate::api::library_handlers::LibraryHandlers;
-pub use crate::api::readiness::{eligibility, readiness};
+pub use crate::api::readiness::{began_stopping, eligibility, is_stopping, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::shared_types::LocalCopy;
 pub use crate::api::simulation::{is_clock_paused, simulation_rng};

@@ -118,11 +118,11 @@ mod user_messages;
 pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
+pub use self::api::leave::LeaveReport;
 pub use self::api::node::{ForceLeave, Join, Leave, Members, Node, Ping, SetTags, Shutdown, Subscribe};
 #[doc(hidden)]
 pub use self::api::node::{SetMeta, SetPingPayload};
 pub use self::api::peer::{Peer, Sent};
-pub use self::api::requests::LeaveReport;
 pub use self::api::shared_types::{
     MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
 };

@@ -16,8 +16,8 @@ use memberlist_protocol::membership::{NodeId, View};
 use tokio::sync::oneshot;
 
 use crate::api::handle::HandleNode;
+use crate::api::leave::LeaveReport;
 use crate::api::node::Node;
-use crate::api::requests::LeaveReport;
 use crate::metrics::Metrics;
 use crate::public_types::{AskError, Condition, MemberEvent, Stopped, UpdateError};
 
@@ -344,12 +344,16 @@ impl Cluster {
     /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors
     ///    and jobs do this automatically. [`LeaveReport::lost_states`] counts the actor states that did not
     ///    reach another node.
-    /// 2. Shared maps are handed off. [`LeaveReport::lost_maps`] lists the maps that no member accepted.
-    /// 3. Queued messages are delivered, as far as time allows.
-    /// 4. The leave message is sent. It replaces any queued updates about this node.
+    /// 2. The application's handlers refuse new messages from peers with `NotSent::Never(Busy)`. Accepted messages get
+    ///    half of the remaining time, in which their handlers can still send requests.
+    ///    [`LeaveReport::unhandled`] counts the messages that remain. A handler that awaits `leave` therefore waits
+    ///    for itself, so spawn the call instead.
+    /// 3. Shared maps are handed off. [`LeaveReport::lost_maps`] lists the maps that no member accepted.
+    /// 4. Outgoing messages and responses are delivered, as far as time allows.
+    /// 5. The leave message is sent. It replaces any queued updates about this node.
     ///
     /// The node keeps responding to peers until [`Cluster::shutdown`]. Calling `leave` again resends the
-    /// leave message. Call [`join`](Cluster::join) to rejoin.
+    /// leave message. Call [`join`](Cluster::join) to rejoin, and to accept messages again.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::internal::{lock, panic_error};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::api::cluster::{Cluster, WeakCluster};
@@ -44,6 +45,8 @@ pub(crate) struct ReadinessState {
     /// The number of leave operations in progress. Completed leaves are not counted, because the node may
     /// join again.
     leaves: AtomicUsize,
+    /// Notified when a shutdown or a leave begins.
+    began_ending: Notify,
 }
 
 /// A guard that keeps the node from reporting itself as ready while a leave is in progress.
@@ -99,6 +102,7 @@ impl ReadinessState {
 
     pub(super) fn begin_leave(&self) -> LeaveInProgress<'_> {
         self.leaves.fetch_add(1, Relaxed);
+        self.began_ending.notify_one();
         LeaveInProgress(&self.leaves)
     }
 
@@ -111,7 +115,19 @@ impl HandleNode {
     /// Ends the node's readiness and its eligibility for good.
     pub(super) fn begin_shutdown(&self) {
         self.readiness.lost_before_shutdown.get_or_init(|| self.counters.keyed.lost_and_held_states().0);
+        self.readiness.began_ending.notify_one();
     }
+}
+
+/// Returns whether a graceful shutdown has begun, or a leave is in progress.
+pub fn is_stopping(node: &Cluster) -> bool {
+    node.node().readiness.is_ending()
+}
+
+/// Waits until [`is_stopping`] may have become true. Only one task may wait at a time.
+pub fn began_stopping(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
+    let node = node.node().clone();
+    async move { node.readiness.began_ending.notified().await }
 }
 
 /// Returns the same as [`Cluster::readiness`], but does not end the application's startup. If

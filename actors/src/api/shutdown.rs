@@ -12,8 +12,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use self::system_stop::DeferredStop;
 use crate::api::cluster::{Cluster, WeakCluster};
+use crate::api::leave::LeaveReport;
 use crate::api::readiness;
-use crate::api::requests::LeaveReport;
 use crate::api::signals::{Signal, Signals};
 use crate::public_types::Stopped;
 use crate::runtime::{Latest, now, thread};
@@ -47,12 +47,12 @@ const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 /// with any server that accepts a future as its shutdown signal, such as actix-web and axum.
 ///
 /// 1. [`Cluster::readiness`] reports "shutting down". Keyed actors and jobs begin to move to the replicas
-///    that stay.
+///    that stay, and `Services::find` prefers those replicas.
 /// 2. The server keeps serving for the [drain delay](Self::drain_delay), so that the load balancer can remove
 ///    the replica. WebSockets and event streams [are closed](Self::close_stream).
 /// 3. The server stops. Open requests get up to half of the remaining time.
-/// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and shared maps
-///    and any remaining keyed actors are handed off.
+/// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and handlers finish
+///    their messages. Shared maps and any remaining keyed actors are handed off.
 ///
 /// One [deadline](Self::deadline) covers all steps. The library never exits the process, so the deadline does
 /// not limit any code that your application runs before or after [`run`](Self::run). In particular, tokio

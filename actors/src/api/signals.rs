@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::api::cluster::Cluster;
-use crate::api::requests::LeaveReport;
+use crate::api::leave::LeaveReport;
 use crate::public_types::Stopped;
 use crate::runtime::{after, now, thread};
 

@@ -420,8 +420,8 @@ impl NotSent {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// A queue was full.
-    #[error("a queue is full")]
+    /// A queue was full, or the peer refused the message because it is [leaving](crate::Cluster::leave).
+    #[error("a queue is full, or the peer is leaving")]
     Busy,
     /// The peer has no handler for this message type.
     ///

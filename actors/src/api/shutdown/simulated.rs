@@ -6,7 +6,7 @@ use memberlist_protocol::internal::lock;
 
 use super::{Progress, begin};
 use crate::api::cluster::Cluster;
-use crate::api::requests::LeaveReport;
+use crate::api::leave::LeaveReport;
 use crate::runtime::Latest;
 
 /// The state of the call to `GracefulShutdown::run`.

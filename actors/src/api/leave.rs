@@ -1,0 +1,216 @@
+//! The steps of a graceful leave. Each step gets a share of the remaining time, so that the later steps always run.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::internal::lock;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout_at};
+
+use crate::actor_messages::{ToQueue, ToState};
+use crate::api::handle::HandleNode;
+use crate::joining::push_pull_now::push_pull_before_leave;
+use crate::public_types::{BeforeLeave, Stopped};
+use crate::runtime::inbox::Item;
+use crate::runtime::{Inbox, Reply, after, now};
+
+/// The interval at which a leave checks handlers and links. Polling spares each message a notification.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Maximum number of times that a command is sent to an actor that panics.
+const MAX_ATTEMPTS: usize = 3;
+
+/// The result of [`Cluster::leave`](crate::Cluster::leave) or of a graceful shutdown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaveReport {
+    /// Whether the leave message was sent to at least one peer. Also true if there were no peers.
+    pub announced: bool,
+    /// The number of outgoing messages that were delivered while the node was leaving.
+    pub drained: u64,
+    /// The number of outgoing messages that were abandoned.
+    pub discarded: u64,
+    /// The number of incoming messages and uploads that this node had accepted, and that the application's handlers
+    /// had not finished when the leave ended. They are lost if the process exits now.
+    pub unhandled: u64,
+    /// The number of keyed actors whose state was lost while the node was shutting down or leaving. The node
+    /// logs the reason for the loss. A state is lost in these cases:
+    ///
+    /// - No node can take over the actor.
+    /// - The timeout expires.
+    /// - The new owner cannot decode the state.
+    pub lost_states: u64,
+    /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
+    /// stops. A shared value is listed if both of these conditions are true:
+    ///
+    /// - The value is not persisted to a file.
+    /// - No remaining member has confirmed that it holds a replica.
+    ///
+    /// A member accepts a handoff only for the shared values that it has opened, so open shared values at
+    /// startup.
+    pub lost_maps: Vec<String>,
+    /// True if a graceful shutdown gave up waiting for the server to finish its open requests. Always false
+    /// in the result of `Cluster::leave`.
+    pub requests_abandoned: bool,
+}
+
+impl LeaveReport {
+    pub(crate) fn new(announced: bool) -> Self {
+        Self {
+            announced,
+            drained: 0,
+            discarded: 0,
+            unhandled: 0,
+            lost_states: 0,
+            lost_maps: Vec::new(),
+            requests_abandoned: false,
+        }
+    }
+}
+
+impl HandleNode {
+    pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
+        let _not_ready = self.readiness.begin_leave();
+        let node = self.clone();
+        let leave = async move {
+            tokio::select! {
+                biased;
+                report = node.run_leave(within) => report,
+                never = node.log_waits() => match never {},
+            }
+        };
+        Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))
+    }
+
+    async fn run_leave(&self, within: Duration) -> LeaveReport {
+        let end = after(within);
+        let half_of_the_rest = || end.saturating_duration_since(now()) / 2;
+        // In a shutdown, the handoff has begun before the leave.
+        let lost_before = self.readiness.lost_before_shutdown();
+        let lost_before = lost_before.unwrap_or_else(|| self.counters.keyed.lost_and_held_states().0);
+
+        self.notify_before_leave(within / 4 * 3).await;
+
+        // Accepted work may still send requests and write to shared maps, so it precedes the other steps.
+        let refusal = self.intake.refuse();
+        let wait = self.waits.begin("the handlers of accepted messages".to_owned());
+        wait_while(after(half_of_the_rest()), || self.intake.unfinished() > 0).await;
+        drop(wait);
+
+        let (_refused, lost_maps) = self.replicas.hand_over(half_of_the_rest()).await;
+        let view = self.view();
+        let is_alone = !view.alive().any(|member| member.id != view.local().id);
+
+        let deadline = after(half_of_the_rest());
+        let ((drained, discarded), (), _) = tokio::join!(
+            self.links.drain(self, deadline),
+            wait_while(deadline, self.inbounds.watch_responses(self)),
+            timeout_at(deadline.into(), self.flush_gossip()),
+        );
+        refusal.keep();
+
+        let recipients = self.announce_leave(end).await;
+        LeaveReport {
+            drained,
+            discarded,
+            unhandled: self.report_unhandled(),
+            lost_states: self.report_lost_states(lost_before, &lost_maps),
+            lost_maps,
+            ..LeaveReport::new(recipients.is_some_and(|recipients| recipients > 0 || is_alone))
+        }
+    }
+
+    /// Sends `BeforeLeave` to the registered actors, and waits for their responses.
+    async fn notify_before_leave(&self, within: Duration) {
+        let deadline = after(within);
+        let actors = lock(&self.before_leave).clone();
+        let answers: Vec<_> =
+            actors.iter().map(|actor| actor.send(BeforeLeave { within, deadline })).collect();
+        for answer in answers {
+            let _ = timeout_at(deadline.into(), answer).await;
+        }
+    }
+
+    /// Sends this node's queued broadcasts, and the unsent changes of its shared states.
+    async fn flush_gossip(&self) {
+        let flushed = async {
+            if Arc::strong_count(&self.broadcasts) > 1 {
+                command(&self.mailboxes.queue, ToQueue::Flush).await;
+            }
+        };
+        let exchanged = async {
+            if self.shares.load(Relaxed) > 0 {
+                push_pull_before_leave(self).await;
+            }
+        };
+        tokio::join!(flushed, exchanged);
+    }
+
+    /// Sends the leave message. Returns the number of its recipients, or `None` if it could not be sent.
+    async fn announce_leave(&self, end: Instant) -> Option<usize> {
+        let sent = async {
+            let message = command(&self.mailboxes.state, |reply| ToState::Leave { reply }).await?;
+            command(&self.mailboxes.queue, |reply| ToQueue::SendLeave(Box::new((message.clone(), reply))))
+                .await
+        };
+        let recipients = timeout_at(end.into(), sent).await.ok().flatten();
+
+        // The leave message is a datagram. If UDP may be blocked, also send it over streams to a few members, which
+        // gossip it.
+        if self.counters.udp_lost.load(Relaxed) > 0 {
+            let _ = timeout_at(end.into(), push_pull_before_leave(self)).await;
+        }
+
+        // Messages for the application may cross the leave message. Their senders close the connections when they
+        // have received the refusals.
+        if self.intake.latest_arrival() > 0 {
+            let deadline = end.min(after(self.config.probe_timeout));
+            wait_while(deadline, || self.inbounds.has_connections(self)).await;
+        }
+        recipients
+    }
+
+    fn report_unhandled(&self) -> u64 {
+        let messages = self.intake.unfinished();
+        if messages > 0 {
+            tracing::warn!(node = %self.logs.node(), messages, "leaving before the handlers have finished their messages");
+        }
+        messages
+    }
+
+    fn report_lost_states(&self, lost_before: u64, lost_maps: &[String]) -> u64 {
+        let node = self.logs.node();
+        let (lost, held) = self.counters.keyed.lost_and_held_states();
+        if held > 0 {
+            tracing::warn!(%node, states = held, "leaving without handing off keyed actor states because their thread is blocked");
+        }
+
+        let keyed_states = lost - lost_before + held;
+        if self.waits.stops_alone.load(Relaxed) && (keyed_states > 0 || !lost_maps.is_empty()) {
+            tracing::warn!(%node, keyed_states, shared_values = ?lost_maps, "state without a file ends with the only replica");
+        }
+        keyed_states
+    }
+}
+
+/// Sends an idempotent command to an actor, and returns the response. Repeats the command if the actor panics.
+async fn command<T: Item, R>(inbox: &Inbox<T>, build: impl Fn(Reply<R>) -> T) -> Option<R> {
+    for _ in 0..MAX_ATTEMPTS {
+        let (reply, response) = oneshot::channel();
+        inbox.command(build(reply)).ok()?;
+        if let Ok(response) = response.await {
+            return Some(response);
+        }
+    }
+    None
+}
+
+async fn wait_while(deadline: Instant, mut is_pending: impl FnMut() -> bool) {
+    let finished = async {
+        while is_pending() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout_at(deadline.into(), finished).await;
+}
