@@ -19,6 +19,7 @@ fn services_messages_are_compatible_with_each_release() {
         catalog.entry(kind);
     }
     let ineligible = catalog.entry(INELIGIBLE);
+    ineligible.constant("name for a stopping node", registry::stopping::MARK_NAME);
     for (eligibility, label) in eligibility::LABELS {
         ineligible.constant(&format!("label {label}"), eligibility);
     }

@@ -1,6 +1,7 @@
 //! The handle with which the application registers and finds actors.
 
 use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -55,6 +56,7 @@ impl Services {
         to: impl Into<Recipient<M>>,
     ) -> Result<Registration, ServicesError> {
         let (is_connected, serve) = handler(&self.inner, name, to.into())?;
+        self.inner.has_registered_actor.store(true, Relaxed);
         let record = Record { name: name.into(), kind: M::KIND.into(), label: None, role: Role::Actor };
         Registration::enter(&self.inner, record, is_connected, None, |node, number| serve(node, number))
     }
@@ -81,7 +83,8 @@ impl Services {
     /// Finds an actor that is registered under `name` and handles messages of type `M`.
     ///
     /// If several actors match, successive calls return them in round-robin order. An actor on an
-    /// [unreachable](Entry::is_unreachable) node is returned only if there is no alternative.
+    /// [unreachable](Entry::is_unreachable) node is returned only if there is no alternative. The same holds for a node
+    /// that has begun to shut down or to leave.
     ///
     /// # Errors
     /// Returns [`NotFound`] if no actor matches.
@@ -90,8 +93,6 @@ impl Services {
     }
 
     /// Finds an actor like [`find`](Services::find), using `choice` to select among several matches.
-    ///
-    /// An actor on an [unreachable](Entry::is_unreachable) node is returned only if there is no alternative.
     ///
     /// # Errors
     /// Returns [`NotFound`] if no actor matches.
@@ -107,7 +108,8 @@ impl Services {
     /// Returns an actix [`Recipient`] that forwards messages to the actors registered under `name`, in
     /// round-robin order.
     ///
-    /// This lets code that was written for local actors work with remote actors.
+    /// This lets code that was written for local actors work with remote actors. All recipients for one name
+    /// forward their messages in the order of sending, unless the send queue is full.
     ///
     /// `send` returns the actor's result. It fails with `MailboxError::Closed` if no actor matches, if the
     /// message is not delivered, or if no response arrives before the timeout `within`. Messages sent with

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::Ended;
 use super::inner::Inner;
 use super::replica::{Change, Event as Happened, NodeVersion, Registry, Transition, Update};
+use super::stopping;
 
 mod known;
 mod past_claims;
@@ -224,6 +225,7 @@ impl Child for Exchange {
         ctx.run_later(TICK_INTERVAL, Self::tick);
         self.settle(ctx);
         if let Some(inner) = self.inner.upgrade() {
+            ctx.spawn(stopping::watch(inner.clone()).into_actor(self));
             ctx.spawn(broadcast_changes(inner).into_actor(self));
         }
     }
@@ -260,6 +262,7 @@ impl Exchange {
             self.pull_claims(&returned, Some(since), ctx);
         }
         self.catch_up(&inner, ctx);
+        stopping::update_mark(&inner);
         inner.extensions.iter().for_each(|extension| extension.on_tick(&node));
         self.pull(None, ctx);
         ctx.run_later(TICK_INTERVAL, Self::tick);

@@ -31,6 +31,8 @@ pub(crate) struct Inner {
     pub(crate) complete: watch::Sender<bool>,
     /// The message types of the actors on this node, by KIND.
     pub(crate) types: Mutex<SortedMap<&'static str, MessageType>>,
+    /// Whether this node has ever registered an actor that `find` can choose.
+    pub(crate) has_registered_actor: AtomicBool,
     pub(crate) turn: AtomicUsize,
     pub(crate) stopped: StoppedActors,
     /// Whether this node may have missed registry changes while it had no contact with its peers.
@@ -51,6 +53,7 @@ impl Inner {
             started_up: watch::Sender::new(false),
             complete: watch::Sender::new(false),
             types: Mutex::default(),
+            has_registered_actor: AtomicBool::new(false),
             turn: AtomicUsize::new(0),
             stopped: StoppedActors::default(),
             behind: AtomicBool::new(false),

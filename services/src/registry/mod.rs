@@ -16,4 +16,5 @@ pub(crate) mod replica;
 pub(crate) mod service;
 pub(crate) mod state;
 mod stopped_actors;
+pub(crate) mod stopping;
 pub(crate) mod watch;

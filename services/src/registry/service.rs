@@ -12,6 +12,7 @@ use super::entry::{Ended, Entry};
 use super::error::NotFound;
 use super::inner::Inner;
 use super::state::State;
+use super::stopping;
 
 /// The load-balancing strategy that [`Services::find_by`](crate::Services::find_by) uses when several actors
 /// share a name.
@@ -74,9 +75,13 @@ impl<M: PeerMessage> Service<M> {
     /// Finds an actor that is registered under a name and handles messages `M`.
     pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
         let state = inner.read();
-        // Choose an actor on an unreachable node only if there is no alternative.
-        let is_last_resort = state.actors(name, M::KIND).all(|entry| entry.is_unreachable());
-        let all = || state.actors(name, M::KIND).filter(|entry| entry.is_unreachable() == is_last_resort);
+
+        // Choose an actor on an unreachable or stopping node only if there is no better actor.
+        let stopping = stopping::nodes(&state);
+        let rank = |entry: &Arc<Entry>| (entry.is_unreachable(), stopping.contains(&&entry.node));
+        let best = state.actors(name, M::KIND).map(rank).min();
+        let all = || state.actors(name, M::KIND).filter(|entry| Some(rank(entry)) == best);
+
         // Rotate the starting position on each call.
         let in_turn = |count: usize| inner.turn.fetch_add(1, Relaxed) % count.max(1);
         let entry = match choice {
