@@ -18,6 +18,7 @@ pub(crate) mod pump;
 pub(crate) mod readiness;
 pub(crate) mod recipient;
 pub(crate) mod registration;
+pub(crate) mod relay;
 pub(crate) mod requests;
 pub(crate) mod rotation;
 pub(crate) mod shared_types;

@@ -16,6 +16,7 @@ use crate::actor_messages::ToDelegates;
 pub use crate::api::library_handlers::LibraryHandlers;
 pub use crate::api::readiness::{began_stopping, eligibility, is_stopping, readiness};
 use crate::api::registration::Registration;
+pub use crate::api::relay::{Forwarder, Relayed, Waiting};
 pub use crate::api::shared_types::LocalCopy;
 pub use crate::api::simulation::{is_clock_paused, simulation_rng};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
@@ -55,6 +56,17 @@ pub fn spawn_supervised(
 ) -> Result<(), Stopped> {
     let task = Restarts::new(&node.node().core, name).run_send_task(start);
     node.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
+}
+
+/// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
+///
+/// # Errors
+/// Returns [`Stopped`] if the node has stopped.
+pub fn recipient<M: PeerMessage<Result: Send>>(
+    node: &Cluster,
+    forwarder: impl Forwarder<M>,
+) -> Result<actix::Recipient<M>, Stopped> {
+    node.node().relays.recipient(node.node(), forwarder)
 }
 
 /// Returns a future that completes when the node has stopped.

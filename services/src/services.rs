@@ -122,7 +122,7 @@ impl Services {
         M: PeerMessage + Unpin,
         M::Result: Send,
     {
-        relay::start(&self.inner, name, within)
+        relay::recipient(&self.inner, name, within)
     }
 
     /// Returns all actors whose name matches `pattern`, including topic subscribers.

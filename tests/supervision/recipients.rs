@@ -1,4 +1,4 @@
-//! The actors behind `Peer::recipient` and `Services::recipient`.
+//! The relays behind `Peer::recipient` and `Services::recipient`.
 
 use actix::{Message, Recipient};
 use actix_memberlist::{Config, PeerMessage, Receiver, channel};
@@ -51,12 +51,12 @@ fn recipient_of_a_name_forwards_messages_after_a_panic() {
         let world = World::cluster(2, Config::lan(), 1).await;
         let services = Services::start(&world.nodes[0]).await.unwrap();
         let recipient = services.recipient("desk", secs(5)).unwrap();
-        // No actor has the name yet, so the forwarding actor drops the message.
+        // No actor has the name yet, so the relay drops the message.
         recipient.do_send(Fragile { number: 1, panics_on_drop: true });
         sleep(secs(1)).await;
         let (handler, mut received) = channel::<Fragile>();
         let _registration = services.register("desk", handler).unwrap();
         assert_forwards(&recipient, &mut received, 2).await;
-        assert_eq!(log.with("the forwarding actor panicked").len(), 1);
+        assert_eq!(log.with("background task panicked").len(), 1);
     });
 }

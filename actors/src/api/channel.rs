@@ -71,7 +71,7 @@ where
     #[expect(clippy::disallowed_methods, reason = "the task catches each panic, and the node logs it")]
     tokio::spawn(async move {
         let mut yielded = now();
-        while let Some(pending) = poll_fn(|cx| receiver.poll_message(cx)).await {
+        while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
             let _ = AssertUnwindSafe(pending.handle(handler.clone())).catch_unwind().await;
             // The mailbox never makes this task yield, and responses are only sent when it does.
             if now() >= yielded + TIME_SLICE {
@@ -105,7 +105,7 @@ where
     )]
     tokio::spawn(async move {
         let mut calls = JoinSet::new();
-        while let Some(pending) = poll_fn(|cx| receiver.poll_message(cx)).await {
+        while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
             let handler = handler.clone();
             calls.spawn(async move { pending.handle(handler).await });
             while calls.try_join_next().is_some() {}
@@ -157,14 +157,18 @@ impl<M: Message<Result: Send> + Send + 'static> Receiver<M> {
     pub async fn recv(&mut self) -> Option<(M, Responder<M::Result>)> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
+}
 
-    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<PendingMessage<M>>> {
-        let mut slot = MessageSlot(None);
-        if let Some(mut envelope) = ready!(poll_envelope(&mut self.0, cx)) {
-            envelope.handle(&mut slot, &mut NoContext);
-        }
-        Poll::Ready(slot.0)
+/// Returns the next message of a mailbox, or `None` once the mailbox is empty and has no senders.
+pub(super) fn poll_message<M: Message + 'static, S: 'static>(
+    mailbox: &mut AddressReceiver<MessageSlot<M, S>>,
+    cx: &mut Context<'_>,
+) -> Poll<Option<PendingMessage<M, S>>> {
+    let mut slot = MessageSlot(None);
+    if let Some(mut envelope) = ready!(poll_envelope(mailbox, cx)) {
+        envelope.handle(&mut slot, &mut NoContext);
     }
+    Poll::Ready(slot.0)
 }
 
 /// Returns the next envelope of a mailbox, or `None` once the mailbox is empty and has no senders.
@@ -186,7 +190,7 @@ impl<M: Message<Result: Send> + Send + 'static> Stream for Receiver<M> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            match ready!(without_arbiter(|| self.poll_message(cx))) {
+            match ready!(without_arbiter(|| poll_message(&mut self.0, cx))) {
                 Some(pending) if pending.is_abandoned() => without_arbiter(|| drop(pending)),
                 pending => {
                     return Poll::Ready(
@@ -247,17 +251,19 @@ impl<R> fmt::Debug for Responder<R> {
 }
 
 /// A message, with a response channel if the sender waits for the result.
-struct PendingMessage<M: Message> {
-    msg: M,
-    answer: Option<oneshot::Sender<M::Result>>,
+pub(super) struct PendingMessage<M: Message, S = ()> {
+    pub(super) msg: M,
+    pub(super) answer: Option<oneshot::Sender<M::Result>>,
     deadline: Option<Deadline>,
     span: HandlerSpan,
+    /// A value that is created on the sender's thread when the message is sent.
+    pub(super) stamp: S,
 }
 
-impl<M: Message> PendingMessage<M> {
+impl<M: Message, S> PendingMessage<M, S> {
     /// Returns whether the sender has stopped waiting for the response, or the request's deadline has passed.
     /// actix itself does not check the deadline.
-    fn is_abandoned(&self) -> bool {
+    pub(super) fn is_abandoned(&self) -> bool {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
@@ -278,21 +284,21 @@ impl<M: Message> PendingMessage<M> {
 
 /// A placeholder actor that is used only to extract the message from an actix envelope. The type implements
 /// `Actor` because a `Recipient` can be created only from an actor's address. The actor is never started.
-struct MessageSlot<M: Message>(Option<PendingMessage<M>>);
+pub(super) struct MessageSlot<M: Message, S = ()>(Option<PendingMessage<M, S>>);
 
-impl<M: Message> Unpin for MessageSlot<M> {}
+impl<M: Message, S> Unpin for MessageSlot<M, S> {}
 
-impl<M: Message + 'static> Actor for MessageSlot<M> {
+impl<M: Message + 'static, S: 'static> Actor for MessageSlot<M, S> {
     type Context = NoContext;
 }
 
-impl<M: Message + 'static> EnvelopeProxy<Self> for MessageSlot<M> {
+impl<M: Message + 'static, S: 'static> EnvelopeProxy<Self> for MessageSlot<M, S> {
     fn handle(&mut self, slot: &mut Self, _: &mut NoContext) {
         slot.0 = self.0.take();
     }
 }
 
-impl<M: Message + 'static> Handler<M> for MessageSlot<M> {
+impl<M: Message + 'static, S: 'static> Handler<M> for MessageSlot<M, S> {
     type Result = NoContext;
 
     fn handle(&mut self, _: M, _: &mut NoContext) -> NoContext {
@@ -304,15 +310,22 @@ impl<M: Message + 'static> Handler<M> for MessageSlot<M> {
 /// but they are never used.
 pub(super) struct NoContext;
 
-impl<M: Message<Result: Send> + Send + 'static> ToEnvelope<MessageSlot<M>, M> for NoContext {
-    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<M>> {
-        let pending =
-            PendingMessage { msg, answer, deadline: Deadline::take(), span: HandlerSpan::offered() };
+impl<M: Message<Result: Send> + Send + 'static, S: Default + Send + 'static> ToEnvelope<MessageSlot<M, S>, M>
+    for NoContext
+{
+    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<M, S>> {
+        let pending = PendingMessage {
+            msg,
+            answer,
+            deadline: Deadline::take(),
+            span: HandlerSpan::offered(),
+            stamp: S::default(),
+        };
         Envelope::with_proxy(Box::new(MessageSlot(Some(pending))))
     }
 }
 
-impl<M: Message + 'static> MessageResponse<MessageSlot<M>, M> for NoContext {
+impl<M: Message + 'static, S: 'static> MessageResponse<MessageSlot<M, S>, M> for NoContext {
     fn handle(self, _: &mut Self, _: Option<oneshot::Sender<M::Result>>) {}
 }
 

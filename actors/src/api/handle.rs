@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use crate::api::client_streams::ClientStreams;
 use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
+use crate::api::relay::Relays;
 use crate::api::simulation::{NetworkKind, SimulationRng};
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
@@ -50,6 +51,7 @@ pub(crate) struct HandleNode {
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     /// The links from peers, whose responses a leave delivers.
     pub(crate) inbounds: Arc<Inbounds>,
+    pub(crate) relays: Arc<Relays>,
     pub(crate) readiness: ReadinessState,
     pub(crate) client_streams: ClientStreams,
     /// Set if the node belongs to a `TestCluster`.
@@ -95,6 +97,7 @@ impl HandleNode {
             endpoint: Arc::downgrade(endpoint),
             before_leave: Mutex::default(),
             inbounds: Arc::default(),
+            relays: Arc::default(),
             readiness: ReadinessState::default(),
             client_streams: ClientStreams::new(),
             #[cfg(feature = "testing")]

@@ -44,6 +44,12 @@ impl Restarts {
         }
     }
 
+    /// Spawns [`run_task`](Self::run_task) on the current arbiter.
+    #[expect(clippy::disallowed_methods, reason = "the task catches and reports its panics")]
+    pub(crate) fn spawn_task(self, task: impl AsyncFnMut() + 'static) {
+        drop(actix_rt::spawn(self.run_task(task)));
+    }
+
     /// Like [`run_task`](Self::run_task), but the returned future is `Send`.
     pub(crate) async fn run_send_task(mut self, start: impl Fn() -> SendTask + Send) {
         loop {

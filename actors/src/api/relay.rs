@@ -1,0 +1,158 @@
+//! Implements the `Recipient`s of peers and of registered names.
+//!
+//! One task, called the relay, reads the mailboxes of all `Recipient`s for one destination. It forwards their messages
+//! in the order of sending. Only a message that waits for capacity in the send queue can be overtaken, and only by
+//! the messages of other mailboxes.
+
+use std::any::{Any, TypeId};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use actix::{Addr, Message, Recipient, WeakRecipient};
+use memberlist_protocol::internal::{SortedMap, lock};
+use tokio::sync::mpsc;
+use tokio::task::unconstrained;
+
+use self::mailbox::{AnyMailbox, Mailbox, latest_sent};
+pub use self::mailbox::{Forwarder, Relayed, Waiting};
+use crate::actor_messages::ToDelegates;
+use crate::node_context::NodeShared;
+use crate::public_types::Stopped;
+use crate::runtime::Restarts;
+
+mod mailbox;
+
+/// The capacity of a mailbox. `Recipient::do_send` ignores this limit.
+const MAILBOX_CAPACITY: usize = 1024;
+
+/// The number of messages to forward before yielding to other tasks, as in actix's mailbox.
+const MAX_MESSAGES_PER_POLL: usize = 256;
+
+/// The message type of a mailbox, and its [`Forwarder::settings`].
+type MailboxKey = (TypeId, String);
+
+/// A function that completes a mailbox on the node's thread.
+type NewMailbox = (MailboxKey, Box<dyn FnOnce() -> Box<dyn AnyMailbox> + Send>);
+
+/// The relays of a node, by [`Forwarder::destination`].
+#[derive(Default)]
+pub(crate) struct Relays(Mutex<SortedMap<String, RelayAddress>>);
+
+struct RelayAddress {
+    /// A `WeakRecipient` for each mailbox. Equal `Recipient`s share a mailbox, so that the relay has few to read.
+    recipients: SortedMap<MailboxKey, Box<dyn Any + Send>>,
+    new_mailboxes: mpsc::UnboundedSender<NewMailbox>,
+}
+
+impl Relays {
+    /// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
+    pub(crate) fn recipient<M: Message<Result: Send> + Send + 'static>(
+        self: &Arc<Self>,
+        node: &NodeShared,
+        forwarder: impl Forwarder<M>,
+    ) -> Result<Recipient<M>, Stopped> {
+        if *node.closing.borrow() {
+            return Err(Stopped);
+        }
+        let destination = forwarder.destination();
+        let key = (TypeId::of::<M>(), forwarder.settings());
+
+        let mut relays = lock(&self.0);
+        let relay = relays.entry(destination.clone()).or_insert_with(|| self.start(node, destination));
+        let known = relay.recipients.get(&key).and_then(|known| known.downcast_ref());
+        if let Some(recipient) = known.and_then(WeakRecipient::<M>::upgrade) {
+            return Ok(recipient);
+        }
+
+        let (sender, receiver) = actix::dev::channel::channel(MAILBOX_CAPACITY);
+        let create = move || Box::new(Mailbox::new(receiver, forwarder)) as Box<dyn AnyMailbox>;
+        relay.new_mailboxes.send((key.clone(), Box::new(create))).map_err(|_| Stopped)?;
+
+        let recipient = Addr::new(sender).recipient();
+        relay.recipients.insert(key, Box::new(recipient.downgrade()));
+        Ok(recipient)
+    }
+
+    fn start(self: &Arc<Self>, node: &NodeShared, destination: String) -> RelayAddress {
+        let (sender, new_mailboxes) = mpsc::unbounded_channel();
+        let relays = self.clone();
+        let restarts = Restarts::new(&node.core, "recipient");
+        let spawn = async move {
+            let mut relay = Relay {
+                relays,
+                destination,
+                new_mailboxes,
+                mailboxes: Vec::new(),
+                by_number: BinaryHeap::new(),
+            };
+            // tokio's cooperative budget would hide new mailboxes, whose messages would then be overtaken.
+            restarts.spawn_task(async move || unconstrained(poll_fn(|cx| relay.poll(cx))).await);
+        };
+
+        // If the node has stopped, this closes the channel, which the caller reports.
+        let _ = node.mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(spawn)));
+        RelayAddress { recipients: SortedMap::new(), new_mailboxes: sender }
+    }
+}
+
+struct Relay {
+    relays: Arc<Relays>,
+    destination: String,
+    new_mailboxes: mpsc::UnboundedReceiver<NewMailbox>,
+    mailboxes: Vec<(MailboxKey, Box<dyn AnyMailbox>)>,
+    /// The indices of the mailboxes that can forward a message, by the number of that message.
+    by_number: BinaryHeap<Reverse<(u64, usize)>>,
+}
+
+impl Relay {
+    /// Forwards messages. Returns `Ready` when all `Recipient`s have been dropped.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // A message that is sent after this point must wait for the next call, because the sender's previous message
+        // may reach a mailbox that has already been found empty.
+        let latest = latest_sent();
+        while let Poll::Ready(Some((key, create))) = self.new_mailboxes.poll_recv(cx) {
+            self.mailboxes.push((key, create()));
+        }
+
+        self.by_number.clear();
+        for (index, (_, mailbox)) in self.mailboxes.iter_mut().enumerate() {
+            self.by_number.extend(mailbox.next_number(cx).map(|number| Reverse((number, index))));
+        }
+
+        let mut forwarded = 0;
+        while let Some(Reverse((number, index))) = self.by_number.pop() {
+            if number > latest || forwarded == MAX_MESSAGES_PER_POLL {
+                cx.waker().wake_by_ref();
+                break;
+            }
+            let (_, mailbox) = &mut self.mailboxes[index];
+            mailbox.forward_next();
+            forwarded += 1;
+            self.by_number.extend(mailbox.next_number(cx).map(|number| Reverse((number, index))));
+        }
+
+        self.remove_finished()
+    }
+
+    /// Removes the mailboxes without `Recipient`s and messages. Returns `Ready` if no mailbox remains.
+    fn remove_finished(&mut self) -> Poll<()> {
+        if !self.mailboxes.iter().any(|(_, mailbox)| mailbox.is_finished()) {
+            return Poll::Pending;
+        }
+
+        // No mailbox gets a new `Recipient` while this lock is held.
+        let mut relays = lock(&self.relays.0);
+        let Some(address) = relays.get_mut(&self.destination) else { return Poll::Ready(()) };
+        for (key, _) in self.mailboxes.extract_if(.., |(_, mailbox)| mailbox.is_finished()) {
+            address.recipients.remove(&key);
+        }
+        if !address.recipients.is_empty() {
+            return Poll::Pending;
+        }
+        relays.remove(&self.destination);
+        Poll::Ready(())
+    }
+}
