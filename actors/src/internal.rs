@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
@@ -35,6 +36,8 @@ pub use crate::runtime::slices::{drop_in_background, let_waiters_lock};
 pub use crate::runtime::text_file::{decode_text, read_text_file};
 pub use crate::runtime::thread::start_system;
 use crate::runtime::trace_hook::SpanLabel;
+use crate::runtime::type_mismatches;
+pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
 pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
@@ -153,6 +156,18 @@ pub fn observe_links(node: &Cluster, observer: Box<dyn LinkObserver>) {
 /// Returns whether `peer` is a member that supports version 5 of the wire protocol.
 pub fn has_version_5(peer: &Peer) -> bool {
     peer.member().is_some_and(|member| peer.node.config.wire.has_version_5(member.versions))
+}
+
+/// Returns the type mismatches with live members that have made a message fail less than `window` ago.
+pub fn type_mismatches(node: &Cluster, window: Duration) -> Vec<TypeMismatch> {
+    let mut recent = node.node().mismatches.recent(window);
+    recent.retain(|mismatch| node.node().present(&mismatch.peer).is_some());
+    recent
+}
+
+/// Records and logs that `peer` could not decode an `M` that this node has sent inside an envelope.
+pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
+    type_mismatches::report_undecodable(&peer.node, peer.id(), M::KIND, std::any::type_name::<M>());
 }
 
 /// Returns the counters of the topics whose messages have this `kind`.

@@ -23,6 +23,7 @@ pub(crate) mod text_file;
 pub(crate) mod thread;
 pub(crate) mod timers;
 pub(crate) mod trace_hook;
+pub(crate) mod type_mismatches;
 pub(crate) mod user_thread;
 pub(crate) mod waits;
 
@@ -57,6 +58,7 @@ use crate::runtime::refused_peers::RefusedPeers;
 use crate::runtime::rewritten_sources::RewrittenSources;
 use crate::runtime::subscribers::Publisher;
 use crate::runtime::timers::Timers;
+use crate::runtime::type_mismatches::TypeMismatches;
 use crate::runtime::waits::Waits;
 use crate::test_hooks::fail_points::Hooks;
 
@@ -69,6 +71,7 @@ pub(crate) struct Core {
     pub(crate) logs: Arc<Logs>,
     pub(crate) refused: RefusedPeers,
     pub(crate) rewritten: RewrittenSources,
+    pub(crate) mismatches: TypeMismatches,
     /// The random number generator for code that may run on any thread.
     pub(crate) shared_rng: Mutex<Xoshiro256PlusPlus>,
     /// Test hooks.
@@ -110,6 +113,7 @@ impl Core {
             logs: Arc::new(Logs::new(view.follow())),
             refused: RefusedPeers::default(),
             rewritten: RewrittenSources::default(),
+            mismatches: TypeMismatches::default(),
             view,
             shared_rng: Mutex::new(shared_rng),
             hooks,

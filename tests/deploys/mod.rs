@@ -1,5 +1,6 @@
 //! Keyed actors, jobs and shared values during deploys, on `TestCluster`.
 
+mod added_fields;
 mod bad_releases;
 mod busy_keys;
 mod campaign;

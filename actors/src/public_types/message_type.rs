@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::wire::schema::compare::Mismatch;
+use memberlist_protocol::wire::schema::compare::{Difference, Mismatch, compare};
 use memberlist_protocol::wire::schema::trace::Tracer;
 use memberlist_protocol::wire::schema::{Schema, Shape};
 use memberlist_protocol::wire::tagged_kind;
@@ -122,8 +122,7 @@ impl MessageType {
     ///
     /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
-        let Mismatch { message, result, .. } = self.0.schema.against(&served.0.schema);
-        message.map(|why| why.to_string()).or_else(|| Some(format!("in the result {}", result?)))
+        refusal_reason(&self.0.schema.against(&served.0.schema))
     }
 
     /// Returns the encoded description of the type's fields.
@@ -159,15 +158,36 @@ impl MessageType {
     /// Compares the sender's schema for this message type (`sent`) with the receiver's schema (`served`), and
     /// returns the differences. Either `sent` or `served` must be this node's own schema for the type.
     pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
-        let mut mismatch = sent.against(served);
-        // Compare an envelope's payload types separately. They are declared in an `Option` that is always
-        // `None`, so decoding would never reveal a missing last field.
-        if self.0.is_envelope
-            && let Some((sent, served)) = payloads(sent).zip(payloads(served))
-        {
-            mismatch.result = mismatch.result.or(sent.against(&served).result);
+        let outer = sent.against(served);
+        let Some((sent, served)) = self.payloads(sent, served) else { return outer };
+
+        // An envelope declares its payload in an `Option`, where a missing last field would seem to affect
+        // only some messages. The payload's differences also have the field names that the application knows.
+        let inner = sent.against(&served);
+        Mismatch {
+            message: inner.message.or(outer.message),
+            result: inner.result.or(outer.result),
+            harmless: inner.harmless,
         }
-        mismatch
+    }
+
+    /// Describes the differences that can make the receiver refuse all or only some messages. Returns `None`
+    /// if there are none. The arguments are those of [`compare`](Self::compare).
+    pub(crate) fn why_messages_may_fail(&self, sent: &Schema, served: &Schema) -> Option<String> {
+        if let Some(why) = refusal_reason(&self.compare(sent, served)) {
+            return Some(why);
+        }
+
+        let mut changes = match self.payloads(sent, served) {
+            Some((sent, served)) => compare(&sent.message, &served.message).harmless,
+            None => compare(&sent.message, &served.message).harmless,
+        };
+        changes.retain(|change| !matches!(change, Difference::Renamed { .. }));
+        (!changes.is_empty()).then(|| list_changes(&changes))
+    }
+
+    fn payloads(&self, sent: &Schema, served: &Schema) -> Option<(Schema, Schema)> {
+        if self.0.is_envelope { payloads(sent).zip(payloads(served)) } else { None }
     }
 
     pub(crate) fn id(&self) -> TypeId {
@@ -183,6 +203,18 @@ impl fmt::Debug for MessageType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MessageType").field("name", &self.0.name).field("kind", &self.0.kind).finish()
     }
+}
+
+/// Describes the difference that makes the receiver refuse all messages or all requests, if there is one.
+pub(crate) fn refusal_reason(mismatch: &Mismatch) -> Option<String> {
+    let in_result = || Some(format!("in the result {}", mismatch.result.as_ref()?));
+    mismatch.message.as_ref().map(ToString::to_string).or_else(in_result)
+}
+
+/// Formats the first few differences for a log line.
+pub(crate) fn list_changes(changes: &[Difference]) -> String {
+    let changes: Vec<_> = changes.iter().take(5).map(ToString::to_string).collect();
+    changes.join("; ")
 }
 
 /// Returns the schema of the payloads inside an [envelope](PeerMessage::IS_ENVELOPE). The schema describes

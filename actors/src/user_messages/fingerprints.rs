@@ -24,6 +24,7 @@ use crate::node_context::NodeLocal;
 use crate::public_types::Sender;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
+use crate::runtime::type_mismatches::Direction;
 use crate::runtime::{Core, LogLine, Reply, after, log, logs};
 use crate::send_queues::answers::HandlerResult;
 use crate::send_queues::delivery::DeliveryReport;
@@ -54,7 +55,7 @@ impl Handlers {
             match self.remote_types.compare(tagged, served) {
                 Some(Ok(())) => {}
                 Some(Err(why)) => {
-                    log_refusal(node, from, served, "its type has different fields", &why);
+                    report_mismatch(node, from, served, &why);
                     return refuse(node, message);
                 }
                 None => return self.look_up(node, from, tagged, served, message),
@@ -148,6 +149,26 @@ fn report(reply: Option<Reply<Receipt>>, receipt: Receipt) {
         // The connection may have closed.
         let _ = reply.send(receipt);
     }
+}
+
+fn report_mismatch(core: &Core, from: &Sender, served: &MessageType, why: &str) {
+    const PROBLEM: &str = "its type has different fields";
+    let Some(peer) = from.id() else { return log_refusal(core, from, served, PROBLEM, why) };
+
+    core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, why);
+    core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
+
+    let (name, from) = name_of(from);
+    log!(
+        core,
+        LogLine::TypesDiffer.of(Subject::Messages(served.kind(), name)),
+        warn[MessageTypes],
+        kind = served.kind(),
+        served = served.name(),
+        from,
+        why = %logs::text(why),
+        "datagram or broadcast refused: {PROBLEM}"
+    );
 }
 
 fn log_refusal(core: &Core, from: &Sender, served: &MessageType, problem: &str, why: &str) {

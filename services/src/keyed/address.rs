@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use actix_memberlist::internal::{Eligibility, LogLimiter, eligibility, lock, needing_work};
+use actix_memberlist::internal::{
+    Eligibility, LogLimiter, eligibility, lock, needing_work, report_undecodable,
+};
 use actix_memberlist::{
     AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, ReadinessCheck, SendError, to_bytes,
 };
@@ -200,7 +202,7 @@ impl KeyedActor {
                 let request = Deliver::<M> { key: key.clone(), ticket, body: body.clone(), of: None };
                 async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
             };
-            let result = route.ask(M::KIND, slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
+            let result = route.ask::<M, _>(slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
             decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
     }
@@ -269,9 +271,8 @@ impl Route {
     }
 
     /// Retries a request until it succeeds, fails permanently, has an unknown outcome or times out.
-    async fn ask<F: Future<Output = Result<Option<Outcome>, AskError>>>(
+    async fn ask<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
         &self,
-        kind: &'static str,
         slot: Slot,
         began: Instant,
         within: Duration,
@@ -283,7 +284,7 @@ impl Route {
         loop {
             let was_named = named.is_some();
             let host = named.take().or_else(|| self.owner(slot));
-            let why = match self.try_once(host.as_ref(), deadline, &deliver).await {
+            let why = match self.try_once::<M, _>(host.as_ref(), deadline, &deliver).await {
                 Ok(result) => return Ok(result),
                 Err(Failed::Permanent(error)) => return Err(error),
                 // Follow only one redirect, so that two hosts with different views cannot cause a loop.
@@ -305,7 +306,7 @@ impl Route {
             {
                 let without_handler = host.filter(|_| has_no_handler);
                 return Err(KeyedError::Never(
-                    without_handler.map_or(why, |host| self.no_handler(kind, &host)),
+                    without_handler.map_or(why, |host| self.no_handler(M::KIND, &host)),
                 ));
             }
             Box::pin(sleep(pause)).await;
@@ -323,7 +324,7 @@ impl Route {
         error
     }
 
-    async fn try_once<F: Future<Output = Result<Option<Outcome>, AskError>>>(
+    async fn try_once<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
         &self,
         host: Option<&HostId>,
         deadline: Instant,
@@ -350,6 +351,11 @@ impl Route {
                 Box::pin(timeout_at(deadline, answered)).await.unwrap_or(Err(AskError::Timeout))?
             }
         };
+
+        // The link has delivered the envelope, so it does not know of this failure.
+        if matches!(outcome, Outcome::Refused(Refusal::Undecodable)) {
+            report_undecodable::<M>(&peer);
+        }
         match outcome {
             Outcome::Done(result) => Ok(result),
             Outcome::Refused(refusal) => Err(refusal.into()),

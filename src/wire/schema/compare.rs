@@ -84,12 +84,16 @@ pub struct Mismatch {
 
 impl Schema {
     /// Compares the sender's schema (`self`) with the schema that the handler accepts (`served`).
+    ///
+    /// A variant or an optional value at the end of the message may have other last fields, because the
+    /// receiver rejects the affected messages individually. The result has no such exception, because a
+    /// response fails to decode only after the handler has run.
     pub fn against(&self, served: &Self) -> Mismatch {
         let Comparison { refused: message, mut harmless } = compare(&self.message, &served.message);
+
         // For the result, the handler is the writer.
-        let back = compare(&served.result, &self.result);
-        harmless.extend(back.harmless);
-        Mismatch { message, result: back.refused, harmless }
+        let result = level((&served.result, &self.result), &[], Rest::Follows, &mut harmless).err();
+        Mismatch { message, result, harmless }
     }
 }
 
@@ -109,7 +113,7 @@ enum Rest {
     /// field. When the value is present, it is at the end of the encoded message.
     MayEnd,
     /// The encoded message can contain more data after this value. The reader could misread that data as part
-    /// of this value.
+    /// of this value. Results are also compared in this way, because it tolerates no missing or extra field.
     Follows,
 }
 

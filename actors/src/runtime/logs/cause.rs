@@ -39,10 +39,12 @@ pub enum LogCause {
     Summary,
     /// A problem with seeds or the rejoin file. Every event of the `joining` module has this cause.
     Joining,
+    /// Messages are refused because two nodes have different versions of their type.
+    MessageTypes,
 }
 
 impl LogCause {
-    const NAMED: [Self; 13] = [
+    const NAMED: [Self; 14] = [
         Self::RefusedPeer,
         Self::UdpBlocked,
         Self::DatagramNotSent,
@@ -56,6 +58,7 @@ impl LogCause {
         Self::KeyInUse,
         Self::PeerFile,
         Self::Summary,
+        Self::MessageTypes,
     ];
 
     /// Returns the value for the `name:` argument of a `tracing` macro.
@@ -75,6 +78,7 @@ impl LogCause {
             Self::PeerFile => "memberlist.peer_file",
             Self::Summary => "memberlist.summary",
             Self::Joining => "memberlist.joining",
+            Self::MessageTypes => "memberlist.message_types",
         }
     }
 

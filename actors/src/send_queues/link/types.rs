@@ -21,8 +21,9 @@ use memberlist_protocol::wire::schema::compare::Mismatch;
 
 use super::message::{MessageKind, OutboundMessage};
 use crate::public_types::Sender;
-use crate::public_types::message_type::MessageType;
+use crate::public_types::message_type::{MessageType, list_changes, refusal_reason};
 use crate::runtime::logs::Subject;
+use crate::runtime::type_mismatches::Direction;
 use crate::runtime::{Core, LogLine, log, logs};
 
 /// Maximum number of schemas that may be sent on one connection. A message type is counted once for each
@@ -110,6 +111,12 @@ impl SentTypes {
         let of_kind = self.types.iter().filter(|of| of.kind() == kind);
         let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
         compared.into_iter().find(|(_, found)| found.message.is_some() || found.result.is_some())
+    }
+
+    /// Describes why a handler that expects `served` may refuse the messages that are sent under `kind`.
+    pub(super) fn why_messages_may_fail(&self, kind: &str, served: &Schema) -> Option<String> {
+        let mut of_kind = self.types.iter().filter(|of| of.kind() == kind);
+        of_kind.find_map(|of| of.why_messages_may_fail(of.schema(), served))
     }
 }
 
@@ -230,7 +237,12 @@ impl ReceivedTypes {
                 compatible.insert(handler);
             }
         }
-        compatibility > if is_request { Compatibility::Messages } else { Compatibility::Nothing }
+
+        let fits = compatibility > if is_request { Compatibility::Messages } else { Compatibility::Nothing };
+        if !fits && let Some(peer) = from.id() {
+            core.mismatches.note_refusal(peer, served.kind(), Direction::Incoming);
+        }
+        fits
     }
 
     /// Compares the handler's message type with the schema that the peer most recently sent for that handler.
@@ -268,52 +280,27 @@ impl ReceivedTypes {
         }
         // Accept a schema that cannot be parsed, because it may come from a newer version.
         let Ok(sent) = Schema::read(schema) else { return Compatibility::All };
-        let Mismatch { message, result, harmless } = served.compare(&sent, served.schema());
-        let compatibility = match (&message, &result) {
+
+        // The sender also needs the schema if only some values fail, so that it can name the field.
+        if let Some(why) = served.why_messages_may_fail(&sent, served.schema()) {
+            self.differing.borrow_mut().push((name.into(), served.clone()));
+            if let Some(peer) = from.id() {
+                core.mismatches.note_difference(peer, served.kind(), Direction::Incoming, &why);
+            }
+        }
+
+        let mismatch = served.compare(&sent, served.schema());
+        if let Sender::Member(peer) | Sender::Stranger(peer) = from
+            && mismatch != Mismatch::default()
+            && logged.note(peer, served.kind())
+        {
+            log_mismatch(core, peer, &sent, served, &mismatch);
+        }
+        match (mismatch.message, mismatch.result) {
             (Some(_), _) => Compatibility::Nothing,
             (None, Some(_)) => Compatibility::Messages,
             (None, None) => Compatibility::All,
-        };
-        if compatibility != Compatibility::All {
-            self.differing.borrow_mut().push((name.into(), served.clone()));
         }
-        let (Sender::Member(id) | Sender::Stranger(id)) = from else { return compatibility };
-        let (kind, from, sent) = (served.kind(), logs::node(id).to_string(), logs::text(&sent.name));
-        if message.is_none() && result.is_none() && harmless.is_empty() || !logged.note(id, kind) {
-            return compatibility;
-        }
-        let about = Subject::Messages(kind, id.shared_name().clone());
-        let served = served.name();
-        match message.or(result) {
-            Some(why) => log!(
-                core,
-                LogLine::TypesDiffer.of(about),
-                warn,
-                kind,
-                served,
-                %sent,
-                from,
-                why = %logs::text(why),
-                "refusing {} from a peer that uses an incompatible type under this KIND",
-                if compatibility == Compatibility::Nothing { "messages" } else { "requests" },
-            ),
-            None => {
-                let changes: Vec<_> = harmless.iter().take(5).map(ToString::to_string).collect();
-                let changes = logs::text(changes.join("; "));
-                log!(
-                    core,
-                    LogLine::TypesChanged.of(about),
-                    warn,
-                    kind,
-                    served,
-                    %sent,
-                    from,
-                    %changes,
-                    "peer uses a different version of a message type; accepting compatible messages"
-                );
-            }
-        }
-        compatibility
     }
 
     /// Reports new type mismatches to the peer. For each mismatch, calls `send` with a frame that contains
@@ -324,6 +311,39 @@ impl ReceivedTypes {
                 send(TypeFrame::Served(&name, served.description()));
             }
         }
+    }
+}
+
+fn log_mismatch(core: &Core, peer: &NodeId, sent: &Schema, served: &MessageType, mismatch: &Mismatch) {
+    let kind = served.kind();
+    let about = Subject::Messages(kind, peer.shared_name().clone());
+    let from = logs::node(peer).to_string();
+    let sent = logs::text(&sent.name);
+
+    match refusal_reason(mismatch) {
+        Some(why) => log!(
+            core,
+            LogLine::TypesDiffer.of(about),
+            warn[MessageTypes],
+            kind,
+            served = served.name(),
+            %sent,
+            from,
+            why = %logs::text(why),
+            "refusing {} from a peer that uses an incompatible type under this KIND",
+            if mismatch.message.is_some() { "messages" } else { "requests" },
+        ),
+        None => log!(
+            core,
+            LogLine::TypesChanged.of(about),
+            warn,
+            kind,
+            served = served.name(),
+            %sent,
+            from,
+            changes = %logs::text(list_changes(&mismatch.harmless)),
+            "peer uses a different version of a message type; values that do not fit both versions will fail"
+        ),
     }
 }
 
