@@ -43,6 +43,7 @@ mod keyed;
 mod kind;
 pub(crate) mod local;
 mod maps;
+mod message_types;
 pub(crate) mod network;
 pub(crate) mod onsets;
 pub(crate) mod paths;
@@ -92,6 +93,7 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
     causes::drop_side_effects(&mut found);
     failed::merge_pauses(&mut found);
     jobs::prefer_failures(&mut found);
+    message_types::combine_nodes(&mut found);
     let mut hints = reported(&known, |report| &report.hints);
     if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {
         hints.retain(|(_, hint)| hint.about != Kind::Proxy);

@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 use crate::TOKEN;
 
-fn admins(world: &World) -> Vec<Admin> {
+pub(crate) fn admins(world: &World) -> Vec<Admin> {
     world.nodes.iter().map(|node| Admin::new(node).unwrap()).collect()
 }
 
-async fn get(admin: &Admin, path: &str) -> Value {
+pub(crate) async fn get(admin: &Admin, path: &str) -> Value {
     let app = init_service(App::new().service(admin.scope("", Access::Token(TOKEN.parse().unwrap())))).await;
     let request = TestRequest::with_uri(path).insert_header((AUTHORIZATION, format!("Bearer {TOKEN}")));
     call_and_read_body_json(&app, request.to_request()).await

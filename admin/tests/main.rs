@@ -5,6 +5,7 @@
 mod data;
 mod fault_pairs;
 mod flapping;
+mod message_types;
 mod real_time;
 
 /// The token of the routes in all tests.

@@ -1,6 +1,6 @@
 //! A problem as one node observes it, in the form in which it travels in a report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use actix_memberlist::Name;
@@ -35,6 +35,9 @@ pub(crate) struct Finding {
     /// The details of a [`Kind::JobOverdue`] finding.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) job: Option<OverdueJob>,
+    /// The details of a [`Kind::MessageTypes`] finding.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) refused_type: Option<RefusedType>,
     /// The members that observed the problem, if the queried node derived the finding from their reports.
     #[serde(skip)]
     pub(crate) reporters: Vec<String>,
@@ -49,6 +52,16 @@ pub(crate) struct OverdueJob {
     pub(crate) has_failures: bool,
 }
 
+/// Details of a type mismatch, with which `doctor` combines the findings of all affected nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RefusedType {
+    pub(crate) kind: String,
+    /// Names the field that differs.
+    pub(crate) why: String,
+    pub(crate) senders: BTreeSet<String>,
+    pub(crate) receivers: BTreeSet<String>,
+}
+
 /// Creates a finding that blames the reporting node.
 pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
     Finding {
@@ -59,6 +72,7 @@ pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
         seconds: None,
         advice: None,
         job: None,
+        refused_type: None,
         reporters: Vec::new(),
     }
 }

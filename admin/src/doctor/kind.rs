@@ -64,6 +64,8 @@ pub(crate) enum Kind {
     JobPaused,
     /// States that `keep_state` should protect have no backup.
     UnprotectedStates,
+    /// Messages are refused because two nodes have different versions of their type.
+    MessageTypes,
     /// A shared map cannot be saved.
     MapFile,
     MapFull,
@@ -197,6 +199,10 @@ impl Kind {
             Self::UnprotectedStates => {
                 "Host these actors with `keep_state` on a second replica that is reachable."
             }
+            Self::MessageTypes => {
+                "Finish or roll back the deploy. To change a message type without failures, give it a new \
+                 version and serve both versions."
+            }
             Self::MapFile => "Check free space and permissions. The node's log has the error.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
             Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
@@ -250,6 +256,7 @@ mod tests {
             (Kind::JobCrashes, "job_crashes"),
             (Kind::JobPaused, "job_paused"),
             (Kind::UnprotectedStates, "unprotected_states"),
+            (Kind::MessageTypes, "message_types"),
             (Kind::MapFile, "map_file"),
             (Kind::MapFull, "map_full"),
             (Kind::MapDiffers, "map_differs"),

@@ -11,7 +11,7 @@ use super::paths::{MIN_MISSED_PINGS, Over};
 use super::reach::Reach;
 use super::recent::{Counters, RECENT_WINDOW};
 use super::warnings::NodeState;
-use super::{jobs, keyed, maps, network, pings, raft, refusals, warnings};
+use super::{jobs, keyed, maps, message_types, network, pings, raft, refusals, warnings};
 use crate::clock::now;
 use crate::state::AdminState;
 
@@ -161,6 +161,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     found.extend(jobs::findings(&metrics.schedules, node.now()));
     found.extend(keyed::findings(&metrics.keyed, node.view().alive_count()));
     found.extend(maps::findings(&metrics.maps));
+    found.extend(message_types::findings(node, own));
     found.extend(raft::findings(node));
     if let Some(lines) = admin.logs.get() {
         let state =
