@@ -89,6 +89,8 @@ pub struct Members {
     unconfirmed_deaths: UnconfirmedDeaths,
     flaps: FlapDamping,
     conflict_reports: KeyedRateLimit<Name>,
+    /// Separate from `conflict_reports`, which also limits claims, so that a refusal cannot suppress a claim.
+    refusal_reports: KeyedRateLimit<Name>,
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
     /// Time at which a member most recently left the cluster. This node rebroadcasts leave messages when a
@@ -126,6 +128,7 @@ impl Members {
             restored: Arc::default(),
             replacement_scan: None,
             unconfirmed_deaths: UnconfirmedDeaths::default(),
+            refusal_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
             conflict_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
             answers,
             name_conflicts: NameConflicts::default(),

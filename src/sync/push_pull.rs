@@ -137,14 +137,19 @@ pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
 /// Returns [`Refusal::NameTaken`] if the peer's state lists a conflicting member. A conflicting member is
 /// another instance that has the same name but a different address, and is alive or suspect.
 pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
+    if rival(local, peer).is_some() { Err(Refusal::NameTaken) } else { Ok(()) }
+}
+
+/// Returns the conflicting member because of which [`admit_state`] refuses the peer's state.
+pub fn rival<'a>(local: &Member, peer: &'a State) -> Option<&'a Alive> {
     for Remembered { alive, state } in peer.namesakes() {
         let (run, own) = (alive.id.run(), local.id.run());
         let namesake = alive.id.name() == local.name() && (run != own || own == NodeId::ANY_RUN);
         if namesake && state.is_present() && crate::membership::member::canonical(alive.addr) != local.addr {
-            return Err(Refusal::NameTaken);
+            return Some(alive);
         }
     }
-    Ok(())
+    None
 }
 
 /// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer, and the

@@ -85,7 +85,7 @@ fn joiner_with_a_taken_name_is_refused_on_both_sides() {
     paused(async {
         let world = World::cluster(17, Config::lan(), 3).await;
         let before: Vec<_> = world.nodes.iter().map(table).collect();
-        let mut watch = events(&world.nodes[0], Replay::None);
+        let mut watches: Vec<_> = world.nodes.iter().map(|node| events(node, Replay::None)).collect();
         // A second node named n001.
         let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
         for at in [0, 1, 2] {
@@ -99,8 +99,50 @@ fn joiner_with_a_taken_name_is_refused_on_both_sides() {
         sleep(secs(120)).await;
         assert_eq!(world.nodes.iter().map(table).collect::<Vec<_>>(), before);
         assert_eq!(rival.view().all().count(), 1, "{:?}", rival.view());
-        let told = drain(&mut watch).await;
-        assert!(told.iter().all(|event| matches!(event, MemberEvent::Conflict { .. })), "{told:?}");
+        for watch in &mut watches {
+            assert_eq!(conflicts(drain(watch).await), [(addr(1), addr(7))]);
+        }
+    });
+}
+
+/// Returns the addresses of the kept member and of its rival for each event. Panics if an event is no conflict.
+fn conflicts(events: Vec<MemberEvent>) -> Vec<(SocketAddr, SocketAddr)> {
+    let addresses = |event| match event {
+        MemberEvent::Conflict { kept, other, .. } => (kept.addr, other),
+        event => panic!("not a conflict: {event}"),
+    };
+    events.into_iter().map(addresses).collect()
+}
+
+#[test]
+fn taken_name_is_reported_once_per_second() {
+    paused(async {
+        let world = World::cluster(17, Config::lan(), 2).await;
+        let mut watch = events(&world.nodes[0], Replay::None);
+        let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+
+        let start = Instant::now();
+        for (millis, expected) in [(0, 1), (900, 0), (1100, 1)] {
+            tokio::time::sleep_until(start + ms(millis)).await;
+            rival.join(&[&seed(0)]).await.expect_err("the name is taken");
+            assert_eq!(conflicts(drain(&mut watch).await).len(), expected, "after {millis} ms");
+        }
+    });
+}
+
+#[test]
+fn taken_name_is_reported_by_both_of_two_lone_nodes() {
+    paused(async {
+        let world = World::cluster(17, Config::lan(), 1).await;
+        let rival = world.builder(0).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+        let mut at_seed = events(&world.nodes[0], Replay::None);
+        let mut at_rival = events(&rival, Replay::None);
+
+        assert_eq!(rival.join(&[&seed(0)]).await.err(), Some(JoinError::Refused(Refusal::NameTaken)));
+        sleep(secs(120)).await;
+
+        assert_eq!(conflicts(drain(&mut at_seed).await), [(addr(0), addr(7))]);
+        assert_eq!(conflicts(drain(&mut at_rival).await), [(addr(7), addr(0))]);
     });
 }
 
@@ -111,8 +153,10 @@ fn node_with_a_taken_name_cannot_be_joined_either() {
             let world = World::cluster(17, Config::lan(), 3).await;
             let before: Vec<_> = world.nodes.iter().map(table).collect();
             let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
+            let mut watch = events(&rival, Replay::None);
             let joined = world.nodes[joiner].join(&[&seed(7)]).await;
             sleep(secs(120)).await;
+            assert_eq!(conflicts(drain(&mut watch).await), [(addr(7), addr(1))]);
             assert_eq!(world.nodes.iter().map(table).collect::<Vec<_>>(), before);
             assert_eq!(rival.view().all().count(), 1, "the join succeeded on one side: {:?}", rival.view());
             assert_eq!(joined.err(), Some(JoinError::Refused(Refusal::NameTaken)), "by n{joiner:03}");

@@ -9,7 +9,7 @@ use crate::runtime::{Reply, now};
 use memberlist_protocol::membership::table::{Change, UpdateDropReason};
 use memberlist_protocol::membership::{MemberState, NodeId};
 use memberlist_protocol::sync::{differences, push_pull};
-use memberlist_protocol::wire::message::Remembered;
+use memberlist_protocol::wire::message::{Alive, Remembered};
 use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 
 use super::{MembershipState, NodeState, UpdateSource};
@@ -45,6 +45,13 @@ impl MembershipState {
         let before = (roster.len(), roster.digest(), self.members.version());
         let admitted = admitted.then(|| peer.header.from.clone());
         self.merging.push_back(Merging { peer, admitted, why, before, reply });
+    }
+
+    /// Queues the event for a name conflict. The task that runs the push/pull logs the refusal.
+    fn report_conflict(&mut self, rival: &Alive) {
+        if let Some(event) = self.members.report_refused_name(rival, now()) {
+            self.unpublished.push(event);
+        }
     }
 }
 
@@ -100,19 +107,24 @@ impl NodeState {
     ///
     /// `why` is the reason for the push/pull, or `None` if the peer initiated it.
     pub(super) fn admit(&self, peer: &State, why: Option<PushPull>) -> Result<(), Refusal> {
-        let state = self.state.borrow();
+        let mut state = self.state.borrow_mut();
         push_pull::admit(&state.members, &peer.header)?;
         if let Some(sender) = peer.sender().map_err(|_| Refusal::Wire)? {
             push_pull::admit_address(&state.members, &sender.alive)?;
             if why.is_none() {
-                push_pull::admit_name(&state.members, &sender.alive)?;
+                push_pull::admit_name(&state.members, &sender.alive)
+                    .inspect_err(|_| state.report_conflict(&sender.alive))?;
             }
         }
+
         // If the wire protocol has no instance IDs, the state from a dialling peer may contain an outdated
         // record of this node.
-        if self.node.config.wire.has_instances() || why == Some(PushPull::Join) {
-            push_pull::admit_state(state.members.local(), peer)?;
+        let is_current = self.node.config.wire.has_instances() || why == Some(PushPull::Join);
+        if is_current && let Some(rival) = push_pull::rival(state.members.local(), peer) {
+            state.report_conflict(rival);
+            return Err(Refusal::NameTaken);
         }
+
         let waiting: usize = state.merging.iter().map(|merging| merging.peer.len()).sum();
         if waiting + peer.len() <= 4 * self.node.config.max_state_size {
             return Ok(());

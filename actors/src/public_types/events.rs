@@ -104,6 +104,9 @@ pub enum MemberEvent {
         id: NodeId,
     },
     /// A node at a different address uses the name of an existing member. That node is not admitted.
+    ///
+    /// The node that detects the conflict reports it. Refused joins are reported at most once per second for
+    /// each name. The caller of the refused join gets [`Refusal::NameTaken`](crate::Refusal::NameTaken).
     Conflict {
         /// The sequence number of the event.
         rev: u64,

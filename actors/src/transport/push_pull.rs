@@ -106,7 +106,11 @@ pub(crate) async fn push_pull(
         drop((stream, permit));
     }
     merged.map_err(|refusal| {
-        refused(node, &refusal, &id, addr, Some(versions));
+        // A lone seed with this node's name has already refused the join; see `serving::encode_refusal`.
+        let is_namesake = refusal == Refusal::NameTaken && id.name() == node.view.borrow().local().name();
+        if !(is_namesake && node.config.wire.has_instances()) {
+            refused(node, &refusal, &id, addr, Some(versions));
+        }
         JoinError::Refused(refusal)
     })?;
     merge_shared(node, id.clone(), join, user);

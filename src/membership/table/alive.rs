@@ -284,6 +284,20 @@ impl Members {
         Ok(decision)
     }
 
+    /// Records that a push/pull was refused because `rival` uses a member's name. Returns the event to publish,
+    /// with its revision. Returns `None` if a refusal for that name was reported within the last second.
+    pub fn report_refused_name(&mut self, rival: &Alive, now: Instant) -> Option<(u64, Change)> {
+        let name = rival.id.shared_name();
+        let kept = self.members.get(name)?.clone();
+        if !self.refusal_reports.allows(name, now) {
+            return None;
+        }
+
+        self.refusal_reports.note(name.clone(), now);
+        self.rev += 1;
+        Some((self.rev, Change::Conflict { kept, other: canonical(rival.addr) }))
+    }
+
     pub(super) fn report_conflict(
         &self,
         holder: &Arc<Member>,

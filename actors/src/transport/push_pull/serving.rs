@@ -4,15 +4,16 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use memberlist_protocol::membership::{NodeId, canonical};
 use memberlist_protocol::sync::differences;
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::state::{Question, State};
+use memberlist_protocol::wire::state::{Question, Refusal, State};
 use tokio::sync::SemaphorePermit;
 use tokio::time::timeout;
 
 use super::admission::admit;
-use super::{ask, export, merge_shared, named, read};
+use super::{ask, export, introduction, merge_shared, named, read};
 use crate::actor_messages::ToState;
 use crate::joining::advertise::route::{self, Route};
 use crate::metrics::DropReason;
@@ -123,7 +124,7 @@ async fn answer(
         Ok(answer) => answer,
         Err(refusal) => {
             refused(node, &refusal, &named(&peer, from), at, Some(peer.header.versions));
-            stream.write(&[&State::refuse_on(node.config.wire, refusal)]).await?;
+            stream.write(&[&encode_refusal(node, refusal, &peer)]).await?;
             return Ok(None);
         }
     };
@@ -141,6 +142,26 @@ async fn answer(
     stream.write(&[&State::head_on(node.config.wire, &own.header, rest.len()), &own.members, &rest]).await?;
     drop(room);
     Ok(Some(Answered { peer, at, admitted, chosen }))
+}
+
+/// Encodes the reply to a push/pull that this node refuses.
+///
+/// If a lone node is joined by its namesake, neither has the better right to the name, so both should report the
+/// conflict. A refusal does not identify the name's holder. The lone node therefore replies with its own record,
+/// which the joining node refuses for the same reason.
+fn encode_refusal(node: &TransportNode, refusal: Refusal, peer: &State) -> Bytes {
+    let view = node.view();
+    let wire = node.config.wire;
+    let is_alone = !view.has_met_peers() && view.local().state.is_present();
+    let is_namesake = refusal == Refusal::NameTaken && peer.header.from.name() == view.local().name();
+    // In a tentative join, the peer applies other checks first, and could report another reason.
+    let is_plain_join = peer.header.join && !peer.header.tentative && wire.has_instances();
+    if !(is_alone && is_namesake && is_plain_join) {
+        return State::refuse_on(wire, refusal);
+    }
+
+    let own = introduction(node, true);
+    [&State::head_on(wire, &own.header, 0)[..], &own.members].concat().into()
 }
 
 /// Estimates the size of this node's full state, in bytes.
