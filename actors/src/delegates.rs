@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 
 use actix::{Actor, Context, Recipient, StreamHandler};
 use memberlist_protocol::membership::table::Change;
@@ -20,10 +19,8 @@ use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 use crate::actor_messages::{SharedStateRegistration, ToDelegates, ToQueue};
 use crate::handlers::{Handlers, UnlinkedMessage};
 use crate::metrics::DropReason;
-use crate::metrics::actor_names::DELEGATES;
 use crate::node_context::{NodeLocal, deref_to};
-use crate::public_types::{Admit, MemberEvent, Replay, Sender};
-use crate::runtime::subscribers::unsubscribe;
+use crate::public_types::{Admit, MemberEvent, Sender};
 use crate::runtime::{LogLine, NewSubscription, Pump, Reply, SubscriberQueue, Timer, Wakeup, Wakeups, log};
 use crate::supervisor::Child;
 use crate::user_messages::broadcasts::SeenBroadcasts;
@@ -31,6 +28,7 @@ use crate::user_messages::broadcasts::is_gossiped;
 
 mod admission;
 mod questions;
+mod registrations;
 pub(crate) mod shared_states;
 
 /// Maximum number of this node's previous instance IDs to remember. The node uses these IDs to recognize
@@ -115,7 +113,7 @@ impl Delegates {
         Self { node, state }
     }
 
-    pub(crate) fn on_message(&self, item: ToDelegates) {
+    fn on_message(&self, item: ToDelegates) {
         match item {
             ToDelegates::Events { changes, view } => self.publish(&changes, view),
             ToDelegates::User { message, relay_header } => {
@@ -144,17 +142,8 @@ impl Delegates {
             ToDelegates::Serve(registration) => registration.register(&self.node.handlers, &self.node),
             ToDelegates::Run(pump) => self.run(Some(pump)),
             ToDelegates::Work(work) => self.node.spawn("work", work),
-            ToDelegates::Unsubscribe { number } => {
-                let mut state = self.state.borrow_mut();
-                unsubscribe(&mut state.subscribers, number);
-                state.shares.retain(|share| share.number != number);
-                self.node.shares.store(state.shares.len(), Relaxed);
-                drop(state);
-                self.node.handlers.remove(number);
-                self.node.node_events.remove(number);
-                self.node.link_events.remove(number);
-                self.node.pings.remove(number);
-            }
+            // `prepare` has removed the subscription.
+            ToDelegates::Unsubscribe { .. } => {}
         }
     }
 
@@ -191,23 +180,9 @@ impl Delegates {
         state.record_view(view);
     }
 
-    /// Adds a subscriber to membership events. If the subscriber requested a replay, it first receives the
-    /// current members, either as one snapshot or as a `Joined` event per member.
     fn subscribe(&self, mut subscribing: NewSubscription<MemberEvent>) {
         let Some(queue) = subscribing.queue.take() else { return };
-        let mut state = self.state.borrow_mut();
-        match subscribing.replay {
-            Replay::Snapshot => drop(queue.push(MemberEvent::Snapshot(state.view.clone()), 0)),
-            Replay::Events => {
-                let rev = state.view.rev();
-                for member in state.view.alive() {
-                    queue.push(MemberEvent::Joined { rev, member: member.clone() }, 0);
-                }
-            }
-            Replay::None => {}
-        }
-        state.subscribers.push((subscribing.number, queue));
-        drop(state);
+        self.state.borrow_mut().subscribers.push((subscribing.number, queue));
         self.run(subscribing.pump.take());
     }
 
@@ -270,7 +245,7 @@ impl Child for Delegates {
 
 impl StreamHandler<Wakeup> for Delegates {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
-        self.node.turn(DELEGATES, &self.node.mailboxes.delegates, |item| self.on_message(item));
+        self.turn();
         self.catch_up_on_shares();
     }
 }

@@ -1,5 +1,6 @@
 //! Background tasks and helper actors are restarted after a panic. `actor_panics.rs` covers the node's main actors.
 
+mod commands;
 mod node_tasks;
 mod recipients;
 mod registry;

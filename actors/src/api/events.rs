@@ -79,8 +79,7 @@ impl Cluster {
     /// Returns a stream of membership events. This is the usual way to follow the membership from async code.
     ///
     /// Ordering and snapshots are the same as for [`Cluster::subscribe`]. The stream ends when the node
-    /// stops. It also ends if an internal actor panics while registering the subscription; in that case,
-    /// subscribe again.
+    /// stops.
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
         let (events, queue) = Events::new(node);

@@ -94,7 +94,7 @@ pub(super) fn start_actors(
     // Register the builder's handlers before anything is read from the network.
     let first = Delegates::new(delegates_node.clone(), delegates.clone());
     for registration in registrations {
-        first.on_message(registration.into_message(&node.shared, node.number()));
+        first.register(registration.into_message(&node.shared, node.number()));
     }
 
     let n =

@@ -132,15 +132,19 @@ impl Delegates {
         }
     }
 
-    /// Registers an application actor whose state is shared with peers. The new actor replaces any actor that
-    /// was registered under the same key.
-    pub(super) fn share(&self, mut sharing: SharedStateRegistration) {
+    /// Removes the actor that shares its state under `key`, because another actor replaces it.
+    pub(super) fn remove_share(&self, key: &str) {
         let mut state = self.state.borrow_mut();
         state.shares.retain(|share| !share.merges.is_closed());
-        if state.shares.iter().any(|share| share.key == sharing.key) {
-            tracing::info!(key = sharing.key, "replacing the actor that previously shared this state");
-            state.shares.retain(|share| share.key != sharing.key);
+        if state.shares.iter().any(|share| share.key == key) {
+            state.shares.retain(|share| share.key != key);
+            tracing::info!(key, "replacing the actor that previously shared this state");
         }
+    }
+
+    /// Registers an application actor whose state is shared with peers.
+    pub(super) fn share(&self, mut sharing: SharedStateRegistration) {
+        let mut state = self.state.borrow_mut();
         let pump = sharing.pump.take();
         state.shares.push(sharing);
         self.node.shares.store(state.shares.len(), Relaxed);

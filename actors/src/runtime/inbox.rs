@@ -140,6 +140,15 @@ impl<T: Item> Inbox<T> {
         self.control(item, usize::MAX)
     }
 
+    /// Returns a control message to the front of the inbox, so that it stays ahead of later commands.
+    pub(crate) fn put_back(&self, item: T) {
+        let mut queues = lock(&self.queues);
+        if !queues.closed {
+            queues.control.push_front(item);
+            self.wake(queues);
+        }
+    }
+
     fn control(&self, item: T, max: usize) -> Result<(), InboxRefusal> {
         let mut queues = lock(&self.queues);
         if queues.closed {
