@@ -32,9 +32,12 @@ use crate::send_queues::delivery::{BroadcastFanout, QueuedBroadcast};
 use crate::supervisor::Child;
 use crate::user_messages::broadcasts::SeenBroadcasts;
 
+mod held;
 mod large;
 mod relays;
 mod stream_fallback;
+
+use held::HeldBroadcasts;
 
 /// Number of members to which a leaving node sends its leave message directly. If the gossip retransmit limit
 /// is higher, that limit is used instead. In a cluster with fewer members than this, every member receives
@@ -50,6 +53,7 @@ pub(crate) struct QueueState {
     /// The broadcasts that are too large for gossip and are being sent over streams, each with its optional
     /// name.
     large: Vec<(Option<Arc<str>>, Weak<BroadcastFanout>)>,
+    held: HeldBroadcasts,
     /// The time of the first gossip round. Later rounds follow at multiples of the gossip interval.
     first_tick: Instant,
     next_tick: Option<Instant>,
@@ -66,6 +70,7 @@ impl QueueState {
         let phase = node.config.gossip_interval.mul_f64(node.rng.borrow_mut().random::<f64>());
         Self {
             large: Vec::new(),
+            held: HeldBroadcasts::default(),
             first_tick: now + phase,
             next_tick: None,
             last_round: now,
@@ -121,26 +126,8 @@ impl BroadcastQueue {
             ToQueue::Written(update) => {
                 self.membership_update(&update.0, MembershipUpdate::Written(update.1));
             }
-            ToQueue::Broadcast(request) => {
-                let BroadcastRequest { name, replaces, message, gossiped, spread, own } = *request;
-                let old = node.stream_fallback.borrow_mut().invalidate(name.as_deref(), &replaces);
-                node.relays.borrow_mut().replace(&old, |old, end| QueuedBroadcast::ended(Some(old), end));
-                if gossiped {
-                    self.invalidate_large(name.as_deref(), &replaces);
-                    let waiting = QueuedBroadcast { at: now(), spread, _own: own };
-                    if self.relays(&message) {
-                        let mut gossip = node.gossip.borrow_mut();
-                        gossip.invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
-                        drop(gossip);
-                        return self.relay_own(name, message, waiting);
-                    }
-                    self.user(name.clone(), message, |gossip, bytes, ended| {
-                        gossip.user(name, &replaces, bytes, Some(waiting), ended)
-                    });
-                } else {
-                    self.fan_out(name, &replaces, message, spread);
-                }
-            }
+            ToQueue::Broadcast(request) if self.must_hold(&request) => self.hold(*request),
+            ToQueue::Broadcast(request) => self.broadcast(*request),
             ToQueue::Forward(message) => self.forward(*message),
             ToQueue::Relay { relayed, is_new } => self.on_relay(relayed.0, relayed.1, is_new),
             ToQueue::Adopt(message) => self.adopt(*message),
@@ -160,6 +147,30 @@ impl BroadcastQueue {
                 let (bytes, reply) = *leave_message;
                 self.send_leave(&bytes, reply);
             }
+        }
+    }
+
+    /// Starts to send a broadcast that this node created.
+    fn broadcast(&self, request: BroadcastRequest) {
+        let node = &self.node;
+        let BroadcastRequest { name, replaces, message, gossiped, spread, own, .. } = request;
+        let old = node.stream_fallback.borrow_mut().invalidate(name.as_deref(), &replaces);
+        node.relays.borrow_mut().replace(&old, |old, end| QueuedBroadcast::ended(Some(old), end));
+
+        if gossiped {
+            self.invalidate_large(name.as_deref(), &replaces);
+            let waiting = QueuedBroadcast { at: now(), spread, _own: own };
+            if self.relays(&message) {
+                let mut gossip = node.gossip.borrow_mut();
+                gossip.invalidate(name.as_deref(), &replaces, QueuedBroadcast::ended);
+                drop(gossip);
+                return self.relay_own(name, message, waiting);
+            }
+            self.user(name.clone(), message, |gossip, bytes, ended| {
+                gossip.user(name, &replaces, bytes, Some(waiting), ended)
+            });
+        } else {
+            self.fan_out(name, &replaces, message, spread);
         }
     }
 
@@ -282,6 +293,7 @@ impl BroadcastQueue {
         {
             let mut state = self.state.borrow_mut();
             (state.next_tick, state.last_round, state.fresh) = (None, now, false);
+            state.held.confirm();
         }
         let view = node.view.borrow().clone();
         let limit = node.retransmit_limit();
@@ -325,8 +337,11 @@ impl BroadcastQueue {
             // This node is alone, so empty the queue. Nodes that join later receive the full state instead.
             gossip.finish(QueuedBroadcast::ended);
         }
+        if off {
+            state.held.confirm();
+        }
         state.next_tick = match state.next_tick {
-            _ if off || gossip.is_empty() => None,
+            _ if off || (gossip.is_empty() && !state.held.has_waiting_callers()) => None,
             None => Some(state.tick_after(now(), interval)),
             some => some,
         };
@@ -361,6 +376,8 @@ impl Child for BroadcastQueue {
 
 impl StreamHandler<Wakeup> for BroadcastQueue {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
+        // Every new member causes a membership update, which wakes this actor.
+        self.release_held();
         self.node.turn(QUEUE, &self.node.mailboxes.queue, |item| self.on_message(item));
         self.node.hooks.fail_point(QUEUE, "tick");
         self.on_timer();

@@ -10,6 +10,8 @@ mod blocked_udp_and_mtu;
 #[cfg(feature = "full")]
 mod broadcasts;
 #[cfg(feature = "full")]
+mod broadcasts_before_join;
+#[cfg(feature = "full")]
 mod bulk_transfers;
 #[cfg(feature = "full")]
 mod changed_types;

@@ -67,6 +67,15 @@ pub(crate) struct RelayHeader {
     pub(crate) sender: (SocketAddr, u64),
 }
 
+/// What happens to a broadcast if the node knows no other member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WhenAlone {
+    /// The broadcast is sent when the node has a peer.
+    Hold,
+    /// The broadcast is discarded, because a joining node receives the full state instead.
+    Discard,
+}
+
 /// A request to queue a user broadcast.
 pub(crate) struct BroadcastRequest {
     pub(crate) name: Option<Arc<str>>,
@@ -74,6 +83,7 @@ pub(crate) struct BroadcastRequest {
     pub(crate) message: UserBroadcast,
     /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
     pub(crate) gossiped: bool,
+    pub(crate) when_alone: WhenAlone,
     pub(crate) spread: Reply<Result<(), NotSent>>,
     /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
     /// token's reference count to find out whether any of its own broadcasts are still unsent.

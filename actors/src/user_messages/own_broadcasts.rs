@@ -9,7 +9,7 @@ use bytes::Bytes;
 use memberlist_protocol::wire::message::UserBroadcast;
 use tokio::sync::oneshot;
 
-use crate::actor_messages::{BroadcastRequest, ToQueue};
+use crate::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{NotSent, SendError};
@@ -19,6 +19,10 @@ use crate::user_messages::requests::Outcome;
 /// Maximum combined length of a broadcast's name and the names in its `replaces` list, in bytes. One extra
 /// byte is counted for each name.
 const MAX_NAMES_LEN: usize = 4096;
+
+/// The KIND that the registry of the services crate broadcasts through the public API. A joining node fetches the
+/// whole registry, so these changes must not displace the application's held broadcasts.
+const REGISTRY_CHANGES: &str = "services.changes/1";
 
 /// A broadcast of untyped bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,6 +63,8 @@ impl Broadcast {
 ///   unreachable member is counted in the metrics as `undelivered`.
 /// - A gossiped broadcast is finished when it reaches the retransmit limit. If gossip and probes are
 ///   disabled, the broadcast stays queued until peers contact this node.
+/// - If the node knows no other member, the future resolves to `Ok` by the next gossip round. The node still
+///   [holds the broadcast](crate::Cluster::broadcast) for its first peers.
 ///
 /// Members can reject a broadcast that is sent over streams. If at least one member does so, the error is
 /// `Never` with the cause `TooLarge`, `Undecodable` or `Busy`. Other members may still have received the
@@ -82,7 +88,18 @@ impl NodeShared {
     /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
     pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<BroadcastSent, SendError> {
         self.check_kind(kind)?;
-        self.queue_broadcast(kind.into(), b)
+        self.queue_broadcast(kind.into(), b, WhenAlone::Discard)
+    }
+
+    /// Like [`broadcast`](Self::broadcast), but a node that has not joined yet holds the broadcast until it has.
+    pub(crate) fn broadcast_or_hold(
+        &self,
+        kind: &'static str,
+        b: Broadcast,
+    ) -> Result<BroadcastSent, SendError> {
+        self.check_kind(kind)?;
+        let when_alone = if kind == REGISTRY_CHANGES { WhenAlone::Discard } else { WhenAlone::Hold };
+        self.queue_broadcast(kind.into(), b, when_alone)
     }
 
     /// Queues a broadcast, tagged with the fingerprint of its type. A member would drop a tagged broadcast if
@@ -94,12 +111,19 @@ impl NodeShared {
         bytes: Bytes,
     ) -> Result<BroadcastSent, SendError> {
         match of.tagged_kind().filter(|_| self.all_have_version_4()) {
-            Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),
+            Some(tagged) => {
+                self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes), WhenAlone::Discard)
+            }
             None => self.broadcast(of.kind(), Broadcast::new(bytes)),
         }
     }
 
-    fn queue_broadcast(&self, kind: Cow<'static, str>, b: Broadcast) -> Result<BroadcastSent, SendError> {
+    fn queue_broadcast(
+        &self,
+        kind: Cow<'static, str>,
+        b: Broadcast,
+        when_alone: WhenAlone,
+    ) -> Result<BroadcastSent, SendError> {
         let origin = self.view().local().id.clone();
         let message = UserBroadcast { origin, id: self.number(), kind, bytes: b.bytes };
         let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
@@ -118,6 +142,7 @@ impl NodeShared {
             replaces: b.replaces,
             message,
             gossiped,
+            when_alone,
             spread,
             own: self.broadcasts.clone(),
         };

@@ -94,7 +94,7 @@ impl Cluster {
     /// - [`SendError::Stopped`] if the node has stopped.
     #[doc(hidden)]
     pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
-        self.node().broadcast("", b)
+        self.node().broadcast_or_hold("", b)
     }
 
     /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.
@@ -113,6 +113,11 @@ impl Cluster {
     /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
     /// that, the returned [`BroadcastSent`] resolves to `Never(Busy)`.
     ///
+    /// A node that knows no other member, not even a dead or left member, holds its broadcasts until it has a
+    /// peer. It holds the newest broadcasts that fit into
+    /// [`Config::max_user_broadcasts`](crate::Config::max_user_broadcasts) and
+    /// [`Config::max_user_broadcast_bytes`](crate::Config::max_user_broadcast_bytes), for any length of time.
+    ///
     /// # Errors
     /// - [`SendError::TooLarge`] if the message exceeds
     ///   [`Config::max_message_size`](crate::Config::max_message_size).
@@ -124,7 +129,7 @@ impl Cluster {
         if node.view.borrow().alive_count() <= 1 {
             // The broadcast will be delivered to members that are not known yet. Those members may not
             // support type fingerprints.
-            return node.broadcast(M::KIND, Broadcast::new(bytes));
+            return node.broadcast_or_hold(M::KIND, Broadcast::new(bytes));
         }
         node.broadcast_checked(&MessageType::of::<M>(), bytes)
     }
