@@ -98,7 +98,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
+    #[doc(alias = "NotifyMsg", alias = "Delegate")]
     pub fn serve_bytes(&self, to: Recipient<UserBytes>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::bytes(to))
     }
@@ -111,7 +111,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
-    #[doc(hidden)]
+    #[doc(alias = "LocalState", alias = "MergeRemoteState")]
     pub fn share<S: SharedState>(&self, to: Addr<S>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::share(to))
     }

@@ -118,7 +118,7 @@ impl Peer {
     /// - [`SendError::Gone`] if the peer is no longer a member.
     /// - [`SendError::Full`] if the send queue is full.
     /// - [`SendError::Stopped`] if the node has stopped.
-    #[doc(hidden)]
+    #[doc(alias = "SendBestEffort")]
     pub fn cast_bytes(&self, bytes: Bytes) -> Result<(), SendError> {
         match self.send_datagram(None, &bytes) {
             Err(SendError::TooLarge { .. }) => {
@@ -372,7 +372,7 @@ impl Peer {
     ///
     /// # Errors
     /// Returns the same errors as [`send`](Self::send).
-    #[doc(hidden)]
+    #[doc(alias = "SendReliable")]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
         self.queue_reported("", Lane::Ordered, None, bytes, WhenFull::Fail)
     }
