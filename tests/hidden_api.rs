@@ -1,4 +1,4 @@
-//! Released items that are hidden from the documentation must keep compiling, without warnings.
+//! Items that a release has hidden from the documentation must keep compiling, without warnings.
 //!
 //! `cargo semver-checks` ignores `#[doc(hidden)]` items. These functions use each item as an application
 //! would, with explicit types, so that a removal or a changed signature breaks the build. They never run.

@@ -45,8 +45,20 @@
 //! | test deploys and faults | [`testing::TestCluster`] (`testing` feature) | a custom [`network`] |
 //! | supervise your own actors | [`supervisor`] | |
 //!
-//! Counterparts of HashiCorp memberlist's untyped API, such as raw byte messages and node metadata, are
-//! supported but hidden from this reference. See `docs/from-memberlist.md` in the repository.
+//! ## The delegates of HashiCorp's memberlist
+//!
+//! You can search this reference for the Go names. `docs/from-memberlist.md` in the repository lists the differences.
+//!
+//! | in Go | in this crate |
+//! |---|---|
+//! | `NodeMeta` | [`ClusterBuilder::meta`], [`Cluster::set_meta`] |
+//! | `NotifyMsg` | [`Cluster::serve_bytes`] with [`UserBytes`] |
+//! | `SendBestEffort`, `SendReliable`, `SendToAddress` | [`Peer::cast_bytes`], [`Peer::send_bytes`], [`Cluster::send_to_address`] |
+//! | `GetBroadcasts`, `Invalidates` | [`Cluster::broadcast_bytes`] with [`Broadcast`] |
+//! | `LocalState`, `MergeRemoteState` | [`Cluster::share`] with [`SharedState`] |
+//! | `EventDelegate`, `ConflictDelegate` | [`Cluster::subscribe`] with [`MemberEvent`] |
+//! | `AliveDelegate`, `MergeDelegate` | [`ClusterBuilder::admit`] with [`Admit`] |
+//! | `PingDelegate` | [`Cluster::set_ping_payload`], [`Cluster::subscribe_pings`] |
 //!
 //! [`Services::register`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.register
 //! [`Services::schedule`]: https://docs.rs/actix-memberlist-services/latest/actix_memberlist_services/struct.Services.html#method.schedule
@@ -119,9 +131,9 @@ pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
 pub use self::api::leave::LeaveReport;
-pub use self::api::node::{ForceLeave, Join, Leave, Members, Node, Ping, SetTags, Shutdown, Subscribe};
-#[doc(hidden)]
-pub use self::api::node::{SetMeta, SetPingPayload};
+pub use self::api::node::{
+    ForceLeave, Join, Leave, Members, Node, Ping, SetMeta, SetPingPayload, SetTags, Shutdown, Subscribe,
+};
 pub use self::api::peer::{Peer, Sent};
 pub use self::api::shared_types::{
     MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
@@ -142,13 +154,11 @@ pub use self::public_types::errors::{
     AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
     StartError, Stopped, UpdateError,
 };
-pub use self::public_types::events::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay};
-#[doc(hidden)]
-pub use self::public_types::events::{Sender, UserBytes};
+pub use self::public_types::events::{
+    BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
+};
 pub use self::public_types::join_state::{Condition, JoinState, Joined, Until};
-pub use self::public_types::questions::Admit;
-#[doc(hidden)]
-pub use self::public_types::questions::{Export, Merge, SharedState};
+pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
 pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
 pub use self::replicator::MapOptions;
@@ -159,9 +169,7 @@ pub use self::runtime::refused_peers::RefusedPeer;
 pub use self::runtime::rewritten_sources::SourceProblems;
 pub use self::security::keyring::Keyring;
 pub use self::send_queues::link::LinkStatus;
-#[doc(hidden)]
-pub use self::user_messages::own_broadcasts::Broadcast;
-pub use self::user_messages::own_broadcasts::BroadcastSent;
+pub use self::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
 pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::assembly::environment::EnvError;

@@ -244,7 +244,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an [`UpdateError`] if the update fails. The metadata is unchanged in that case.
-    #[doc(hidden)]
+    #[doc(alias = "NodeMeta", alias = "UpdateNode")]
     pub async fn set_meta(&self, meta: Bytes) -> Result<(), UpdateError> {
         self.node().update(None, Some(meta)).await
     }
@@ -271,7 +271,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`UpdateError::TooLarge`] or [`UpdateError::Stopped`].
-    #[doc(hidden)]
+    #[doc(alias = "AckPayload")]
     pub fn set_ping_payload(&self, payload: Bytes) -> Result<(), UpdateError> {
         self.node().set_ping_payload(payload)
     }

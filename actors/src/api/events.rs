@@ -23,6 +23,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
+    #[doc(alias = "EventDelegate")]
     pub fn subscribe(&self, to: Recipient<MemberEvent>, replay: Replay) -> Result<Subscription, Stopped> {
         self.node().register(Registration::events(to, replay))
     }
@@ -60,6 +61,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
+    #[doc(alias = "PingDelegate", alias = "NotifyPingComplete")]
     pub fn subscribe_pings(&self, to: Recipient<Pinged>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::pings(to))
     }
@@ -80,6 +82,7 @@ impl Cluster {
     ///
     /// Ordering and snapshots are the same as for [`Cluster::subscribe`]. The stream ends when the node
     /// stops.
+    #[doc(alias = "ChannelEventDelegate")]
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
         let (events, queue) = Events::new(node);

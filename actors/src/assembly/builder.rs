@@ -304,7 +304,7 @@ impl ClusterBuilder {
 
     /// Sets the node's opaque metadata, like `NodeMeta` in HashiCorp memberlist. Prefer [`tag`](Self::tag).
     /// Metadata and tags share a limit of 512 bytes.
-    #[doc(hidden)]
+    #[doc(alias = "NodeMeta")]
     pub fn meta(mut self, m: Bytes) -> Self {
         self.plan.meta = m;
         self
@@ -322,6 +322,7 @@ impl ClusterBuilder {
 
     /// Sets the actor that decides whether to admit new members; see [`Admit`]. By default, all members are
     /// admitted.
+    #[doc(alias = "AliveDelegate", alias = "NotifyAlive", alias = "MergeDelegate", alias = "NotifyMerge")]
     pub fn admit(mut self, to: Recipient<Admit>) -> Self {
         self.plan.admit = Some(to);
         self
@@ -370,7 +371,7 @@ impl ClusterBuilder {
     }
 
     /// Registers a handler for untyped bytes; see [`Cluster::serve_bytes`]. Prefer [`serve`](Self::serve).
-    #[doc(hidden)]
+    #[doc(alias = "NotifyMsg")]
     pub fn serve_bytes(self, to: Recipient<UserBytes>) -> Self {
         self.register(Registration::bytes(to))
     }
@@ -378,7 +379,7 @@ impl ClusterBuilder {
     /// Shares an actor's state with peers from startup, so that the state is already exchanged when the node
     /// joins; see [`Cluster::share`]. Prefer a [`SharedMap`](crate::SharedMap) or
     /// [`share_value`](Self::share_value).
-    #[doc(hidden)]
+    #[doc(alias = "LocalState", alias = "MergeRemoteState")]
     pub fn share<S: SharedState>(self, to: Addr<S>) -> Self {
         self.register(Registration::share(to))
     }
@@ -398,7 +399,7 @@ impl ClusterBuilder {
 
     /// Sets the payload of the node's ping acks, at most 512 bytes; see [`Cluster::set_ping_payload`]. Prefer
     /// [`tag`](Self::tag).
-    #[doc(hidden)]
+    #[doc(alias = "AckPayload")]
     pub fn ping_payload(mut self, p: impl Into<Bytes>) -> Self {
         self.plan.ping_payload = p.into();
         self

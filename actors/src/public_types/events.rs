@@ -28,6 +28,7 @@ pub enum MemberEvent {
     /// view's revision.
     Snapshot(View),
     /// A member has joined or rejoined.
+    #[doc(alias = "NotifyJoin")]
     Joined {
         /// The sequence number of the event.
         rev: u64,
@@ -35,6 +36,7 @@ pub enum MemberEvent {
         member: Arc<Member>,
     },
     /// A member has changed its address, metadata, tags or protocol versions.
+    #[doc(alias = "NotifyUpdate")]
     Updated {
         /// The sequence number of the event.
         rev: u64,
@@ -76,6 +78,7 @@ pub enum MemberEvent {
         member: Arc<Member>,
     },
     /// A member has left.
+    #[doc(alias = "NotifyLeave")]
     Left {
         /// The sequence number of the event.
         rev: u64,
@@ -88,6 +91,7 @@ pub enum MemberEvent {
         why: Accusation,
     },
     /// A member has been declared dead.
+    #[doc(alias = "NotifyLeave")]
     Dead {
         /// The sequence number of the event.
         rev: u64,
@@ -107,6 +111,7 @@ pub enum MemberEvent {
     ///
     /// The node that detects the conflict reports it. Refused joins are reported at most once per second for
     /// each name. The caller of the refused join gets [`Refusal::NameTaken`](crate::Refusal::NameTaken).
+    #[doc(alias = "ConflictDelegate", alias = "NotifyConflict")]
     Conflict {
         /// The sequence number of the event.
         rev: u64,

@@ -26,6 +26,7 @@ const REGISTRY_CHANGES: &str = "services.changes/1";
 
 /// A broadcast of untyped bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "Invalidates", alias = "NamedBroadcast", alias = "UniqueBroadcast")]
 pub struct Broadcast {
     /// The payload, of at most [`Config::max_message_size`](crate::Config::max_message_size) bytes.
     ///
@@ -73,7 +74,7 @@ impl Broadcast {
 /// The error `Never(NoHandler)` means that no member has a handler for the broadcast. If a broadcast is sent
 /// in datagrams, rejections are not reported.
 #[derive(Debug)]
-#[doc(alias = "Spread")]
+#[doc(alias = "Spread", alias = "Finished")]
 pub struct BroadcastSent(pub(crate) Outcome);
 
 impl Future for BroadcastSent {

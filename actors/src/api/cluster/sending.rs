@@ -54,7 +54,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`SendError::TooLarge`] if the bytes do not fit into a datagram. May also return
     /// [`SendError::NotAllowed`], [`SendError::Full`] or [`SendError::Stopped`].
-    #[doc(hidden)]
+    #[doc(alias = "SendToAddress")]
     pub fn send_to_address(&self, addr: SocketAddr, bytes: Bytes) -> Result<(), SendError> {
         let (node, addr) = (self.node(), canonical(addr));
         if !node.config.allows(addr.ip()) {
@@ -92,7 +92,7 @@ impl Cluster {
     ///   long.
     /// - [`SendError::Full`] if the node is overloaded.
     /// - [`SendError::Stopped`] if the node has stopped.
-    #[doc(hidden)]
+    #[doc(alias = "GetBroadcasts", alias = "QueueBroadcast", alias = "TransmitLimitedQueue")]
     pub fn broadcast_bytes(&self, b: Broadcast) -> Result<BroadcastSent, SendError> {
         self.node().broadcast_or_hold("", b)
     }
