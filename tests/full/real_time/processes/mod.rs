@@ -1,5 +1,6 @@
 //! Nodes in separate processes, which the tests stop, pause and kill.
 
+mod actor_examples;
 mod agents;
 mod examples;
 mod link_faults;

@@ -1,0 +1,91 @@
+//! A node's Transport actor panics, the supervisor restarts it, and the peers notice nothing:
+//! `cargo run --example restart --features testing`.
+//!
+//! The feature is needed only to inject the panic. The program fails if a peer reports any membership event.
+
+use std::error::Error;
+use std::time::Duration;
+
+use actix_memberlist::prelude::*;
+use actix_memberlist::testing::Strikes;
+use actix_memberlist::{NodeEvent, Until, channel};
+use futures_util::{FutureExt, StreamExt};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "String")]
+struct Greet(String);
+
+#[actix::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let builder = |name| Cluster::builder(name).bind_addr("127.0.0.1:0");
+    let strikes = Strikes::default();
+    let greeter = handler_fn(async |Greet(name)| format!("hello, {name}"));
+    let ann = builder("ann").strikes(strikes.clone()).serve(greeter).start().await?;
+    let member = ann.view().local().clone();
+
+    let peers = [builder("bob").start().await?, builder("carol").start().await?];
+    for peer in &peers {
+        peer.join(&[&member.addr.to_string()]).await?;
+    }
+
+    // Follow each peer's membership events from the moment when the cluster is complete.
+    let mut event_streams = Vec::new();
+    for peer in &peers {
+        assert!(peer.ready(Until::Members(3), TIMEOUT).await?, "the cluster has not formed");
+        let mut events = Box::pin(peer.events(Replay::Snapshot));
+        let _snapshot = events.next().await;
+        event_streams.push(events);
+    }
+
+    timeout(TIMEOUT, inject_panic(&ann, &strikes)).await??;
+
+    for (peer, events) in peers.iter().zip(&mut event_streams) {
+        // Without a running Transport, the node would answer neither probes nor requests.
+        timeout(TIMEOUT, wait_for_probe(peer, &member.id)).await??;
+        let name = peer.view().local().name().to_owned();
+        let to_ann = peer.peer(&member.id).ok_or("ann is no longer a member")?;
+        let response = to_ann.ask(&Greet(name.clone()), TIMEOUT).await?;
+
+        let event = events.next().now_or_never();
+        assert!(event.is_none(), "{name} noticed {event:?}");
+        println!("{name} noticed nothing, and ann responds: {response}");
+    }
+
+    for node in peers.iter().chain([&ann]) {
+        node.leave(TIMEOUT).await?;
+        node.shutdown().await;
+    }
+    Ok(())
+}
+
+/// Makes the node's Transport panic, and waits until the supervisor has restarted it.
+async fn inject_panic(node: &Cluster, strikes: &Strikes) -> Result<(), Box<dyn Error>> {
+    let (recipient, mut events) = channel();
+    let _subscription = node.subscribe_node(recipient)?;
+    strikes.arm(("Transport", "outbox"));
+
+    while let Some((event, _)) = events.recv().await {
+        if let NodeEvent::Restarted { actor, .. } = event {
+            println!("the supervisor restarted {actor}");
+            return Ok(());
+        }
+    }
+    Err("the node has stopped instead of restarting its actor".into())
+}
+
+/// Waits until `target` has answered a probe of the node's failure detector.
+async fn wait_for_probe(node: &Cluster, target: &NodeId) -> Result<(), Box<dyn Error>> {
+    let (recipient, mut probes) = channel();
+    let _subscription = node.subscribe_pings(recipient)?;
+
+    while let Some((probe, _)) = probes.recv().await {
+        if probe.member.id == *target {
+            return Ok(());
+        }
+    }
+    Err("the node has stopped".into())
+}
