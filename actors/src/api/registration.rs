@@ -11,7 +11,7 @@ use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
 use crate::handlers::Handled;
-use crate::handlers::{FlowGate, Forward, HandlerRegistration, Owner};
+use crate::handlers::{FlowGate, Forward, HandlerOwner, HandlerRegistration};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
@@ -92,13 +92,13 @@ impl Registration {
         (!(self.connected)()).then_some(&self.purpose)
     }
 
-    /// Marks a handler as one of the library's own; see [`Owner::Library`].
+    /// Marks a handler as one of the library's own; see [`HandlerOwner::Library`].
     pub(crate) fn of_library(self) -> Self {
         let build = self.message;
         let message: MessageConstructor = Box::new(move |node, number| {
             let mut message = build(node, number);
             if let ToDelegates::Serve(handler) = &mut message {
-                handler.owner = Owner::Library;
+                handler.owner = HandlerOwner::Library;
             }
             message
         });

@@ -27,7 +27,7 @@ pub(super) trait Feed: Send {
     fn collect(&mut self);
 
     /// Passes messages to the actor, as long as their arrival numbers do not exceed `up_to`.
-    fn forward(&mut self, up_to: u64) -> Next;
+    fn forward(&mut self, up_to: u64) -> FeedStatus;
 
     /// Returns the actor's thread, which is known once the actor has woken this feed.
     fn actor_thread(&self) -> Option<&ActorThread>;
@@ -37,7 +37,7 @@ pub(super) trait Feed: Send {
 }
 
 /// The reason why a feed has stopped forwarding.
-pub(super) enum Next {
+pub(super) enum FeedStatus {
     /// The next message has this arrival number, which is too high.
     Later(u64),
     /// The next message must wait, because the maximum of requests or bytes is in flight.
@@ -52,7 +52,7 @@ pub(super) enum Next {
 }
 
 /// A request in flight.
-struct Request {
+struct InFlight {
     len: usize,
     answer: Option<Answer>,
     until: Option<Instant>,
@@ -67,7 +67,7 @@ pub(super) struct HandlerFeed<T: Handled> {
     waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
     taken: VecDeque<HandlerItem<T>>,
-    window: RequestWindow<T, Request>,
+    window: RequestWindow<T, InFlight>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
     /// The number of messages that have been taken from the queue, and not yet reported as finished.
@@ -100,7 +100,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
         }
     }
 
-    fn forward(&mut self, up_to: u64) -> Next {
+    fn forward(&mut self, up_to: u64) -> FeedStatus {
         let mut next = self.fill_window(up_to);
 
         // A supervised handler may restart after a panic, but a stopped handler never runs again.
@@ -159,13 +159,13 @@ impl<T: Handled> HandlerFeed<T> {
         }
     }
 
-    fn fill_window(&mut self, up_to: u64) -> Next {
+    fn fill_window(&mut self, up_to: u64) -> FeedStatus {
         let shared = self.window.shared();
         // Release this lock before application code runs, so that the application cannot block the expiry task.
         let mut slots = None;
         let not_taken = loop {
             if let Some(item) = self.taken.front().filter(|item| item.arrival > up_to) {
-                return Next::Later(item.arrival);
+                return FeedStatus::Later(item.arrival);
             }
             let Some(item) = self.taken.pop_front() else {
                 match self.queue.take(&mut self.taken, self.window.free(), self.bytes) {
@@ -184,7 +184,7 @@ impl<T: Handled> HandlerFeed<T> {
             let HandlerItem { msg, len, answer, until, span, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
             let offer = span.offer();
-            let request = Request { len, answer, until, _span: span };
+            let request = InFlight { len, answer, until, _span: span };
             let ended = self.window.push(locked, &self.queue.to, msg, until, request);
             drop(offer);
             self.has_forwarded = true;
@@ -199,9 +199,9 @@ impl<T: Handled> HandlerFeed<T> {
         drop(slots);
 
         match not_taken {
-            NotTaken::AtLimit(arrival) => Next::AtLimit { arrival, is_new: self.has_forwarded },
-            NotTaken::Closed if self.window.is_idle() => Next::Finished,
-            NotTaken::Closed | NotTaken::Empty => Next::Empty,
+            NotTaken::AtLimit(arrival) => FeedStatus::AtLimit { arrival, is_new: self.has_forwarded },
+            NotTaken::Closed if self.window.is_idle() => FeedStatus::Finished,
+            NotTaken::Closed | NotTaken::Empty => FeedStatus::Empty,
         }
     }
 
@@ -255,7 +255,7 @@ impl<T: Handled> Drop for HandlerFeed<T> {
 
 /// Sends a request's result to the requester, if the requester is waiting for a response.
 #[inline]
-fn end<R: IntoHandlerResult>(core: &Core, request: Request, result: Result<R, MailboxError>) {
+fn end<R: IntoHandlerResult>(core: &Core, request: InFlight, result: Result<R, MailboxError>) {
     match (result, request.answer) {
         (Ok(_), None) if !needs_drop::<R>() => {}
         // The result's `Drop` is application code, which may panic.

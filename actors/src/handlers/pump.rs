@@ -23,8 +23,8 @@ use memberlist_protocol::internal::{SortedMap, lock};
 use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
-use super::feed::{Feed, Next};
-use super::wakeups::{FeedId, Wakeups};
+use super::feed::{Feed, FeedStatus};
+use super::wakeups::{FeedId, WokenFeeds};
 use crate::runtime::restarts::report_panic;
 use crate::runtime::{Core, thread};
 
@@ -37,7 +37,7 @@ pub(super) type NewFeeds = Mutex<Option<Vec<(FeedId, Box<dyn Feed>)>>>;
 
 pub(super) struct Pump {
     core: Arc<Core>,
-    wakeups: Arc<Wakeups>,
+    wakeups: Arc<WokenFeeds>,
     new_feeds: Arc<NewFeeds>,
     feeds: SortedMap<FeedId, Box<dyn Feed>>,
     /// The feeds that take part in the next pass.
@@ -49,7 +49,7 @@ pub(super) struct Pump {
 }
 
 impl Pump {
-    pub(super) fn new(core: Arc<Core>, wakeups: Arc<Wakeups>, new_feeds: Arc<NewFeeds>) -> Self {
+    pub(super) fn new(core: Arc<Core>, wakeups: Arc<WokenFeeds>, new_feeds: Arc<NewFeeds>) -> Self {
         Self {
             core,
             wakeups,
@@ -73,7 +73,7 @@ impl Pump {
         self.feeds.values_mut().for_each(|feed| feed.start_watchdogs());
 
         let core = self.core.clone();
-        let relay = Relay(self.wakeups.clone());
+        let relay = RelayGuard(self.wakeups.clone());
         let task = Box::pin(async move {
             unconstrained(poll_fn(|cx| self.poll(cx))).await;
         });
@@ -123,18 +123,18 @@ impl Pump {
             let next_of_others = self.by_arrival.peek().map_or(u64::MAX, |Reverse((arrival, _))| *arrival);
 
             match feed.forward(next_of_others.min(latest)) {
-                Next::Later(arrival) => self.by_arrival.push(Reverse((arrival, id))),
-                Next::AtLimit { arrival, .. } if arrival > next_of_others => {
+                FeedStatus::Later(arrival) => self.by_arrival.push(Reverse((arrival, id))),
+                FeedStatus::AtLimit { arrival, .. } if arrival > next_of_others => {
                     self.by_arrival.push(Reverse((arrival, id)));
                 }
-                Next::AtLimit { is_new, .. } => {
+                FeedStatus::AtLimit { is_new, .. } => {
                     if self.waits_for_actor(is_new, cx) {
                         self.woken.push(id);
                         break;
                     }
                 }
-                Next::Empty => {}
-                Next::Finished => {
+                FeedStatus::Empty => {}
+                FeedStatus::Finished => {
                     // The pump must end before it releases the actor's address, which a new actor may then get.
                     if self.wakeups.remove_feed() {
                         return Poll::Ready(());
@@ -186,9 +186,9 @@ impl Drop for Pump {
 }
 
 /// The part of a moved pump that stays on the node's thread.
-struct Relay(Arc<Wakeups>);
+struct RelayGuard(Arc<WokenFeeds>);
 
-impl Drop for Relay {
+impl Drop for RelayGuard {
     fn drop(&mut self) {
         self.0.end_relay();
     }

@@ -12,7 +12,7 @@ use memberlist_protocol::internal::{SortedMap, lock};
 use super::feed::Feed;
 use super::pump::{NewFeeds, Pump};
 use super::queue::Handled;
-use super::wakeups::{FeedWaker, Wakeups};
+use super::wakeups::{FeedWaker, WokenFeeds};
 use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
 
@@ -31,7 +31,7 @@ impl ActorId {
 pub(super) struct Pumps(Rc<RefCell<SortedMap<ActorId, PumpAddress>>>);
 
 struct PumpAddress {
-    wakeups: Arc<Wakeups>,
+    wakeups: Arc<WokenFeeds>,
     new_feeds: Arc<NewFeeds>,
 }
 
@@ -70,7 +70,7 @@ impl Pumps {
     }
 
     /// Forgets a pump that has ended, unless the actor already has a newer pump.
-    fn remove(&self, actor: ActorId, ended: &Arc<Wakeups>) {
+    fn remove(&self, actor: ActorId, ended: &Arc<WokenFeeds>) {
         let mut all = self.0.borrow_mut();
         if all.get(&actor).is_some_and(|pump| Arc::ptr_eq(&pump.wakeups, ended)) {
             all.remove(&actor);

@@ -123,7 +123,7 @@ pub(super) enum NotTaken {
 
 /// The code to which a handler belongs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub(crate) enum HandlerOwner {
     /// A leaving node refuses new messages for the handler, and waits for the accepted messages.
     Application,
     /// The handler works throughout a leave, and its messages are not ordered relative to other types.
@@ -163,7 +163,7 @@ pub(super) struct HandlerQueue<T: Handled> {
     /// Changes only while `waiting` is locked.
     is_closed: AtomicBool,
     pub(super) feed: FeedWaker,
-    owner: Owner,
+    owner: HandlerOwner,
     core: Arc<Core>,
     excess: Arc<ExcessBytes>,
 }
@@ -172,7 +172,7 @@ impl<T: Handled> HandlerQueue<T> {
     pub(super) fn new(
         to: Recipient<T>,
         feed: FeedWaker,
-        owner: Owner,
+        owner: HandlerOwner,
         core: Arc<Core>,
         excess: Arc<ExcessBytes>,
     ) -> Arc<Self> {
@@ -191,14 +191,14 @@ impl<T: Handled> HandlerQueue<T> {
     #[inline]
     pub(super) fn accept(&self, from: &Sender) -> Option<u64> {
         match self.owner {
-            Owner::Application => self.core.accept_message(from.id()),
-            Owner::Library => Some(0),
+            HandlerOwner::Application => self.core.accept_message(from.id()),
+            HandlerOwner::Library => Some(0),
         }
     }
 
     /// Records that `count` accepted messages have been handled or dropped.
     pub(super) fn finish(&self, count: usize) {
-        if self.owner == Owner::Application {
+        if self.owner == HandlerOwner::Application {
             self.core.intake.finish(count);
         }
     }

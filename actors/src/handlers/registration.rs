@@ -13,7 +13,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use super::feed::HandlerFeed;
 use super::label::HandlerLabel;
 use super::pumps::ActorId;
-use super::queue::{Handled, HandlerQueue, MessageQueue, Owner};
+use super::queue::{Handled, HandlerOwner, HandlerQueue, MessageQueue};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
 use super::{FlowGate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
@@ -29,13 +29,13 @@ use crate::runtime::{Core, thread};
 pub(crate) struct HandlerRegistration {
     /// The handler's number, which is 0 for the default handler of a KIND.
     pub(crate) at: u64,
-    pub(crate) owner: Owner,
+    pub(crate) owner: HandlerOwner,
     register: Box<Register>,
 }
 
 /// A closure that adds a handler to the handler table. It returns the task that feeds messages to the
 /// handler, if one is needed.
-type Register = dyn FnOnce(&Handlers, &Arc<Core>, Owner) -> Option<LocalTask> + Send;
+type Register = dyn FnOnce(&Handlers, &Arc<Core>, HandlerOwner) -> Option<LocalTask> + Send;
 
 /// A function that prepares to put a message into a wrapper type such as [`FromPeer`]. It takes the message's
 /// sender and deadline, and returns a closure that does the wrapping. It returns `None` if the wrapper type
@@ -46,7 +46,7 @@ impl<W, F: Fn(&Sender, Option<Instant>) -> Option<W> + Send + Sync + 'static> Wr
 
 impl HandlerRegistration {
     fn new(at: u64, register: Box<Register>) -> Self {
-        Self { at, owner: Owner::Application, register }
+        Self { at, owner: HandlerOwner::Application, register }
     }
 
     /// Creates a registration for a handler of all untyped messages.
@@ -207,10 +207,10 @@ fn create_queue<T: Handled>(
     core: &Arc<Core>,
     to: Recipient<T>,
     label: HandlerLabel,
-    owner: Owner,
+    owner: HandlerOwner,
     lane: Lane,
 ) -> (Arc<HandlerQueue<T>>, Option<LocalTask>) {
-    let is_ordered = owner == Owner::Application && lane == Lane::Ordered;
+    let is_ordered = owner == HandlerOwner::Application && lane == Lane::Ordered;
     let slot = handlers.pumps.reserve(core, is_ordered.then(|| ActorId::of(&to)));
 
     let queue = HandlerQueue::new(to, slot.waker.clone(), owner, core.clone(), handlers.table.excess(core));

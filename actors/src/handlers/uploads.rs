@@ -8,7 +8,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::message::Receipt;
 use tokio::sync::oneshot;
 
-use super::queue::Owner;
+use super::queue::HandlerOwner;
 use crate::handlers::read;
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
@@ -46,7 +46,7 @@ impl UploadRoute {
     pub(crate) fn new<M: PeerMessage>(
         number: u64,
         of: MessageType,
-        owner: Owner,
+        owner: HandlerOwner,
         to: Recipient<Upload<M>>,
     ) -> Self {
         // A reference count. Each running upload holds a clone.
@@ -61,8 +61,8 @@ impl UploadRoute {
                 return Err(Receipt::Busy);
             }
             let accepted = match owner {
-                Owner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),
-                Owner::Library => None,
+                HandlerOwner::Application => Some(AcceptedUpload::new(core, &from).ok_or(Receipt::Busy)?),
+                HandlerOwner::Library => None,
             };
 
             let sender = Sender::Member(from.clone());

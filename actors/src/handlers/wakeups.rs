@@ -15,18 +15,18 @@ use crate::runtime::thread;
 pub(super) type FeedId = u64;
 
 /// The state that a pump shares with the queues of its feeds.
-pub(super) struct Wakeups {
-    state: Mutex<State>,
+pub(super) struct WokenFeeds {
+    state: Mutex<WakeState>,
     /// Set when the pump moves from the node's thread to the actor's thread.
     pub(super) thread: OnceLock<(ThreadId, ArbiterHandle)>,
 }
 
 #[derive(Default)]
-struct State {
+struct WakeState {
     woken: Vec<FeedId>,
     /// The waker of the pump, unless the pump has been woken since it last ran.
     pump: Option<Waker>,
-    /// The waker of the task that calls [`Wakeups::poll_relay`], and that task's thread.
+    /// The waker of the task that calls [`WokenFeeds::poll_relay`], and that task's thread.
     relay: Option<(Waker, ThreadId)>,
     /// Whether the relay has been woken and has not run yet.
     is_relaying: bool,
@@ -36,7 +36,7 @@ struct State {
     has_ended: bool,
 }
 
-impl Wakeups {
+impl WokenFeeds {
     /// Returns the waker for a new feed, or `None` if the pump has ended.
     pub(super) fn add_feed(self: &Arc<Self>) -> Option<FeedWaker> {
         let mut state = lock(&self.state);
@@ -102,15 +102,15 @@ impl Wakeups {
 
 #[derive(Clone)]
 pub(super) struct FeedWaker {
-    pub(super) pump: Arc<Wakeups>,
+    pub(super) pump: Arc<WokenFeeds>,
     pub(super) id: FeedId,
 }
 
 impl FeedWaker {
     /// Creates the waker for the first feed of a pump.
     pub(super) fn of_new_pump() -> Self {
-        let state = Mutex::new(State { feeds: 1, ..State::default() });
-        Self { pump: Arc::new(Wakeups { state, thread: OnceLock::new() }), id: 0 }
+        let state = Mutex::new(WakeState { feeds: 1, ..WakeState::default() });
+        Self { pump: Arc::new(WokenFeeds { state, thread: OnceLock::new() }), id: 0 }
     }
 
     /// Marks the feed as woken. Returns the task that the caller must wake after it has released its locks.

@@ -38,9 +38,9 @@ pub struct TypeMismatch {
 }
 
 #[derive(Default)]
-pub(crate) struct TypeMismatches(Mutex<SortedMap<(NodeId, &'static str, Direction), Entry>>);
+pub(crate) struct TypeMismatches(Mutex<SortedMap<(NodeId, &'static str, Direction), RecordedMismatch>>);
 
-struct Entry {
+struct RecordedMismatch {
     why: Arc<str>,
     used_at: Instant,
     refused_at: Option<Instant>,
@@ -60,7 +60,7 @@ impl TypeMismatches {
             let oldest = oldest.clone();
             entries.remove(&oldest);
         }
-        entries.insert(key, Entry { why, used_at: now(), refused_at });
+        entries.insert(key, RecordedMismatch { why, used_at: now(), refused_at });
     }
 
     /// Records that a message was refused as undecodable. Returns the difference, if one is known.

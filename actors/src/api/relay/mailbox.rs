@@ -62,13 +62,13 @@ pub struct Relayed<M: Message> {
     pub sent_at: Instant,
 }
 
-pub(super) struct Stamp {
+pub(super) struct SendStamp {
     number: u64,
     sent_at: Instant,
     span: Span,
 }
 
-impl Default for Stamp {
+impl Default for SendStamp {
     fn default() -> Self {
         let span = HandlerSpan::offered().get().cloned().unwrap_or_else(Span::current);
         Self { number: SENT.fetch_add(1, SeqCst) + 1, sent_at: now(), span }
@@ -88,16 +88,16 @@ pub(super) trait AnyMailbox {
 }
 
 pub(super) struct Mailbox<M: Message + 'static, F> {
-    receiver: AddressReceiver<MessageSlot<M, Stamp>>,
+    receiver: AddressReceiver<MessageSlot<M, SendStamp>>,
     forwarder: F,
     /// The messages that have been read from `receiver`, but not forwarded.
-    taken: VecDeque<PendingMessage<M, Stamp>>,
+    taken: VecDeque<PendingMessage<M, SendStamp>>,
     waiting: Option<(Waiting, Span)>,
     expiry: Option<Pin<Box<Sleep>>>,
 }
 
 impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
-    pub(super) fn new(receiver: AddressReceiver<MessageSlot<M, Stamp>>, forwarder: F) -> Self {
+    pub(super) fn new(receiver: AddressReceiver<MessageSlot<M, SendStamp>>, forwarder: F) -> Self {
         Self { receiver, forwarder, taken: VecDeque::new(), waiting: None, expiry: None }
     }
 
@@ -154,7 +154,7 @@ impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
 
     fn forward_next(&mut self) {
         let Some(message) = self.taken.pop_front().filter(|message| !message.is_abandoned()) else { return };
-        let Stamp { sent_at, span, .. } = message.stamp;
+        let SendStamp { sent_at, span, .. } = message.stamp;
         let relayed = Relayed { msg: message.msg, reply: message.answer, sent_at };
 
         let waiting = span.in_scope(|| self.forwarder.forward(relayed));

@@ -1,4 +1,4 @@
-//! What a link remembers about the connections that it has replaced because the peer was silent.
+//! Counts the connections that a link has replaced because the peer was silent.
 //!
 //! A slow path can look like a dead connection. The link therefore becomes more patient whenever a replacement has
 //! not helped, so that every message eventually gets enough time.

@@ -38,12 +38,12 @@ struct Line {
 }
 
 /// The first place in a line. Dropping it gives the next sender its turn.
-pub(crate) struct Turn {
+pub(crate) struct FirstInLine {
     line: Arc<Line>,
     _first: tokio::sync::OwnedMutexGuard<()>,
 }
 
-impl Turn {
+impl FirstInLine {
     pub(crate) fn found_queue_full(&self) {
         self.line.attempts.fetch_add(1, Relaxed);
         self.line.turns_with_room.store(0, Relaxed);
@@ -61,7 +61,7 @@ impl Waiters {
     }
 
     /// Waits until the earlier senders for `handler` have queued their messages or given up.
-    pub(crate) async fn turn(&self, core: &Core, handler: HandlerName<'static>) -> Turn {
+    pub(crate) async fn turn(&self, core: &Core, handler: HandlerName<'static>) -> FirstInLine {
         let mut line = self.line(handler, None);
         loop {
             if let Some(turn) = line.clone().turn(core).await {
@@ -92,7 +92,7 @@ impl Waiters {
 
 impl Line {
     /// Returns `None` if the first sender has abandoned the line.
-    async fn turn(self: Arc<Self>, core: &Core) -> Option<Turn> {
+    async fn turn(self: Arc<Self>, core: &Core) -> Option<FirstInLine> {
         // An exhausted cooperative budget would delay the request for the lock, and so change the order.
         let mut first = pin!(tokio::task::unconstrained(self.first.clone().lock_owned()));
         // The timeout has several parts, so that a pause of the whole process does not reorder the line.
@@ -102,7 +102,7 @@ impl Line {
             if let Ok(first) = core.timers.timeout_at(after(CHECK_INTERVAL).into(), &mut first).await {
                 self.attempts.fetch_add(1, Relaxed);
                 self.turns_with_room.fetch_add(1, Relaxed);
-                return Some(Turn { line: self, _first: first });
+                return Some(FirstInLine { line: self, _first: first });
             }
             idle =
                 if self.attempts.load(Relaxed) == attempts { idle + CHECK_INTERVAL } else { Duration::ZERO };
