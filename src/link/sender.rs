@@ -124,7 +124,9 @@ impl<T> LinkSender<T> {
     pub fn has_room(&self, bytes: usize) -> bool {
         let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
         let with = |max: usize| max + max.checked_div(more).unwrap_or(0);
-        self.count < with(self.max) && (self.bytes + bytes <= with(self.max_bytes) || self.count == 0)
+        // One oversized message must not keep out the messages that add no bytes.
+        let fits = self.bytes + bytes <= with(self.max_bytes) || self.count == 0 || bytes == 0;
+        self.count < with(self.max) && fits
     }
 
     /// Appends a message of `bytes` bytes to `lane`.
