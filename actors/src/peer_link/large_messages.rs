@@ -63,9 +63,9 @@ pub(super) async fn send(
             }) => first,
             () = sleep(IDLE_TIMEOUT) => None,
         };
-        let Some(first) = first else { return Ok(()) };
+        let Some(first @ (_, kind, ..)) = first else { return Ok(()) };
 
-        link.begin_bulk_batch();
+        link.begin_bulk_batch(kind);
         let (mut waiting, mut ahead, mut unanswered) = (Poll::Ready(first), 0, 0);
         while let Poll::Ready((number, what, bytes, described, trace)) = waiting {
             if let Some(described) = described {

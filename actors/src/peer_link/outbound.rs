@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::link::{Carrier, Limits};
+use memberlist_protocol::link::{Carrier, Hello, Limits};
+use memberlist_protocol::membership::Member;
 use memberlist_protocol::wire::link::ClockFrame;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
@@ -78,13 +79,13 @@ async fn connected(
     if node.view.borrow().local().id == link.peer {
         return loopback::run(node, link, carrier, &mut ending.up).await;
     }
-    let limit = node.config.tcp_timeout;
+
     let _room = node.capacity.room.acquire().await.map_err(|_| StreamError::Unserved)?;
     // Limit the number of concurrent dials when many links start together.
     let mut turn = Some(node.dials.acquire().await.map_err(|_| StreamError::Unserved)?);
     let Some(member) = node.present(&link.peer) else { return Ok(()) };
     ending.remote = Some(member.addr);
-    let mut dialling = std::pin::pin!(dial(node, member.addr, limit));
+    let mut dialling = std::pin::pin!(dial(node, member.addr, node.config.tcp_timeout));
     let channel = match timeout(DIAL_PERMIT_TIMEOUT, &mut dialling).await {
         Ok(channel) => channel?,
         Err(_) => {
@@ -97,6 +98,7 @@ async fn connected(
         drop(turn);
         return hashicorp::run(node, link, carrier, (channel, member.addr), &mut ending.up).await;
     }
+
     let mut stream = FramedStream::new(node, channel);
     stream.open(StreamKind::Link).await?;
     if link.is_ended() {
@@ -109,31 +111,48 @@ async fn connected(
     drop(turn);
     let welcome = welcome.map_err(StreamError::Refused)?;
     if node.exchanges_clocks(&member) {
-        let answer = stream.answer(frames::MAX_AROUND).await?;
-        let Some(ClockFrame::Now(reading)) = ClockFrame::read(&answer).transpose()? else {
-            return Err(WireError::Kind.into());
-        };
+        let reading = read_clock(&mut stream).await?;
         link.update_clock(reading, now(), None);
     }
     let at = now();
     link.welcomed(node, &hello, &welcome, member.addr, at)?;
     ending.up = Some(at);
     up(&node.counters.links_up);
+
+    transfer(node, link, &mut stream, &member, &hello, at - began).await
+}
+
+async fn read_clock(stream: &mut FramedStream<'_>) -> Result<u64, StreamError> {
+    let answer = stream.answer(frames::MAX_AROUND).await?;
+    match ClockFrame::read(&answer).transpose()? {
+        Some(ClockFrame::Now(reading)) => Ok(reading),
+        _ => Err(WireError::Kind.into()),
+    }
+}
+
+/// Sends messages until the connection ends. `handshake` is the time that the peer took to respond to `hello`.
+async fn transfer(
+    node: &LinkNode,
+    link: &Arc<Link>,
+    stream: &mut FramedStream<'_>,
+    member: &Member,
+    hello: &Hello,
+    handshake: Duration,
+) -> Result<(), StreamError> {
     let types = SentTypes::new(node.config.wire.has_version_3(member.versions));
-    let sends_traces = node.both_have_version_4(&member);
-    match carrier {
+    let sends_traces = node.both_have_version_4(member);
+    match hello.carrier {
         Carrier::Main => {
             // The largest frame is an answer, or an ack that lists the maximum number of refusals.
             let max = node.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
             let long = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
-            let end =
-                SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces, at - began);
-            lending::run(node, &mut stream, end, (long, max), |_| ()).await
+            let end = SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces, handshake);
+            lending::run(node, stream, end, (long, max), |_| ()).await
         }
         Carrier::Bulk => tokio::select! {
             biased;
             () = link.stalls.bulk_stalled() => Err(StreamError::Timeout),
-            sent = large_messages::send(&mut stream, link, types, sends_traces) => sent,
+            sent = large_messages::send(stream, link, types, sends_traces) => sent,
         },
     }
 }

@@ -103,6 +103,8 @@ struct LinkState {
     /// The message kinds that the peer has asked this node to stop sending for now.
     paused: Vec<Box<str>>,
     resumed: RecentResumes,
+    /// Whether the main connection must watch the peer while bulk messages are unacknowledged.
+    is_bulk_watched: bool,
     /// The message KINDs for which the peer's handler expects an incompatible type.
     differing: SortedSet<&'static str>,
     /// Whether the PeerLink actor for this link has been started.
@@ -121,7 +123,8 @@ impl LinkState {
     fn is_idle(&self, carrier: Carrier) -> bool {
         // Answers and resume frames arrive over the main connection.
         let is_answered = self.requests.is_empty() && self.paused.is_empty();
-        self.out.is_empty(carrier) && (carrier == Carrier::Bulk || is_answered)
+        let watches_bulk = self.is_bulk_watched && !self.out.is_settled(Carrier::Bulk);
+        self.out.is_empty(carrier) && (carrier == Carrier::Bulk || is_answered && !watches_bulk)
     }
 }
 
@@ -157,6 +160,7 @@ impl Link {
             clock: None,
             paused: Vec::new(),
             resumed: RecentResumes::All,
+            is_bulk_watched: false,
             differing: SortedSet::new(),
             started: false,
             gone: None,
@@ -184,7 +188,7 @@ impl Link {
     }
 
     /// Returns whether the connection is idle. An idle connection has no queued or unacknowledged messages.
-    /// The main connection is idle only if it also has no pending requests and no paused message kinds.
+    /// The main connection is idle only if the link also waits for nothing else from the peer.
     pub(crate) fn is_idle(&self, carrier: Carrier) -> bool {
         self.lock().is_idle(carrier)
     }
@@ -297,6 +301,19 @@ impl Link {
             self.await_peer(state);
         }
         is_idle
+    }
+
+    /// Must be called before the bulk connection writes a batch of messages that begins with `first`.
+    pub(crate) fn begin_bulk_batch(&self, first: MessageKind) {
+        let mut state = self.lock();
+        state.resumed = RecentResumes::Kinds(Vec::new());
+
+        // Only the pings of the main connection can tell a dead path from a long transfer. A broadcast goes
+        // without them, because it would need a second connection to every member.
+        state.is_bulk_watched = first != MessageKind::Broadcast;
+        if state.is_bulk_watched {
+            self.await_peer(state);
+        }
     }
 
     /// Establishes or wakes the main connection, over which all answers and resume frames arrive.

@@ -3,17 +3,21 @@
 //! A slow path can look like a dead connection. The link therefore becomes more patient whenever a replacement has
 //! not helped, so that every message eventually gets enough time.
 
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use tokio::sync::Notify;
+
+/// Maximum number of times that a bulk transfer starts again. On a slow path, the transfer itself may be what stalls
+/// the main connection.
+const MAX_BULK_REPLACEMENTS: u32 = 3;
 
 #[derive(Default)]
 pub(crate) struct Stalls {
     /// The number of consecutive main connections that stalled before a message was acknowledged.
     without_progress: AtomicU32,
-    /// Whether the bulk connection has been replaced since its last acknowledgement.
-    is_bulk_replaced: AtomicBool,
+    /// The number of stalls since the last acknowledgement on the bulk connection.
+    during_bulk_transfer: AtomicU32,
     main_stalled: Notify,
 }
 
@@ -34,12 +38,36 @@ impl Stalls {
     /// stalled both.
     pub(crate) async fn bulk_stalled(&self) {
         self.main_stalled.notified().await;
-        while self.is_bulk_replaced.swap(true, Relaxed) {
+        while self.during_bulk_transfer.fetch_add(1, Relaxed) >= MAX_BULK_REPLACEMENTS {
             self.main_stalled.notified().await;
         }
     }
 
     pub(crate) fn bulk_acknowledged(&self) {
-        self.is_bulk_replaced.store(false, Relaxed);
+        self.during_bulk_transfer.store(0, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn stalls_without_progress_double_the_timeout_and_eventually_spare_the_bulk_connection() {
+        let stalls = Stalls::default();
+        let stall = |has_progressed| {
+            let mut replaced = pin!(stalls.bulk_stalled());
+            assert!(replaced.as_mut().now_or_never().is_none());
+            stalls.record(has_progressed);
+            (stalls.timeout_factor(), replaced.now_or_never().is_some())
+        };
+        assert_eq!([false; 4].map(stall), [(2, true), (4, true), (8, true), (16, false)]);
+
+        stalls.bulk_acknowledged();
+        assert_eq!(stall(true), (1, true));
     }
 }

@@ -80,11 +80,6 @@ impl Link {
         self.pause_locked(self.lock(), kind, at);
     }
 
-    /// Must be called before the bulk connection writes messages; see [`Self::pause_unless_resumed`].
-    pub(crate) fn begin_bulk_batch(&self) {
-        self.lock().resumed = RecentResumes::Kinds(Vec::new());
-    }
-
     /// Applies a pause that has arrived over the bulk connection. Its resume travels over the main connection, and
     /// may have arrived first. If the pause still holds, the peer sends it over the main connection too.
     pub(crate) fn pause_unless_resumed(&self, kind: &str, at: Instant) {
@@ -148,13 +143,14 @@ mod tests {
 
     #[test]
     fn pause_from_the_bulk_connection_applies_unless_a_resume_has_overtaken_it() {
+        let blob = MessageKind::Tell(HandlerName::of("blob/1"));
         let is_paused_after = |during_batch: fn(&Link)| {
             let link = Link::new(NodeId::new("peer", 1), 1, Arc::new(QueueBudget::new(100)));
             link.resume("blob/1");
-            link.begin_bulk_batch();
+            link.begin_bulk_batch(blob);
             during_batch(&link);
             link.pause_unless_resumed("blob/1", now());
-            link.lock().is_paused(MessageKind::Tell(HandlerName::of("blob/1")))
+            link.lock().is_paused(blob)
         };
 
         assert!(is_paused_after(|_| {}));
