@@ -164,7 +164,7 @@ impl HandleNode {
 
         // Messages for the application may cross the leave message. Their senders close the connections when they
         // have received the refusals.
-        if self.intake.latest_arrival() > 0 {
+        if self.intake.has_handlers() {
             let deadline = end.min(after(self.config.probe_timeout));
             wait_while(deadline, || self.inbounds.has_connections(self)).await;
         }

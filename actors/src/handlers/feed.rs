@@ -15,6 +15,7 @@ use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue, NotTaken, d
 use super::window::{ActorThread, RequestWindow, is_late};
 use crate::metrics::DropReason;
 use crate::public_types::handler_span::HandlerSpan;
+use crate::runtime::intake::NestedRequest;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::tasks::SendTask;
 use crate::runtime::{Core, LogLine, now};
@@ -58,6 +59,7 @@ struct InFlight {
     until: Option<Instant>,
     /// Keeps the span open until the handler has returned its result.
     _span: HandlerSpan,
+    nested: Option<NestedRequest>,
 }
 
 pub(super) struct HandlerFeed<T: Handled> {
@@ -109,7 +111,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
             next = self.fill_window(up_to);
         }
 
-        let unfinished = self.taken.len() + self.window.in_flight();
+        let unfinished = self.taken.len() + self.window.pending();
         self.queue.finish(self.unreported - unfinished);
         self.unreported = unfinished;
 
@@ -123,7 +125,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
     }
 
     fn start_watchdogs(&mut self) {
-        if self.watchdogs.is_some() || self.window.in_flight() == 0 {
+        if self.watchdogs.is_some() || !self.window.is_used() {
             return;
         }
         let Some((_, arbiter)) = self.queue.thread() else { return };
@@ -181,10 +183,10 @@ impl<T: Handled> HandlerFeed<T> {
                 continue;
             }
 
-            let HandlerItem { msg, len, answer, until, span, .. } = item;
+            let HandlerItem { msg, len, answer, until, span, nested, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
             let offer = span.offer();
-            let request = InFlight { len, answer, until, _span: span };
+            let request = InFlight { len, answer, until, _span: span, nested };
             let ended = self.window.push(locked, &self.queue.to, msg, until, request);
             drop(offer);
             self.has_forwarded = true;
@@ -200,7 +202,7 @@ impl<T: Handled> HandlerFeed<T> {
 
         match not_taken {
             NotTaken::AtLimit(arrival) => FeedStatus::AtLimit { arrival, is_new: self.has_forwarded },
-            NotTaken::Closed if self.window.is_idle() => FeedStatus::Finished,
+            NotTaken::Closed if self.window.pending() == 0 => FeedStatus::Finished,
             NotTaken::Closed | NotTaken::Empty => FeedStatus::Empty,
         }
     }
@@ -229,6 +231,7 @@ impl<T: Handled> HandlerFeed<T> {
         let core = self.core.clone();
         self.window.expiry_task(move |request| {
             core.counters.drop(DropReason::Expired);
+            request.nested = None;
             if let Some(answer) = request.answer.take() {
                 answer.discard();
             }

@@ -19,6 +19,7 @@ use crate::metrics::DropReason;
 use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::Core;
+use crate::runtime::intake::{Accepted, NestedRequest};
 use crate::send_queues::answers::{Answer, IntoHandlerResult};
 use crate::supervisor::catch;
 
@@ -108,8 +109,9 @@ pub(super) struct HandlerItem<T> {
     /// The request's deadline.
     pub(super) until: Option<Instant>,
     pub(super) span: HandlerSpan,
-    /// The result of [`HandlerQueue::accept`].
+    /// The arrival number, which is 0 for the handlers of the library.
     pub(super) arrival: u64,
+    pub(super) nested: Option<NestedRequest>,
 }
 
 /// The reason why no message can be taken from a queue.
@@ -186,13 +188,13 @@ impl<T: Handled> HandlerQueue<T> {
         Arc::new(Self { to, waiting, is_closed: AtomicBool::new(false), feed, owner, core, excess })
     }
 
-    /// Returns the arrival number for a new message, or `None` if the node refuses the message because it is leaving.
+    /// Accepts a new message, unless the node refuses the message because it is leaving.
     /// The caller must then [`push`](Self::push) the message, or [`finish`](Self::finish) it.
     #[inline]
-    pub(super) fn accept(&self, from: &Sender) -> Option<u64> {
+    pub(super) fn accept(&self, from: &Sender, is_request: bool) -> Option<Accepted> {
         match self.owner {
-            HandlerOwner::Application => self.core.accept_message(from.id()),
-            HandlerOwner::Library => Some(0),
+            HandlerOwner::Application => self.core.accept_message(from.id(), is_request),
+            HandlerOwner::Library => Some(Accepted::default()),
         }
     }
 

@@ -210,6 +210,9 @@ fn create_queue<T: Handled>(
     owner: HandlerOwner,
     lane: Lane,
 ) -> (Arc<HandlerQueue<T>>, Option<LocalTask>) {
+    if owner == HandlerOwner::Application {
+        core.intake.note_handler();
+    }
     let is_ordered = owner == HandlerOwner::Application && lane == Lane::Ordered;
     let slot = handlers.pumps.reserve(core, is_ordered.then(|| ActorId::of(&to)));
 

@@ -23,6 +23,7 @@ use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{FromPeer, PeerMessage};
 use crate::public_types::{Sender, readable};
+use crate::runtime::intake::Accepted;
 use crate::runtime::logs::Subject;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, LogLine, log, logs, now};
@@ -101,7 +102,9 @@ where
             busy(core);
             return refused(arrived.answer, Receipt::Busy);
         }
-        let Some(arrival) = queue.accept(arrived.from) else { return refused(arrived.answer, Receipt::Busy) };
+        let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, arrived.answer.is_some()) else {
+            return refused(arrived.answer, Receipt::Busy);
+        };
 
         let wrap = |msg| {
             let span = arrived.span(core, &label);
@@ -112,7 +115,8 @@ where
             return refused(arrived.answer, Receipt::Undecodable);
         };
 
-        let item = HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span, arrival };
+        let item =
+            HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span, arrival, nested };
         match queue.push(item) {
             Ok(is_full) => {
                 pause_if(is_full, arrived.paused, route.name);

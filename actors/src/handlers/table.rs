@@ -16,6 +16,7 @@ use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::Core;
+use crate::runtime::intake::Accepted;
 use crate::runtime::main_user::MainUser;
 use crate::send_queues::link::types::LoggedMismatches;
 
@@ -83,11 +84,12 @@ impl Routes {
                 busy(core);
                 continue;
             }
-            let Some(arrival) = queue.accept(arrived.from) else { continue };
+            let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, false) else { continue };
 
             let msg =
                 UserBytes { from: arrived.from.clone(), bytes: bytes.clone(), reliable: arrived.reliable };
-            let item = HandlerItem { msg, len, answer: None, until: None, span: HandlerSpan::NONE, arrival };
+            let item =
+                HandlerItem { msg, len, answer: None, until: None, span: HandlerSpan::NONE, arrival, nested };
             match queue.push(item) {
                 Ok(is_full) => {
                     pause_if(is_full, arrived.paused, HandlerName::of(""));

@@ -91,7 +91,7 @@ struct AcceptedUpload(Arc<Core>);
 
 impl AcceptedUpload {
     fn new(core: &Arc<Core>, from: &NodeId) -> Option<Self> {
-        core.accept_message(Some(from)).map(|_| Self(core.clone()))
+        core.accept_message(Some(from), false).map(|_| Self(core.clone()))
     }
 }
 

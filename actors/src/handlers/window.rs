@@ -70,6 +70,8 @@ pub(super) type ActorThread = (ThreadId, Option<ArbiterHandle>);
 /// Records which in-flight requests have been woken, and stores the waker of the task that polls them.
 struct Woken {
     bits: AtomicU64,
+    /// The slots whose requests have been cancelled, as a bit set. Changes only while the slots are locked.
+    cancelled: AtomicU64,
     task: Waker,
     /// Detected the first time that the actor wakes a request.
     actor_thread: OnceLock<ActorThread>,
@@ -243,13 +245,16 @@ impl<T: Handled, C> WindowShared<T, C> {
         let mut next_check: Option<Instant> = None;
         let mut next =
             |time: Instant| next_check = Some(next_check.map_or(time, |next_check| next_check.min(time)));
-        for slot in slots.all.iter_mut().filter(|slot| slot.state == SlotState::Pending) {
+        for (index, slot) in
+            slots.all.iter_mut().enumerate().filter(|(_, slot)| slot.state == SlotState::Pending)
+        {
             match slot.until {
                 // The handler has started this request.
                 Some(_) if slot.number < slots.started_below => slot.until = None,
                 Some(until) if is_late(until, at) => {
                     results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
                     slot.state = SlotState::Cancelled;
+                    self.woken.cancelled.fetch_or(1 << index, AcqRel);
                     slot.context.as_mut().map(late);
                 }
                 Some(until) => next(until - TIMER_RESOLUTION),
@@ -263,6 +268,9 @@ impl<T: Handled, C> WindowShared<T, C> {
         let releasable = slots.releasable();
         drop(guard);
         self.woken.add(releasable);
+        if !results.is_empty() {
+            self.woken.task.wake_by_ref();
+        }
         // A future may hold a result, whose `Drop` is application code.
         let _ = catch(|| drop(results));
         next_check
@@ -300,8 +308,13 @@ impl<T: Handled, C> RequestWindow<T, C> {
             next_check: None,
             release: None,
         };
-        let woken =
-            Arc::new(Woken { bits: 0.into(), task, actor_thread: OnceLock::new(), panicked: false.into() });
+        let woken = Arc::new(Woken {
+            bits: 0.into(),
+            cancelled: 0.into(),
+            task,
+            actor_thread: OnceLock::new(),
+            panicked: false.into(),
+        });
         let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
         Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
@@ -317,13 +330,14 @@ impl<T: Handled, C> RequestWindow<T, C> {
         self.busy.count_zeros() as usize
     }
 
-    pub(super) fn in_flight(&self) -> usize {
-        self.busy.count_ones() as usize
+    /// Returns whether any request counts towards the in-flight limit.
+    pub(super) fn is_used(&self) -> bool {
+        self.busy != 0
     }
 
-    /// Returns whether no request is pending.
-    pub(super) fn is_idle(&self) -> bool {
-        self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.state != SlotState::Pending)
+    /// Returns the number of requests in flight that have not been cancelled.
+    pub(super) fn pending(&self) -> usize {
+        (self.busy & !self.woken.cancelled.load(Relaxed)).count_ones() as usize
     }
 
     /// Returns whether any request so far has had a deadline. If so, the owner of this window must poll the
@@ -404,6 +418,8 @@ impl<T: Handled, C> RequestWindow<T, C> {
             let Some(end) = slot.poll() else { continue };
             if was_awaited {
                 started_below = started_below.max(number + 1);
+            } else {
+                self.woken.cancelled.fetch_and(!(1 << at), AcqRel);
             }
             self.busy &= !(1 << at);
             self.ended.push(end);

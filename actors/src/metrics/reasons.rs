@@ -77,7 +77,7 @@ drop_reasons! {
     NoHandler "users" "no_handler"
     /// The queue of a message's handler was full.
     HandlerBusy "users" "handler_busy"
-    /// A peer's message was refused because this node is leaving.
+    /// An application message was refused because this node is leaving.
     HandlerLeaving "users" "handler_leaving"
     /// An application message did not decode as the type that its handler expects.
     Undecodable "users" "undecodable"

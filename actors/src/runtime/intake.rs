@@ -1,5 +1,6 @@
 //! Numbers and counts the messages for the application's handlers, and refuses them while the node leaves.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
@@ -17,27 +18,71 @@ pub(crate) struct Intake {
     /// The number of leaves in progress that refuse messages.
     refusals: AtomicUsize,
     has_left: AtomicBool,
+    /// Each [`NestedRequest`] holds a clone.
+    nested: Arc<()>,
+    has_handlers: AtomicBool,
+}
+
+/// Marks a request that a leaving node has sent to itself, for as long as that request is unfinished.
+pub(crate) struct NestedRequest {
+    _counted: Arc<()>,
+}
+
+#[derive(Default)]
+pub(crate) struct Accepted {
+    /// The arrival numbers start at 1.
+    pub(crate) arrival: u64,
+    pub(crate) nested: Option<NestedRequest>,
 }
 
 impl Core {
-    /// Accepts a message and returns its arrival number, which starts at 1. The caller must report the end of the
-    /// message with [`Intake::finish`]. Returns `None` if the message is refused because the node is leaving.
+    /// Accepts a message, whose end the caller must report with [`Intake::finish`]. Returns `None` if the message is
+    /// refused because the node is leaving.
     #[inline]
-    pub(crate) fn accept_message(&self, from: Option<&NodeId>) -> Option<u64> {
+    pub(crate) fn accept_message(&self, from: Option<&NodeId>, is_request: bool) -> Option<Accepted> {
         // Count the message before the check, so that a concurrent leave either refuses it or waits for it.
         let arrival = self.intake.arrived.fetch_add(1, SeqCst) + 1;
-
-        // Accepted work may need the node's other handlers, so the node never refuses its own messages.
-        if self.intake.is_refusing() && from != Some(&self.view.borrow().local().id) {
-            self.intake.finish(1);
-            self.counters.drop(DropReason::HandlerLeaving);
-            return None;
+        if self.intake.is_leaving() || self.intake.has_left.load(SeqCst) {
+            return self.accept_own_message(arrival, from, is_request);
         }
-        Some(arrival)
+        Some(Accepted { arrival, nested: None })
+    }
+
+    /// Accepted work may need the node's other handlers, so a leaving node accepts its own messages. It refuses its own
+    /// requests once only such requests remain, because a steady local caller would otherwise prolong the leave.
+    #[cold]
+    fn accept_own_message(&self, arrival: u64, from: Option<&NodeId>, is_request: bool) -> Option<Accepted> {
+        let intake = &self.intake;
+        if from == Some(&self.view.borrow().local().id) {
+            if !is_request || !intake.is_leaving() {
+                return Some(Accepted { arrival, nested: None });
+            }
+
+            // Both numbers include the new request.
+            let nested = NestedRequest { _counted: intake.nested.clone() };
+            let unfinished = intake.unfinished();
+            let nested_count = Arc::strong_count(&intake.nested) as u64 - 1;
+            if unfinished > nested_count {
+                return Some(Accepted { arrival, nested: Some(nested) });
+            }
+        }
+
+        intake.finish(1);
+        self.counters.drop(DropReason::HandlerLeaving);
+        None
     }
 }
 
 impl Intake {
+    pub(crate) fn note_handler(&self) {
+        self.has_handlers.store(true, SeqCst);
+    }
+
+    /// Returns whether the application has ever registered a handler for messages.
+    pub(crate) fn has_handlers(&self) -> bool {
+        self.has_handlers.load(SeqCst)
+    }
+
     pub(crate) fn finish(&self, count: usize) {
         if count > 0 {
             self.finished.fetch_add(count as u64, SeqCst);
@@ -55,8 +100,8 @@ impl Intake {
         self.latest_arrival() - finished
     }
 
-    fn is_refusing(&self) -> bool {
-        self.refusals.load(SeqCst) > 0 || self.has_left.load(SeqCst)
+    fn is_leaving(&self) -> bool {
+        self.refusals.load(SeqCst) > 0
     }
 
     /// Refuses the messages of peers until the guard is dropped, so that a cancelled leave has no lasting effect.
@@ -74,8 +119,8 @@ impl Intake {
 pub(crate) struct RefusalGuard<'a>(&'a Intake);
 
 impl RefusalGuard<'_> {
-    /// Continues the refusal until [`Intake::open`] is called.
-    pub(crate) fn keep(self) {
+    /// Continues to refuse the messages of peers after the guard is dropped, until [`Intake::open`] is called.
+    pub(crate) fn keep(&self) {
         self.0.has_left.store(true, SeqCst);
     }
 }
