@@ -72,6 +72,12 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
     node.node().relays.recipient(node.node(), forwarder)
 }
 
+/// Returns whether messages of `kind` wait for the peer's handler; see [`Forwarder::is_at_limit`].
+pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
+    let link = peer.node.links.get(peer.id());
+    link.is_some_and(|link| link.is_at_limit(&peer.node, peer.handler(kind)))
+}
+
 /// Returns a future that completes when the node has stopped.
 pub fn stopped(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
     let mut done = node.node().done.follow();

@@ -86,7 +86,7 @@ impl Peer {
     }
 
     /// Returns the name that identifies the peer's handler for messages of the given `kind`.
-    fn handler(&self, kind: &'static str) -> HandlerName<'static> {
+    pub(crate) fn handler(&self, kind: &'static str) -> HandlerName<'static> {
         // Handlers of untyped bytes are not numbered.
         HandlerName { kind, number: if kind.is_empty() { 0 } else { self.number } }
     }

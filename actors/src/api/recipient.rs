@@ -21,7 +21,7 @@ impl<M: PeerMessage<Result = ()>> Forwarder<M> for ToPeer {
         format!("{} {:?}", self.0.number, self.0.trace)
     }
 
-    fn forward(&self, message: Relayed<M>) -> Option<Waiting> {
+    fn forward(&mut self, message: Relayed<M>) -> Option<Waiting> {
         let peer = &self.0;
         // A panic in the application's `Serialize` is reported as the loss of this message.
         let queued =

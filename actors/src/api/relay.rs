@@ -1,8 +1,8 @@
 //! Implements the `Recipient`s of peers and of registered names.
 //!
 //! One task, called the relay, reads the mailboxes of all `Recipient`s for one destination. It forwards their messages
-//! in the order of sending. Only a message that waits for capacity in the send queue can be overtaken, and only by
-//! the messages of other mailboxes.
+//! in the order of sending. Only a message whose type is at its limit can be overtaken, and only by the messages of
+//! other mailboxes.
 
 use std::any::{Any, TypeId};
 use std::cmp::Reverse;
@@ -11,8 +11,9 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
-use actix::{Addr, Message, Recipient, WeakRecipient};
+use actix::{Addr, Recipient, WeakRecipient};
 use memberlist_protocol::internal::{SortedMap, lock};
+use memberlist_protocol::link::Lane;
 use tokio::sync::mpsc;
 use tokio::task::unconstrained;
 
@@ -21,6 +22,7 @@ pub use self::mailbox::{Forwarder, Relayed, Waiting};
 use crate::actor_messages::ToDelegates;
 use crate::node_context::NodeShared;
 use crate::public_types::Stopped;
+use crate::public_types::peer_message::PeerMessage;
 use crate::runtime::Restarts;
 
 mod mailbox;
@@ -49,7 +51,7 @@ struct RelayAddress {
 
 impl Relays {
     /// Returns a `Recipient` whose messages are passed to `forwarder` on the node's thread.
-    pub(crate) fn recipient<M: Message<Result: Send> + Send + 'static>(
+    pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         self: &Arc<Self>,
         node: &NodeShared,
         forwarder: impl Forwarder<M>,
@@ -57,7 +59,10 @@ impl Relays {
         if *node.closing.borrow() {
             return Err(Stopped);
         }
-        let destination = forwarder.destination();
+        let destination = match M::LANE {
+            Lane::Ordered => forwarder.destination(),
+            Lane::Urgent | Lane::Bulk => format!("type {} for {}", M::KIND, forwarder.destination()),
+        };
         let key = (TypeId::of::<M>(), forwarder.settings());
 
         let mut relays = lock(&self.0);
@@ -123,17 +128,27 @@ impl Relay {
         }
 
         let mut forwarded = 0;
+        let mut is_blocked = false;
         while let Some(Reverse((number, index))) = self.by_number.pop() {
             if number > latest || forwarded == MAX_MESSAGES_PER_POLL {
                 cx.waker().wake_by_ref();
                 break;
             }
             let (_, mailbox) = &mut self.mailboxes[index];
+            if mailbox.is_waiting() {
+                is_blocked = true;
+                break;
+            }
             mailbox.forward_next();
             forwarded += 1;
             self.by_number.extend(mailbox.next_number(cx).map(|number| Reverse((number, index))));
         }
 
+        for (_, mailbox) in &mut self.mailboxes {
+            if is_blocked || mailbox.is_waiting() {
+                mailbox.drop_expired(cx);
+            }
+        }
         self.remove_finished()
     }
 

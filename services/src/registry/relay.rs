@@ -29,16 +29,21 @@ pub(crate) fn recipient<M: PeerMessage<Result: Send>>(
         kind: M::KIND,
         limiter: LogLimiter::new(1, LOG_INTERVAL),
     };
-    internal::recipient(&node, ToName { services: services.clone(), within, losses: Arc::new(losses) })
+    internal::recipient(
+        &node,
+        ToName { services: services.clone(), within, losses: Arc::new(losses), latest: None },
+    )
 }
 
-struct ToName {
+struct ToName<M> {
     services: Arc<Inner>,
     within: Duration,
     losses: Arc<Losses>,
+    /// The actor that was chosen for the latest message.
+    latest: Option<Service<M>>,
 }
 
-impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName {
+impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName<M> {
     fn destination(&self) -> String {
         format!("name {}", self.losses.name)
     }
@@ -48,10 +53,11 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName {
     }
 
     /// If the message is dropped, a sender that waits for the result gets `MailboxError::Closed`.
-    fn forward(&self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
+    fn forward(&mut self, Relayed { msg, reply, sent_at }: Relayed<M>) -> Option<Waiting> {
         let losses = self.losses.clone();
         let found = Service::find(&self.services, &losses.name, Choice::Any);
         let to = found.inspect_err(|error| losses.log("had no receiver", error)).ok()?;
+        self.latest = Some(to.clone());
         let within = self.within.saturating_sub(now() - sent_at);
 
         Some(Box::pin(async move {
@@ -62,6 +68,11 @@ impl<M: PeerMessage<Result: Send>> Forwarder<M> for ToName {
                 Err(_) => losses.log("was not sent", &"its `Serialize` implementation panicked"),
             }
         }))
+    }
+
+    fn is_at_limit(&self) -> bool {
+        let peer = self.latest.as_ref().and_then(|latest| latest.peer().ok());
+        peer.is_some_and(|peer| internal::is_at_limit(&peer, M::KIND))
     }
 
     fn timeout(&self) -> Option<Duration> {

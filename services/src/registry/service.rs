@@ -102,7 +102,7 @@ impl<M: PeerMessage> Service<M> {
     }
 
     /// Returns a [`Peer`] handle that sends messages to this actor.
-    fn peer(&self) -> Result<Peer, SendError> {
+    pub(super) fn peer(&self) -> Result<Peer, SendError> {
         let (node, id) = (self.services.node.upgrade().ok_or(SendError::Stopped)?, &self.entry.node);
         // Compare names only, because local actors keep running when this node becomes a new instance.
         let is_own = id.name() == node.view().local().name();

@@ -37,8 +37,14 @@ pub trait Forwarder<M: Message>: Send + 'static {
     /// Describes everything else that distinguishes this forwarder from other forwarders of `M`.
     fn settings(&self) -> String;
 
-    /// Forwards a message. The next message waits for the returned future.
-    fn forward(&self, message: Relayed<M>) -> Option<Waiting>;
+    /// Forwards a message. Later messages for the destination wait for the returned future.
+    fn forward(&mut self, message: Relayed<M>) -> Option<Waiting>;
+
+    /// Returns whether the latest message waits for its handler rather than for the network. The messages of other
+    /// mailboxes may then overtake it.
+    fn is_at_limit(&self) -> bool {
+        false
+    }
 
     /// Returns the time after which a request is dropped if it is still waiting behind other messages.
     fn timeout(&self) -> Option<Duration> {
@@ -77,11 +83,18 @@ impl Default for SendStamp {
 
 /// A mailbox with its message type erased.
 pub(super) trait AnyMailbox {
-    /// Returns the number of the next message. Returns `None` if the mailbox is empty or its previous message still
-    /// waits, and wakes the task when that changes.
+    /// Returns the number of the oldest message that is not queued yet. Returns `None` if there is none, or if that
+    /// message may be overtaken. Wakes the task when the result may have changed.
     fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64>;
 
+    /// Returns whether the oldest message waits for capacity in the send queue.
+    fn is_waiting(&self) -> bool;
+
     fn forward_next(&mut self);
+
+    /// Drops the requests that expire while an earlier message waits. Reads only up to the first message that is
+    /// younger than the timeout, so that the mailbox still fills up and applies backpressure.
+    fn drop_expired(&mut self, cx: &mut Context<'_>);
 
     /// Returns whether the mailbox has neither senders nor messages.
     fn is_finished(&self) -> bool;
@@ -92,7 +105,7 @@ pub(super) struct Mailbox<M: Message + 'static, F> {
     forwarder: F,
     /// The messages that have been read from `receiver`, but not forwarded.
     taken: VecDeque<PendingMessage<M, SendStamp>>,
-    waiting: Option<(Waiting, Span)>,
+    waiting: Option<(Waiting, SendStamp)>,
     expiry: Option<Pin<Box<Sleep>>>,
 }
 
@@ -107,10 +120,40 @@ impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
         self.taken.push_back(message);
         true
     }
+}
 
-    /// Drops the requests that expire while an earlier message waits. Reads only up to the first message that is
-    /// younger than `timeout`, so that the mailbox still fills up and applies backpressure.
-    fn drop_expired(&mut self, timeout: Duration, cx: &mut Context<'_>) {
+impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
+    fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
+        // Take the future out, so that it is not polled again after a panic.
+        if let Some((mut waiting, stamp)) = self.waiting.take()
+            && stamp.span.in_scope(|| waiting.as_mut().poll(cx)).is_pending()
+        {
+            let number = stamp.number;
+            self.waiting = Some((waiting, stamp));
+            return (!self.forwarder.is_at_limit()).then_some(number);
+        }
+
+        if self.taken.is_empty() {
+            self.take(cx);
+        }
+        self.taken.front().map(|message| message.stamp.number)
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    fn forward_next(&mut self) {
+        let Some(message) = self.taken.pop_front().filter(|message| !message.is_abandoned()) else { return };
+        let PendingMessage { msg, answer, stamp, .. } = message;
+        let relayed = Relayed { msg, reply: answer, sent_at: stamp.sent_at };
+
+        let waiting = stamp.span.in_scope(|| self.forwarder.forward(relayed));
+        self.waiting = waiting.map(|waiting| (waiting, stamp));
+    }
+
+    fn drop_expired(&mut self, cx: &mut Context<'_>) {
+        let Some(timeout) = self.forwarder.timeout() else { return };
         loop {
             if let Some(last) = self.taken.back() {
                 let Some(deadline) = last.stamp.sent_at.checked_add(timeout) else { return };
@@ -130,35 +173,6 @@ impl<M: Message + 'static, F: Forwarder<M>> Mailbox<M, F> {
                 return;
             }
         }
-    }
-}
-
-impl<M: Message + 'static, F: Forwarder<M>> AnyMailbox for Mailbox<M, F> {
-    fn next_number(&mut self, cx: &mut Context<'_>) -> Option<u64> {
-        // Take the future out, so that it is not polled again after a panic.
-        if let Some((mut waiting, span)) = self.waiting.take()
-            && span.in_scope(|| waiting.as_mut().poll(cx)).is_pending()
-        {
-            self.waiting = Some((waiting, span));
-            if let Some(timeout) = self.forwarder.timeout() {
-                self.drop_expired(timeout, cx);
-            }
-            return None;
-        }
-
-        if self.taken.is_empty() {
-            self.take(cx);
-        }
-        self.taken.front().map(|message| message.stamp.number)
-    }
-
-    fn forward_next(&mut self) {
-        let Some(message) = self.taken.pop_front().filter(|message| !message.is_abandoned()) else { return };
-        let SendStamp { sent_at, span, .. } = message.stamp;
-        let relayed = Relayed { msg: message.msg, reply: message.answer, sent_at };
-
-        let waiting = span.in_scope(|| self.forwarder.forward(relayed));
-        self.waiting = waiting.map(|waiting| (waiting, span));
     }
 
     fn is_finished(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::public_types::{Cause, SendError};
 use crate::runtime::{Core, now, thread};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::ToLink;
-use crate::send_queues::link::message::OutboundMessage;
+use crate::send_queues::link::message::{MessageKind, OutboundMessage};
 use crate::send_queues::link::shares::{Usage, WhenFull};
 
 impl Link {
@@ -50,6 +50,18 @@ impl Link {
         }
         core.counters.lanes[lane as usize].queued(len);
         Ok(())
+    }
+
+    /// Returns whether a sender that waits for capacity depends on the progress of `handler`. It does if the handler is
+    /// paused, or has pending requests while no more requests may be pending.
+    pub(crate) fn is_at_limit(&self, core: &Core, handler: HandlerName<'static>) -> bool {
+        let state = self.lock();
+        if state.is_paused(MessageKind::Tell(handler)) {
+            return true;
+        }
+        state.requests.len() + state.unsent_requests
+            >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
+            && state.requests.values().any(|request| request.handler == handler)
     }
 
     /// Checks all limits, and reserves the message's bytes in the budget. Returns the message's lane.
