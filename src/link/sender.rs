@@ -465,6 +465,7 @@ mod tests {
         let mut out = filled(0);
         out.push(Lane::Bulk, 1, 5000).unwrap();
         assert_eq!(out.push(Lane::Bulk, 2, 1), Err((SendBufferFull, 2)));
+        assert_eq!(out.push(Lane::Bulk, 3, 0), Ok(()));
     }
 
     #[test]
