@@ -10,5 +10,6 @@ mod lent_connections;
 mod malformed_traffic;
 mod membership;
 mod messages;
+mod ordering;
 mod runtimes;
 mod threads;
