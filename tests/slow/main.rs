@@ -9,5 +9,6 @@ mod kubernetes;
 mod mixed_versions;
 mod namespaces;
 mod postgres;
+mod rolling_deploy;
 mod scheduled_jobs;
 mod situations;
