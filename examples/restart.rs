@@ -1,7 +1,7 @@
 //! A node's Transport actor panics, the supervisor restarts it, and the peers notice nothing:
 //! `cargo run --example restart --features testing`.
 //!
-//! The feature is needed only to inject the panic. The program fails if a peer reports any membership event.
+//! The feature is needed only to inject the panic. The example fails if a peer reports any membership event.
 
 use std::error::Error;
 use std::time::Duration;
@@ -21,6 +21,9 @@ struct Greet(String);
 
 #[actix::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    // Omit the backtrace, because printing it would block the node's thread.
+    std::panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
+
     let builder = |name| Cluster::builder(name).bind_addr("127.0.0.1:0");
     let strikes = Strikes::default();
     let greeter = handler_fn(async |Greet(name)| format!("hello, {name}"));

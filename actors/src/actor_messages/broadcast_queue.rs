@@ -67,7 +67,7 @@ pub(crate) struct RelayHeader {
     pub(crate) sender: (SocketAddr, u64),
 }
 
-/// What happens to a broadcast if the node knows no other member.
+/// The handling of a broadcast if the node knows no other member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WhenAlone {
     /// The broadcast is sent when the node has a peer.

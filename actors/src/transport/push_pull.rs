@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::table::UpdateDropReason;
-use memberlist_protocol::membership::{Member, MemberState, NodeId};
+use memberlist_protocol::membership::{Member, MemberState, NodeId, Versions};
 use memberlist_protocol::sync::{differences, push_pull};
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::message::{Alive, Remembered};
@@ -105,14 +105,7 @@ pub(crate) async fn push_pull(
         }
         drop((stream, permit));
     }
-    merged.map_err(|refusal| {
-        // A lone seed with this node's name has already refused the join; see `serving::encode_refusal`.
-        let is_namesake = refusal == Refusal::NameTaken && id.name() == node.view.borrow().local().name();
-        if !(is_namesake && node.config.wire.has_instances()) {
-            refused(node, &refusal, &id, addr, Some(versions));
-        }
-        JoinError::Refused(refusal)
-    })?;
+    merged.map_err(|refusal| refusal_error(node, refusal, &id, addr, versions))?;
     merge_shared(node, id.clone(), join, user);
     if join && chosen.is_none() {
         route::warn_of_ipv6_seed(&node.joining, addr).await;
@@ -228,6 +221,22 @@ async fn merge(
         }
         Err(refusal) => Ok(Err(refusal)),
     }
+}
+
+/// Records that this node has refused the state of the dialled `peer`, and returns the join error.
+fn refusal_error(
+    node: &TransportNode,
+    refusal: Refusal,
+    peer: &NodeId,
+    addr: SocketAddr,
+    versions: Versions,
+) -> JoinError {
+    // A lone seed with this node's name has already recorded the refusal; see `serving::encode_refusal`.
+    let is_namesake = refusal == Refusal::NameTaken && peer.name() == node.view.borrow().local().name();
+    if !(is_namesake && node.config.wire.has_instances()) {
+        refused(node, &refusal, peer, addr, Some(versions));
+    }
+    JoinError::Refused(refusal)
 }
 
 /// Converts a failure to connect into a join error.
