@@ -1,129 +1,90 @@
-//! The messages that the nodes send each other, and their handler.
+//! The message types. Each payload and each response starts with the message's number in the ledger.
 
-use std::cell::Cell;
-use std::rc::Rc;
-use std::time::Duration;
-
-use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture};
-use actix_memberlist::{Cluster, Lane, NodeId, PeerMessage, UserBytes};
+use actix::Message;
+use actix_memberlist::{Lane, PeerMessage};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
-use super::delivery_ledger::SharedLedger;
+/// Maximum encoded size on the ordered lane: 64 KiB, and 1 KiB for the encoding. Larger messages use the bulk lane.
+pub const MAX_ORDERED_BYTES: usize = 65 << 10;
 
-/// A one-way message on lane `LANE`.
+/// Maximum size of the unfinished messages of one type at an actor.
+pub const WINDOW_BYTES: usize = 4 << 20;
+
+/// The lanes of `Command<N>` and `Query<N>`.
+const LANES: [Lane; 5] = [Lane::Ordered, Lane::Ordered, Lane::Urgent, Lane::Bulk, Lane::Ordered];
+
+/// A message type, as a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    Command(usize),
+    Query(usize),
+    Untyped,
+    Health,
+}
+
+impl Kind {
+    pub const OF_WORKER: [Self; 9] = [
+        Self::Command(0),
+        Self::Command(1),
+        Self::Command(2),
+        Self::Command(3),
+        Self::Query(0),
+        Self::Query(1),
+        Self::Query(2),
+        Self::Query(3),
+        Self::Untyped,
+    ];
+
+    pub fn is_request(self) -> bool {
+        matches!(self, Self::Query(_) | Self::Health)
+    }
+
+    /// Adds the length prefix to the size of a payload. Below 64 KiB, the result is an upper bound.
+    pub fn encoded_size(self, size: usize) -> usize {
+        if self == Self::Untyped { size } else { size + 5 }
+    }
+
+    /// Returns the lane of a message with a payload of `size` bytes.
+    pub fn lane(self, size: usize) -> Lane {
+        match self {
+            _ if self.encoded_size(size) > MAX_ORDERED_BYTES => Lane::Bulk,
+            Self::Command(index) | Self::Query(index) => LANES[index],
+            Self::Untyped | Self::Health => Lane::Ordered,
+        }
+    }
+}
+
+/// A one-way message.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
-pub struct Tell<const LANE: usize> {
-    pub number: usize,
-    pub body: Bytes,
-}
+pub struct Command<const N: usize>(pub Bytes);
 
-/// A request. The reply contains the same number and `answer` bytes.
+/// A request.
 #[derive(Message, Serialize, Deserialize)]
-#[rtype(result = "(usize, Bytes)")]
-pub struct Ask<const LANE: usize> {
-    pub number: usize,
-    pub answer: usize,
-    pub body: Bytes,
+#[rtype(result = "Bytes")]
+pub struct Query<const N: usize>(pub Bytes);
+
+/// A request to an actor that is never slow, so that its latency is the latency of the link.
+pub type Health = Query<4>;
+
+impl<const N: usize> PeerMessage for Command<N> {
+    const KIND: &'static str = ["put/1", "delete/1", "cancel/1", "import/1"][N];
+    const LANE: Lane = LANES[N];
 }
 
-impl<const LANE: usize> PeerMessage for Tell<LANE> {
-    const KIND: &'static str = ["tell-urgent/1", "tell-ordered/1", "tell-bulk/1"][LANE];
-    const LANE: Lane = Lane::ALL[LANE];
+impl<const N: usize> PeerMessage for Query<N> {
+    const KIND: &'static str = ["get/1", "list/1", "status/1", "export/1", "health/1"][N];
+    const LANE: Lane = LANES[N];
 }
 
-impl<const LANE: usize> PeerMessage for Ask<LANE> {
-    const KIND: &'static str = ["ask-urgent/1", "ask-ordered/1", "ask-bulk/1"][LANE];
-    const LANE: Lane = Lane::ALL[LANE];
-}
-
-/// Returns a payload of `number` followed by `size` bytes of padding.
+/// Returns a payload of `size` bytes, which must be at least 8.
 pub fn numbered(number: usize, size: usize) -> Bytes {
-    let mut bytes = number.to_le_bytes().to_vec();
-    bytes.resize(bytes.len() + size, 7);
+    let mut bytes = vec![0; size];
+    bytes[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
     bytes.into()
 }
 
-/// Records each message, then sleeps for `pause`.
-pub struct Destination {
-    at: NodeId,
-    /// Distinguishes this handler from its replacement, because a stopping actor may still handle queued
-    /// messages.
-    number: usize,
-    shared_ledger: SharedLedger,
-    pause: Rc<Cell<Duration>>,
-}
-
-impl Destination {
-    /// Starts a handler for all messages to this node. Send [`Stop`] to stop the handler.
-    pub fn listen(
-        node: &Cluster,
-        shared_ledger: &SharedLedger,
-        pause: &Rc<Cell<Duration>>,
-    ) -> actix::Addr<Self> {
-        let at = node.view().local().id.clone();
-        shared_ledger.borrow_mut().recorders += 1;
-        let number = shared_ledger.borrow().recorders;
-        let recorder =
-            Self { at, number, shared_ledger: shared_ledger.clone(), pause: pause.clone() }.start();
-        let to = || recorder.clone();
-        node.serve_bytes(to().recipient()).expect("the node is running").detach();
-        node.serve::<Tell<0>>(to().recipient()).expect("the node is running").detach();
-        node.serve::<Tell<1>>(to().recipient()).expect("the node is running").detach();
-        node.serve::<Tell<2>>(to().recipient()).expect("the node is running").detach();
-        node.serve::<Ask<0>>(to().recipient()).expect("the node is running").detach();
-        node.serve::<Ask<1>>(to().recipient()).expect("the node is running").detach();
-        node.serve::<Ask<2>>(to().recipient()).expect("the node is running").detach();
-        recorder
-    }
-
-    fn record(&self, number: usize, ctx: &mut Context<Self>) {
-        self.shared_ledger.borrow_mut().received(number, &self.at, self.number);
-        if !self.pause.get().is_zero() {
-            ctx.wait(sleep(self.pause.get()).into_actor(self));
-        }
-    }
-}
-
-impl Actor for Destination {
-    type Context = Context<Self>;
-}
-
-impl<const LANE: usize> Handler<Tell<LANE>> for Destination {
-    type Result = ();
-    fn handle(&mut self, m: Tell<LANE>, ctx: &mut Context<Self>) {
-        self.record(m.number, ctx);
-    }
-}
-
-impl<const LANE: usize> Handler<Ask<LANE>> for Destination {
-    type Result = MessageResult<Ask<LANE>>;
-    fn handle(&mut self, m: Ask<LANE>, ctx: &mut Context<Self>) -> Self::Result {
-        self.record(m.number, ctx);
-        MessageResult((m.number, vec![3; m.answer].into()))
-    }
-}
-
-impl Handler<UserBytes> for Destination {
-    type Result = ();
-    fn handle(&mut self, m: UserBytes, ctx: &mut Context<Self>) {
-        match m.bytes.first_chunk() {
-            Some(number) => self.record(usize::from_le_bytes(*number), ctx),
-            None => self.shared_ledger.borrow_mut().empties_received += 1,
-        }
-    }
-}
-
-/// Stops the handler and discards its mailbox.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Stop;
-
-impl Handler<Stop> for Destination {
-    type Result = ();
-    fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
-        ctx.stop();
-    }
+pub fn number_of(payload: &[u8]) -> Option<usize> {
+    payload.first_chunk().copied().map(usize::from_le_bytes)
 }

@@ -1,0 +1,91 @@
+//! Checks that a leave finishes accepted work, turns new work away, and reports what it has lost.
+
+use std::time::Duration;
+
+use actix_memberlist::Cause;
+use memberlist_tests::secs;
+
+use super::timing::TIMER_RESOLUTION;
+use super::{Check, Findings};
+use crate::link_faults::faults::Fault;
+use crate::link_faults::ledger::{Entry, Leave, Ledger, Outcome};
+use crate::link_faults::plan::{Plan, Route};
+
+/// The time in which a healthy cluster learns that a node is leaving.
+const NOTICE_TIME: Duration = secs(1);
+
+/// The faults that leave a cluster healthy.
+const HEALTHY: [Fault; 3] = [Fault::Deploy, Fault::Rejoin, Fault::SlowWorker];
+
+pub fn check(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
+    for leave in &ledger.leaves {
+        if leave.ended > leave.began + leave.drain_delay + leave.timeout + TIMER_RESOLUTION {
+            findings.fail(Check::Deadline, || format!("the leave ended late: {leave:?}"));
+        }
+        check_discarded(ledger, plan, leave, findings);
+
+        if !ledger.is_calm(leave.began..leave.ended + NOTICE_TIME, &HEALTHY) {
+            continue;
+        }
+        for entry in incoming(ledger, leave) {
+            if let Some(check) = violated_check(ledger, leave, entry) {
+                findings.fail(check, || format!("{leave:?}: {entry:?}"));
+            }
+        }
+    }
+}
+
+fn incoming<'a>(ledger: &'a Ledger, leave: &Leave) -> impl Iterator<Item = &'a Entry> {
+    ledger.entries.iter().filter(|entry| entry.to == leave.process && entry.called < leave.ended)
+}
+
+fn violated_check(ledger: &Ledger, leave: &Leave, entry: &Entry) -> Option<Check> {
+    let start = leave.began + leave.drain_delay;
+    let is_remote = entry.from != leave.process;
+
+    // A remote caller always has an alternative, which is its own worker.
+    if is_remote && entry.route == Route::Pool && entry.called > leave.began + NOTICE_TIME {
+        return Some(Check::FindAvoidsLeavingNodes);
+    }
+    if is_remote && entry.called > start + NOTICE_TIME && entry.is_finished_by(leave.ended) {
+        return Some(Check::LeaveRefusesWork);
+    }
+
+    let end_of_grace = start + leave.timeout / 2;
+    let had_time = leave.ended < end_of_grace || entry.is_finished_by(end_of_grace - NOTICE_TIME / 2);
+    let is_response_lost = entry.kind.is_request()
+        && entry.delivery.is_some()
+        && matches!(entry.outcome, Some(Outcome::Unknown(cause)) if cause != Cause::Stopped || !is_remote)
+        && (leave.began..leave.ended + NOTICE_TIME).contains(&entry.ended)
+        && !ledger.may_have_dropped_response(entry);
+    (had_time && (is_response_lost || is_left_unhandled(leave, entry))).then_some(Check::LeaveFinishesWork)
+}
+
+fn is_left_unhandled(leave: &Leave, entry: &Entry) -> bool {
+    entry.is_done() && entry.ended <= leave.ended && !entry.is_finished_by(leave.ended)
+}
+
+fn check_discarded(ledger: &Ledger, plan: &Plan, leave: &Leave, findings: &mut Findings) {
+    let outgoing = || ledger.entries.iter().filter(|entry| entry.from == leave.process);
+    let is_abandoned = |entry: &&Entry| {
+        let was_in_queue = match entry.outcome {
+            Some(Outcome::Never(Cause::Stopped)) => true,
+            // A request may have left the queue, and be waiting for its response.
+            Some(Outcome::Unknown(Cause::Stopped)) => !entry.kind.is_request(),
+            _ => false,
+        };
+        was_in_queue && entry.to != leave.process && (leave.began..=leave.ended).contains(&entry.ended)
+    };
+    let min = outgoing().filter(is_abandoned).count();
+
+    // The messages of the registry are not in the ledger.
+    let unconfirmed = outgoing().filter(|entry| entry.called <= leave.ended && !entry.is_done()).count();
+    let max = if plan.uses_services() {
+        usize::MAX
+    } else {
+        unconfirmed + ledger.empty.sent - ledger.empty.acknowledged
+    };
+    if !(min..=max).contains(&(leave.report.discarded as usize)) {
+        findings.fail(Check::Reports, || format!("{min} to {max} messages were discarded: {leave:?}"));
+    }
+}

@@ -1,0 +1,226 @@
+//! Draws the settings, the workload and the kinds of faults of one seed.
+//!
+//! Each seed enables only some features, because a fault often needs much of one feature and none of another.
+
+use std::time::Duration;
+
+use actix_memberlist::Config;
+use memberlist_tests::{ms, secs};
+use rand::RngExt;
+use rand::seq::SliceRandom;
+
+use super::faults::Fault;
+use super::messages::{Kind, MAX_ORDERED_BYTES, WINDOW_BYTES};
+
+pub type Rng = rand::rngs::Xoshiro256PlusPlus;
+
+/// The API through which a task reaches an actor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Route {
+    Peer,
+    PeerRecipient,
+    /// `Services::find` with the name of one node's actor.
+    Name,
+    /// `Services::find` with the name that all actors share.
+    Pool,
+    NameRecipient,
+}
+
+impl Route {
+    const ALL: [Self; 5] = [Self::Peer, Self::PeerRecipient, Self::Name, Self::Pool, Self::NameRecipient];
+
+    pub fn is_named(self) -> bool {
+        !matches!(self, Self::Peer | Self::PeerRecipient)
+    }
+
+    pub fn is_recipient(self) -> bool {
+        matches!(self, Self::PeerRecipient | Self::NameRecipient)
+    }
+
+    fn carries(self, kind: Kind) -> bool {
+        match kind {
+            Kind::Untyped | Kind::Health => self == Self::Peer,
+            Kind::Query(_) => self != Self::PeerRecipient,
+            Kind::Command(_) => true,
+        }
+    }
+}
+
+/// A range of payload sizes.
+#[derive(Clone, Copy, Debug)]
+pub enum Size {
+    Small,
+    Medium,
+    AroundOrderedLimit,
+    Large,
+    AroundWindow,
+}
+
+impl Size {
+    pub fn draw(self, rng: &mut Rng) -> usize {
+        rng.random_range(match self {
+            Self::Small => 8..200,
+            Self::Medium => 200..60_000,
+            Self::AroundOrderedLimit => MAX_ORDERED_BYTES - 10..MAX_ORDERED_BYTES + 3,
+            Self::Large => 70_000..300_000,
+            Self::AroundWindow => WINDOW_BYTES - 200_000..WINDOW_BYTES + 800_000,
+        })
+    }
+}
+
+/// The features that one seed enables.
+#[derive(Debug)]
+pub struct Plan {
+    pub nodes: usize,
+    pub faults: Vec<Fault>,
+    /// The time that a worker usually takes for one message.
+    pub work_time: Duration,
+    link_window: Duration,
+    queue_depth: usize,
+    queue_bytes: usize,
+    total_queue_bytes: usize,
+    routes: Vec<Route>,
+    kinds: Vec<Kind>,
+    sizes: Vec<Size>,
+}
+
+/// The work of a group of identical sending tasks.
+#[derive(Clone, Debug)]
+pub struct Load {
+    pub from: usize,
+    pub to: usize,
+    pub route: Route,
+    pub tasks: usize,
+    /// Number of messages for each task.
+    pub count: usize,
+    pub interval: Duration,
+    pub kinds: Vec<Kind>,
+    pub sizes: Vec<Size>,
+    /// Whether the tasks use `send_wait` and `ask_wait`.
+    pub waits: bool,
+    pub timeout: Duration,
+}
+
+impl Load {
+    /// Returns a load of one small message.
+    pub fn single(from: usize, to: usize, route: Route, kind: Kind) -> Self {
+        Self {
+            from,
+            to,
+            route,
+            tasks: 1,
+            count: 1,
+            interval: Duration::ZERO,
+            kinds: vec![kind],
+            sizes: vec![Size::Small],
+            waits: false,
+            timeout: secs(20),
+        }
+    }
+}
+
+impl Plan {
+    pub fn draw(rng: &mut Rng) -> Self {
+        let faults = match rng.random_range(0..10) {
+            0 => Vec::new(),
+            1..4 => vec![pick(rng, &[Fault::Deploy, Fault::Deploy, Fault::Rejoin, Fault::Forget])],
+            4..6 => vec![pick(rng, &Fault::ALL)],
+            6 => vec![pick(rng, &[Fault::Cut, Fault::Stall]), pick(rng, &Fault::ALL)],
+            _ => subset(rng, &Fault::ALL),
+        };
+        let routes =
+            if rng.random() { &Route::ALL[..] } else { &[Route::Peer, Route::Peer, Route::PeerRecipient] };
+        let mut sizes =
+            subset(rng, &[Size::Medium, Size::AroundOrderedLimit, Size::Large, Size::AroundWindow]);
+        sizes.truncate(rng.random_range(0..4));
+        sizes.push(Size::Small);
+
+        Self {
+            nodes: pick(rng, &[2, 2, 3, 3, 4, 5]),
+            faults,
+            work_time: ms(pick(rng, &[0, 0, 2, 20, 200])),
+            link_window: secs(pick(rng, &[5, 12, 30])),
+            queue_depth: pick(rng, &[8, 200, 4096]),
+            queue_bytes: pick(rng, &[100_000, 1 << 20, 32 << 20]),
+            total_queue_bytes: pick(rng, &[1 << 20, 64 << 20, 64 << 20]),
+            routes: subset(rng, routes),
+            kinds: subset(rng, &Kind::OF_WORKER),
+            sizes,
+        }
+    }
+
+    pub fn config(&self) -> Config {
+        Config {
+            link_window: self.link_window,
+            peer_queue_depth: self.queue_depth,
+            peer_queue_bytes: self.queue_bytes,
+            total_queue_bytes: self.total_queue_bytes,
+            // Otherwise a peer would usually be declared dead before the shortest link window ends.
+            early_verdicts: false,
+            count_refusals: false,
+            ..Config::lan()
+        }
+    }
+
+    pub fn uses_services(&self) -> bool {
+        self.routes.iter().any(|route| route.is_named())
+    }
+
+    /// Draws two different nodes.
+    pub fn draw_pair(&self, rng: &mut Rng) -> (usize, usize) {
+        let first = rng.random_range(0..self.nodes);
+        (first, (first + rng.random_range(1..self.nodes)) % self.nodes)
+    }
+
+    pub fn draw_load(&self, rng: &mut Rng, from: usize, peer: usize) -> Load {
+        let to = if rng.random_ratio(1, 6) { from } else { peer };
+        if rng.random_ratio(1, 6) {
+            let sizes = vec![pick(rng, &[Size::Small, Size::Small, Size::Large])];
+            return Load {
+                count: 12,
+                interval: ms(700),
+                sizes,
+                ..Load::single(from, to, Route::Peer, Kind::Health)
+            };
+        }
+
+        let route = pick(rng, &self.routes);
+        let mut kinds = subset(rng, &self.kinds);
+        kinds.retain(|kind| route.carries(*kind));
+        if kinds.is_empty() {
+            kinds = vec![Kind::Command(0), Kind::Command(1)];
+        }
+
+        // The bursts straddle the limits of a type: 64 messages in flight, and 1,024 more in the queue.
+        let (total, interval) = match rng.random_range(0..40) {
+            0 if !route.is_recipient() => {
+                kinds.truncate(1);
+                (rng.random_range(1000..1300), Duration::ZERO)
+            }
+            0..6 => (rng.random_range(50..150), Duration::ZERO),
+            6..20 => (rng.random_range(10..50), ms(pick(rng, &[1, 10, 100, 300]))),
+            // The choice of an actor matters only if the load lasts while the members change.
+            _ if route == Route::Pool => (rng.random_range(20..50), ms(400)),
+            _ => (rng.random_range(1..20_usize), Duration::ZERO),
+        };
+        let sizes = if total < 1000 { subset(rng, &self.sizes) } else { vec![Size::Small] };
+        let tasks = pick(rng, &[1, 1, 2, 4]);
+        let waits = !route.is_recipient() && rng.random();
+        let max_timeout = pick(rng, &[50, 1000, 30_000, 30_000]);
+        let timeout = ms(rng.random_range(1..max_timeout));
+
+        Load { from, to, route, tasks, count: total.div_ceil(tasks), interval, kinds, sizes, waits, timeout }
+    }
+}
+
+pub fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.random_range(0..choices.len())]
+}
+
+/// Draws at least one of the choices, in random order.
+fn subset<T: Copy>(rng: &mut Rng, choices: &[T]) -> Vec<T> {
+    let mut chosen = choices.to_vec();
+    chosen.shuffle(rng);
+    chosen.truncate(rng.random_range(1..=choices.len()));
+    chosen
+}
