@@ -171,7 +171,6 @@ impl Sender {
     fn begin(&mut self, kind: Kind, to: Option<&NodeId>) -> Call {
         let size = self.draw_size();
         let response_size = if kind.is_request() && self.rng.random() { self.draw_size() } else { 8 };
-        let has_deadline = kind.is_request() && !self.load.route.is_recipient();
 
         let mut ledger = self.process.ledger.borrow_mut();
         let called = ledger.now();
@@ -185,7 +184,7 @@ impl Sender {
             response_size,
             waits: self.load.waits && kind != Kind::Untyped,
             called,
-            deadline: has_deadline.then_some(called + self.load.timeout),
+            deadline: kind.is_request().then_some(called + self.load.timeout),
             queued: None,
             delivery: None,
             outcome: None,

@@ -64,7 +64,7 @@ pub fn audit(ledger: &mut Ledger, plan: &Plan, recovery: Result<(), String>) -> 
         Err(why) => findings.fail(Check::Recovery, || why),
     }
     delivery::check(ledger, &mut findings);
-    order::check(ledger, &mut findings);
+    order::check(ledger, &plan.config(), &mut findings);
     timing::check(ledger, plan, &mut findings);
     leaves::check(ledger, plan, &mut findings);
     findings

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::Lane;
+use actix_memberlist::{Config, Lane};
 use memberlist_tests::ms;
 
 use super::{Check, Findings};
 use crate::link_faults::faults::Fault;
 use crate::link_faults::ledger::{Entry, HandlerKey, Ledger, Outcome};
 use crate::link_faults::messages::{Kind, WINDOW_BYTES};
+use crate::link_faults::plan::Route;
 use crate::link_faults::recovery::RECONNECT_TIMEOUT;
 
 /// Maximum number of unfinished messages of one type at an actor.
@@ -21,10 +22,7 @@ const PAUSE_DEPTH: usize = 1024;
 /// The longest time for which an expired request keeps its slot, because one slot is freed every 100 ms.
 const RELEASE_TIME: Duration = ms(100 * WINDOW as u64);
 
-/// The longest time until a sender learns that a pause has ended, on a healthy network.
-const RESUME_TIME: Duration = ms(200);
-
-pub fn check(ledger: &Ledger, findings: &mut Findings) {
+pub fn check(ledger: &Ledger, config: &Config, findings: &mut Findings) {
     let mut by_handler = BTreeMap::<HandlerKey, Vec<&Entry>>::new();
     for entry in ledger.entries.iter().filter(|entry| entry.outcome != Some(Outcome::Rejected)) {
         by_handler.entry(entry.handler()).or_default().push(entry);
@@ -55,7 +53,9 @@ pub fn check(ledger: &Ledger, findings: &mut Findings) {
             continue;
         };
         let of_type = by_handler.get(&entry.handler()).map_or(&[][..], Vec::as_slice);
-        if !may_have_been_at_limit(ledger, of_type, entry, later) {
+        if !may_have_been_at_limit(ledger, of_type, entry, later)
+            && !may_have_waited(ledger, config, entry, later)
+        {
             findings.fail(Check::OrderAcrossTypes, || format!("{later:?} overtook {entry:?}"));
         }
     }
@@ -77,16 +77,46 @@ fn may_have_been_at_limit(ledger: &Ledger, of_type: &[&Entry], overtaken: &Entry
     let exceeds = |since: Duration, max_count: usize| {
         let unfinished =
             candidates.iter().rev().filter(|entry| released(entry) >= Some(since) && !is_behind(entry));
-        let mut bytes = 0;
-        unfinished.enumerate().any(|(count, entry)| {
-            bytes += entry.kind.encoded_size(entry.size);
-            count >= max_count || bytes >= WINDOW_BYTES
-        })
+        reaches_limit(unfinished.copied(), max_count, WINDOW_BYTES)
     };
 
-    let is_healthy = ledger.is_calm(sent..until, &[Fault::SlowWorker]);
-    let resume_time = if is_healthy { RESUME_TIME } else { RECONNECT_TIMEOUT };
-    exceeds(sent, WINDOW) || exceeds(sent.saturating_sub(resume_time), PAUSE_DEPTH / 2)
+    exceeds(sent, WINDOW) || exceeds(sent.saturating_sub(feedback_delay(ledger, sent)), PAUSE_DEPTH / 2)
+}
+
+/// Returns whether the `Recipient` of a name can have waited for capacity before `later` was handled.
+fn may_have_waited(ledger: &Ledger, config: &Config, overtaken: &Entry, later: &Entry) -> bool {
+    if overtaken.route != Route::NameRecipient {
+        return false;
+    }
+    let since = overtaken.called.saturating_sub(feedback_delay(ledger, overtaken.called));
+    let until = later.delivery.map_or(later.called, |delivery| delivery.started);
+    let candidates = &ledger.entries[..ledger.entries.partition_point(|entry| entry.called <= until)];
+    let may_be_queued = |entry: &&Entry| match entry.outcome {
+        _ if entry.from != overtaken.from => false,
+        Some(Outcome::Rejected) => false,
+        Some(Outcome::Unreported | Outcome::Unanswered) => {
+            entry.ended >= since || !entry.is_finished_by(since)
+        }
+        _ => entry.ended >= since,
+    };
+
+    // A sender that waits fills only half of a queue.
+    let max_bytes = config.peer_queue_bytes.min(config.total_queue_bytes) / 2;
+    reaches_limit(candidates.iter().rev().filter(may_be_queued), config.peer_queue_depth / 2, max_bytes)
+}
+
+/// Returns whether the messages reach either limit. The overtaken message does not count towards `max_count`.
+fn reaches_limit<'a>(messages: impl Iterator<Item = &'a Entry>, max_count: usize, max_bytes: usize) -> bool {
+    let mut bytes = 0;
+    messages.enumerate().any(|(count, entry)| {
+        bytes += entry.kind.encoded_size(entry.size);
+        count >= max_count || bytes >= max_bytes
+    })
+}
+
+/// Returns the longest time until a sender receives an acknowledgement or the end of a pause.
+fn feedback_delay(ledger: &Ledger, time: Duration) -> Duration {
+    if ledger.is_calm(time..time, &[Fault::SlowWorker]) { ms(200) } else { RECONNECT_TIMEOUT }
 }
 
 /// Returns the latest time at which a message can have occupied a slot.
