@@ -23,6 +23,7 @@ pub fn check(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
             findings.fail(Check::Deadline, || format!("the leave ended late: {leave:?}"));
         }
         check_discarded(ledger, plan, leave, findings);
+        check_unhandled(ledger, leave, findings);
 
         if !ledger.is_calm(leave.began..leave.ended + NOTICE_TIME, &HEALTHY) {
             continue;
@@ -63,6 +64,22 @@ fn violated_check(ledger: &Ledger, leave: &Leave, entry: &Entry) -> Option<Check
 
 fn is_left_unhandled(leave: &Leave, entry: &Entry) -> bool {
     entry.is_done() && entry.ended <= leave.ended && !entry.is_finished_by(leave.ended)
+}
+
+fn check_unhandled(ledger: &Ledger, leave: &Leave, findings: &mut Findings) {
+    // The messages of a stopped worker were lost before the leave.
+    let has_same_worker = ledger.faults.iter().all(|(fault, _)| *fault != Fault::StopWorker);
+    let remained =
+        |entry: &&Entry| is_left_unhandled(leave, entry) && (has_same_worker || entry.delivery.is_some());
+    let min = incoming(ledger, leave).filter(remained).count();
+
+    let may_have_remained = |entry: &&Entry| {
+        !entry.is_reported_unexecuted() && !entry.is_finished_by(leave.ended.saturating_sub(TIMER_RESOLUTION))
+    };
+    let max = incoming(ledger, leave).filter(may_have_remained).count() + ledger.empty.sent;
+    if !(min..=max).contains(&(leave.report.unhandled as usize)) {
+        findings.fail(Check::Reports, || format!("{min} to {max} messages were unhandled: {leave:?}"));
+    }
 }
 
 fn check_discarded(ledger: &Ledger, plan: &Plan, leave: &Leave, findings: &mut Findings) {
