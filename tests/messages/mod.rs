@@ -1,5 +1,7 @@
 //! Application messages: raw and typed, unicast and broadcast, and their outcomes.
 
+mod leaving;
+mod order;
 mod peer_messages;
 mod typed_messages;
 
@@ -40,4 +42,8 @@ mod numbered_handlers;
 #[cfg(feature = "full")]
 mod refused_broadcasts;
 #[cfg(feature = "full")]
+mod stuck_links;
+#[cfg(feature = "full")]
 mod user_bytes;
+#[cfg(feature = "full")]
+mod waiting_senders;
