@@ -252,7 +252,13 @@ impl Peer {
         let bytes = peer_message::encode(msg)?;
         let until = Instant::from_std(after(within));
 
-        let queue = || self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait);
+        let queue = || {
+            // Once queued, even an expired request would have an unknown outcome.
+            if Instant::now() >= until {
+                return Err(SendError::Full);
+            }
+            self.queue_request::<M>(bytes.clone(), until, WhenFull::Wait)
+        };
         let queued = self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue);
         let response = self.node.timers.timeout_at(until, queued).await.ok().transpose()?;
 
