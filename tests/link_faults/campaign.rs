@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use actix_memberlist::Config;
 use memberlist_tests::campaign::{Story, put};
+use memberlist_tests::middlebox::Middlebox;
 use memberlist_tests::{World, ms, secs};
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
@@ -13,7 +14,6 @@ use super::checks::{self, Check, Findings};
 use super::faults::Fault;
 use super::ledger::{Entry, Ledger, SharedLedger};
 use super::messages::Kind;
-use super::middlebox::Middlebox;
 use super::plan::{Load, Plan, Rng, Route, pick};
 use super::process::Process;
 use super::sender::{Allowance, Sender};

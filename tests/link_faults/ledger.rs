@@ -183,11 +183,6 @@ impl Ledger {
         counter.map_or(0, |(_, count)| count)
     }
 
-    /// Returns whether a full queue of responses can explain why a handled request has failed.
-    pub fn may_have_dropped_response(&self, entry: &Entry) -> bool {
-        !entry.is_done() && entry.is_finished_by(entry.ended) && self.dropped(entry.to, "answer_lost") > 0
-    }
-
     /// Adds a message, and returns its number.
     pub fn called(&mut self, entry: Entry) -> usize {
         self.open += 1;

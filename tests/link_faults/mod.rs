@@ -9,12 +9,12 @@
 //! - An acknowledged message is lost if its actor or its process stops. A leave must report that loss.
 //! - Order holds only within one route and one lane. Across types, it holds only on the ordered lane.
 //! - Other types may overtake a type that is paused, or that has 64 messages or 4 MiB unfinished at the actor.
-//! - Other types may also overtake a type whose named `Recipient` waits for capacity in the send queue.
+//! - Other types may also overtake a type whose named `Recipient` waits because too many requests are pending.
 //! - A call that does not wait may fail because a queue is full.
-//! - A response is dropped if its queue is full. The node must count that loss, but the caller may time out.
+//! - A response is replaced by an error if its queue is full.
 //! - A `Recipient` reports no delivery result.
 //! - A request that is in transit when its receiver has left may have an unknown outcome.
-//! - A leave may abandon accepted work after half of its timeout, and does not refuse local messages.
+//! - A leave may abandon accepted work after half of its timeout, and need not refuse local messages.
 //! - Leaves and latencies are checked only while no unrelated fault can have an effect.
 //!
 //! `LINK_SEEDS=5000` runs 5,000 seeds. `LINK_SEED=17` runs one seed and prints its events:
@@ -39,7 +39,6 @@ mod checks;
 mod faults;
 mod ledger;
 mod messages;
-mod middlebox;
 mod plan;
 mod process;
 mod recovery;

@@ -6,11 +6,10 @@ use actix::Message;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, Peer, PeerMessage, concurrent_handler_fn};
 use bytes::Bytes;
+use memberlist_tests::middlebox::Middlebox;
 use memberlist_tests::{World, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
-
-use crate::link_faults::middlebox::Middlebox;
 
 /// A request with padding, whose handler takes the given time.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

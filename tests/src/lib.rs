@@ -9,6 +9,7 @@ pub mod http;
 pub mod log;
 pub mod loopback;
 pub mod members;
+pub mod middlebox;
 pub mod moving_host;
 pub mod networks;
 #[cfg(feature = "full")]

@@ -57,8 +57,7 @@ fn violated_check(ledger: &Ledger, leave: &Leave, entry: &Entry) -> Option<Check
     let is_response_lost = entry.kind.is_request()
         && entry.delivery.is_some()
         && matches!(entry.outcome, Some(Outcome::Unknown(cause)) if cause != Cause::Stopped || !is_remote)
-        && (leave.began..leave.ended + NOTICE_TIME).contains(&entry.ended)
-        && !ledger.may_have_dropped_response(entry);
+        && (leave.began..leave.ended + NOTICE_TIME).contains(&entry.ended);
     (had_time && (is_response_lost || is_left_unhandled(leave, entry))).then_some(Check::LeaveFinishesWork)
 }
 

@@ -83,16 +83,16 @@ fn may_have_been_at_limit(ledger: &Ledger, of_type: &[&Entry], overtaken: &Entry
     exceeds(sent, WINDOW) || exceeds(sent.saturating_sub(feedback_delay(ledger, sent)), PAUSE_DEPTH / 2)
 }
 
-/// Returns whether the `Recipient` of a name can have waited for capacity before `later` was handled.
+/// Returns whether the `Recipient` of a name can have reached the limit of pending requests before `later` was handled.
 fn may_have_waited(ledger: &Ledger, config: &Config, overtaken: &Entry, later: &Entry) -> bool {
-    if overtaken.route != Route::NameRecipient {
+    if overtaken.route != Route::NameRecipient || !overtaken.kind.is_request() {
         return false;
     }
     let since = overtaken.called.saturating_sub(feedback_delay(ledger, overtaken.called));
     let until = later.delivery.map_or(later.called, |delivery| delivery.started);
     let candidates = &ledger.entries[..ledger.entries.partition_point(|entry| entry.called <= until)];
     let may_be_queued = |entry: &&Entry| match entry.outcome {
-        _ if entry.from != overtaken.from => false,
+        _ if entry.from != overtaken.from || !entry.kind.is_request() => false,
         Some(Outcome::Rejected) => false,
         Some(Outcome::Unreported | Outcome::Unanswered) => {
             entry.ended >= since || !entry.is_finished_by(since)
@@ -101,8 +101,7 @@ fn may_have_waited(ledger: &Ledger, config: &Config, overtaken: &Entry, later: &
     };
 
     // A sender that waits fills only half of a queue.
-    let max_bytes = config.peer_queue_bytes.min(config.total_queue_bytes) / 2;
-    reaches_limit(candidates.iter().rev().filter(may_be_queued), config.peer_queue_depth / 2, max_bytes)
+    candidates.iter().filter(may_be_queued).count() >= config.peer_queue_depth / 2
 }
 
 /// Returns whether the messages reach either limit. The overtaken message does not count towards `max_count`.

@@ -52,8 +52,7 @@ fn missed_deadline(entry: &Entry) -> Option<&'static str> {
 }
 
 fn check_latency(ledger: &Ledger, entry: &Entry, findings: &mut Findings) {
-    let was_queue_full = matches!(entry.outcome, Some(Outcome::Rejected | Outcome::ResponseDropped))
-        || ledger.may_have_dropped_response(entry);
+    let was_queue_full = matches!(entry.outcome, Some(Outcome::Rejected | Outcome::ResponseDropped));
     if was_queue_full || !ledger.is_calm(entry.called..entry.ended, &[Fault::Forget, Fault::SlowWorker]) {
         return;
     }
