@@ -13,7 +13,7 @@ pub use memberlist_protocol::internal::{
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
-use crate::actor_messages::ToDelegates;
+use crate::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::api::library_handlers::LibraryHandlers;
 pub use crate::api::readiness::{began_stopping, eligibility, is_stopping, readiness};
 use crate::api::registration::Registration;
@@ -41,7 +41,9 @@ pub use crate::runtime::type_mismatches::{Direction, TypeMismatch};
 pub use crate::runtime::waits::Wait;
 pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
-use crate::{Cluster, FromPeer, MapOptions, Peer, PeerMessage, Stopped, Subscription};
+use crate::{
+    BroadcastSent, Cluster, FromPeer, MapOptions, Peer, PeerMessage, SendError, Stopped, Subscription,
+};
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
 pub fn max_message_size(node: &Cluster) -> usize {
@@ -76,6 +78,14 @@ pub fn recipient<M: PeerMessage<Result: Send>>(
 pub fn is_at_limit(peer: &Peer, kind: &'static str) -> bool {
     let link = peer.node.links.get(peer.id());
     link.is_some_and(|link| link.is_at_limit(&peer.node, peer.handler(kind)))
+}
+
+/// Broadcasts a message like [`Cluster::broadcast`], but does not hold it for the node's first peer.
+///
+/// # Errors
+/// Returns the same errors as [`Cluster::broadcast`].
+pub fn broadcast_now<M: PeerMessage>(node: &Cluster, msg: &M) -> Result<BroadcastSent, SendError> {
+    node.node().broadcast_message(msg, WhenAlone::Discard)
 }
 
 /// Returns a future that completes when the node has stopped.

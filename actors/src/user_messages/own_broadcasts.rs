@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use crate::actor_messages::{BroadcastRequest, ToQueue, WhenAlone};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{NotSent, SendError};
 use crate::user_messages::broadcasts::{address, is_gossiped};
 use crate::user_messages::requests::Outcome;
@@ -19,10 +20,6 @@ use crate::user_messages::requests::Outcome;
 /// Maximum combined length of a broadcast's name and the names in its `replaces` list, in bytes. One extra
 /// byte is counted for each name.
 const MAX_NAMES_LEN: usize = 4096;
-
-/// The KIND that the registry of the services crate broadcasts through the public API. A joining node fetches the
-/// whole registry, so these changes must not displace the application's held broadcasts.
-const REGISTRY_CHANGES: &str = "services.changes/1";
 
 /// A broadcast of untyped bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,8 +96,24 @@ impl NodeShared {
         b: Broadcast,
     ) -> Result<BroadcastSent, SendError> {
         self.check_kind(kind)?;
-        let when_alone = if kind == REGISTRY_CHANGES { WhenAlone::Discard } else { WhenAlone::Hold };
-        self.queue_broadcast(kind.into(), b, when_alone)
+        self.queue_broadcast(kind.into(), b, WhenAlone::Hold)
+    }
+
+    /// Queues a typed broadcast. See [`Cluster::broadcast`](crate::Cluster::broadcast).
+    pub(crate) fn broadcast_message<M: PeerMessage>(
+        &self,
+        msg: &M,
+        when_alone: WhenAlone,
+    ) -> Result<BroadcastSent, SendError> {
+        let bytes = peer_message::encode(msg)?;
+        if self.view.borrow().alive_count() > 1 {
+            return self.broadcast_checked(&MessageType::of::<M>(), bytes);
+        }
+
+        // The broadcast will be delivered to members that are not known yet. Those members may not support type
+        // fingerprints.
+        self.check_kind(M::KIND)?;
+        self.queue_broadcast(M::KIND.into(), Broadcast::new(bytes), when_alone)
     }
 
     /// Queues a broadcast, tagged with the fingerprint of its type. A member would drop a tagged broadcast if

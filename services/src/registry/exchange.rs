@@ -12,7 +12,9 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::internal::{LibraryHandlers, now, start_supervisor, update_registry_metrics};
+use actix_memberlist::internal::{
+    LibraryHandlers, broadcast_now, now, start_supervisor, update_registry_metrics,
+};
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
     AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, MemberEvent, Merge, NodeId, NotSent,
@@ -153,7 +155,8 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     node.subscribe_pings(exchange.clone().recipient())?.detach();
     // The HashiCorp wire protocol has no typed messages, and its single shared state belongs to the
     // application.
-    if !matches!(node.broadcast(&Changes { first: 1, changes: Vec::new() }), Err(SendError::Untyped(_))) {
+    if !matches!(broadcast_now(node, &Changes { first: 1, changes: Vec::new() }), Err(SendError::Untyped(_)))
+    {
         node.share(exchange.clone())?.detach();
     }
     Ok(())
@@ -189,7 +192,7 @@ fn broadcast_page(inner: &Inner) -> bool {
     let Some(node) = inner.node.upgrade() else { return false };
     tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
     // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
-    let _ = node.broadcast(&Changes { first, changes });
+    let _ = broadcast_now(&node, &Changes { first, changes });
     has_more
 }
 

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use memberlist_protocol::membership::{NodeId, canonical};
 
 use super::Cluster;
+use crate::actor_messages::WhenAlone;
 use crate::actor_messages::{AfterPing, ToDetector};
 use crate::api::fanout::Select;
 use crate::api::peer::Peer;
 use crate::public_types::SendError;
-use crate::public_types::message_type::MessageType;
-use crate::public_types::peer_message::{self, NoResult, PeerMessage};
+use crate::public_types::peer_message::{NoResult, PeerMessage};
 use crate::send_queues::datagrams::{Target, UntypedDatagram};
 use crate::user_messages::own_broadcasts::{Broadcast, BroadcastSent};
 
@@ -125,12 +125,6 @@ impl Cluster {
     /// - [`SendError::Full`] if the node is overloaded.
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<BroadcastSent, SendError> {
-        let (node, bytes) = (self.node(), peer_message::encode(msg)?);
-        if node.view.borrow().alive_count() <= 1 {
-            // The broadcast will be delivered to members that are not known yet. Those members may not
-            // support type fingerprints.
-            return node.broadcast_or_hold(M::KIND, Broadcast::new(bytes));
-        }
-        node.broadcast_checked(&MessageType::of::<M>(), bytes)
+        self.node().broadcast_message(msg, WhenAlone::Hold)
     }
 }
