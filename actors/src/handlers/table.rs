@@ -19,6 +19,7 @@ use crate::runtime::Core;
 use crate::runtime::intake::Accepted;
 use crate::runtime::main_user::MainUser;
 use crate::send_queues::link::types::LoggedMismatches;
+use crate::supervisor::catch;
 
 /// The handlers of a node's typed and untyped messages.
 #[derive(Default)]
@@ -126,12 +127,15 @@ impl HandlerTable {
         let before = self.write().insert(route);
         if let Some(queue) = before.as_ref().and_then(|before| before.queue.as_ref()) {
             queue.close();
-            tracing::info!(
-                node = %core.logs.node(),
-                kind,
-                "replacing the handler for this KIND; the previous handler still receives its queued \
-                    messages"
-            );
+            // A panic in the application's log subscriber must not lose the new handler.
+            let _ = catch(|| {
+                tracing::info!(
+                    node = %core.logs.node(),
+                    kind,
+                    "replacing the handler for this KIND; the previous handler still receives its queued \
+                        messages"
+                );
+            });
         }
         true
     }
