@@ -57,12 +57,12 @@ const PANIC_INTERVAL: Duration = ms(400);
 /// Maximum duration of a call.
 const CALL_TIMEOUT: Duration = secs(40);
 
-/// Messages that only a leaving node handles, and whether the leave is still announced if the handler panics.
-/// These are tested last.
-const LEAVING: [(Pair, bool); 3] = [
-    (("Replicator", "hand_over"), true),
-    (("BroadcastQueue", "flush"), true),
-    (("BroadcastQueue", "farewell"), false),
+/// Messages that only a leaving node handles. These are tested last.
+const LEAVING: [Pair; 4] = [
+    ("Replicator", "hand_over"),
+    ("BroadcastQueue", "flush"),
+    ("BroadcastQueue", "farewell"),
+    ("NodeState", "leave"),
 ];
 
 /// Subscribes to everything, and does nothing.
@@ -428,10 +428,6 @@ impl Fixture {
                 }
                 ("Replicator", _) => self.use_map(number).await?,
                 ("PeerLink", _) | ("Transport", "link" | "upload") => self.talk(round).await?,
-                ("NodeState", "leave") => {
-                    let report = answered("leave", self.target().leave(secs(5))).await?;
-                    assert!(report.is_ok_and(|report| !report.announced), "the leave must not be announced");
-                }
                 _ => {}
             }
             if round.is_multiple_of(4) || start.elapsed() > secs(1) {
@@ -502,10 +498,7 @@ impl Fixture {
 
 async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), String> {
     let fixture = Fixture::set(seed, restarts).await;
-    let pairs: Vec<Pair> = Strikes::pairs()
-        .into_iter()
-        .filter(|pair| LEAVING.iter().all(|(leaving, _)| leaving != pair))
-        .collect();
+    let pairs: Vec<Pair> = Strikes::pairs().into_iter().filter(|pair| !LEAVING.contains(pair)).collect();
     let strikes = async {
         for round in 0..panics - LEAVING.len() {
             fixture.strike(pairs[round % pairs.len()], round).await?;
@@ -519,16 +512,14 @@ async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), 
     }
     answered("open", fixture.target().shared_counter("count")).await?.map_err(|error| error.to_string())?;
     // Leave once with a panic for each leave-related message, and once without a panic.
-    for (pair, announced) in
-        LEAVING.map(|(pair, heard)| (Some(pair), heard)).into_iter().chain([(None, true)])
-    {
+    for pair in LEAVING.map(Some).into_iter().chain([None]) {
         // The broadcast is sent before the leave message.
         drop(fixture.target().broadcast_bytes(Broadcast::new("last words")));
         if let Some(pair) = pair {
             fixture.strikes.arm(pair);
         }
         let report = answered("leave", fixture.target().leave(secs(5))).await?;
-        assert_eq!(report.map(|report| report.announced), Ok(announced), "{pair:?}");
+        assert_eq!(report.map(|report| report.announced), Ok(true), "{pair:?}");
         sleep(PANIC_INTERVAL).await;
     }
     fixture.account()?;
