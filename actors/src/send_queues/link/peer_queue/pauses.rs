@@ -135,6 +135,7 @@ impl Link {
 mod tests {
     use std::sync::Arc;
 
+    use memberlist_protocol::link::Carrier;
     use memberlist_protocol::membership::NodeId;
 
     use super::*;
