@@ -69,8 +69,8 @@ pub(super) struct SendingEnd {
     /// A copy of the link's estimate of the peer's clock, which avoids locking the link for each write.
     clock: Option<PeerClock>,
     watch: StallWatch,
-    /// Whether the peer has acknowledged a message on this connection.
-    has_progressed: bool,
+    /// Set while this connection resends messages and has had no acknowledgement, to the time of its handshake.
+    resending_since: Option<Instant>,
 }
 
 impl SendingEnd {
@@ -83,6 +83,8 @@ impl SendingEnd {
         sends_traces: bool,
         handshake: Duration,
     ) -> Self {
+        let is_resending = !link.is_acknowledged(Carrier::Main);
+        let timeout_factor = if is_resending { link.stalls.timeout_factor() } else { 1 };
         Self {
             node: node.core.clone(),
             capacity: node.capacity.clone(),
@@ -100,8 +102,8 @@ impl SendingEnd {
             types,
             sends_traces,
             clock: link.clock(),
-            watch: StallWatch::new(handshake, link.stalls.timeout_factor()),
-            has_progressed: false,
+            watch: StallWatch::new(handshake, timeout_factor),
+            resending_since: is_resending.then(now),
         }
     }
 }
@@ -113,7 +115,9 @@ impl LinkEnd for SendingEnd {
             Frame::Ack { lane, next, refused } if lane.carrier() == Carrier::Main => {
                 let refused = frames::refused(refused)?;
                 if self.link.acknowledged(&self.node, lane, next, &refused)? {
-                    self.has_progressed = true;
+                    if let Some(since) = self.resending_since.take() {
+                        self.watch.resent_in(at - since);
+                    }
                     self.acknowledged = at;
                 }
             }
@@ -238,8 +242,7 @@ impl LinkEnd for SendingEnd {
 
             match check {
                 Check::Stalled => {
-                    // If every message is acknowledged, no long message can explain the silence.
-                    self.link.stalls.record(self.has_progressed || self.link.is_acknowledged(Carrier::Main));
+                    self.link.stalls.record(self.resending_since.is_none());
                     return Err(StreamError::Timeout);
                 }
                 // A peer whose handler is merely slow responds to the ping.

@@ -68,6 +68,13 @@ impl StallWatch {
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
     }
 
+    /// Returns to the usual timeout if a resent message has shown that the path is not slow.
+    pub(super) fn resent_in(&mut self, duration: Duration) {
+        if duration < CHECK_INTERVAL {
+            self.timeout_factor = 1;
+        }
+    }
+
     /// Waits for the end of the current interval. The caller must then [`stop`](Self::stop) the watch, or
     /// [continue](Self::next_interval) it.
     pub(super) fn poll_check(&mut self, cx: &mut Context<'_>) -> Poll<Check> {

@@ -14,7 +14,7 @@ const MAX_BULK_REPLACEMENTS: u32 = 3;
 
 #[derive(Default)]
 pub(crate) struct Stalls {
-    /// The number of consecutive main connections that stalled before a message was acknowledged.
+    /// The number of consecutive main connections that stalled before a resent message was acknowledged.
     without_progress: AtomicU32,
     /// The number of stalls since the last acknowledgement on the bulk connection.
     during_bulk_transfer: AtomicU32,
