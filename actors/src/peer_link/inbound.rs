@@ -21,6 +21,7 @@ use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::sync::Notify;
 
 use super::buffers::WriteBuffer;
+use super::connection::{KEEPALIVE_INTERVAL, MAX_SILENCES};
 use crate::handlers::PausedKinds;
 use crate::handlers::{IncomingMessage, Payload};
 use crate::metrics::DropReason;
@@ -122,11 +123,14 @@ impl Inbounds {
     /// needed but no link is idle.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Arc<Inbound>> {
         let mut all = lock(&self.all);
-        // The sender keeps its state for one `link_window`, so two windows are enough here.
-        let (now, window) = (now(), core.config.link_window);
+        // The sender must first notice that its connection has ended, and then keeps its state for one `link_window`.
+        let window = core.config.link_window;
+        let lifetime = window + window.max(KEEPALIVE_INTERVAL * (MAX_SILENCES + 1));
+        let now = now();
         all.retain(|_, inbound| {
-            inbound.lock().closed.is_none_or(|closed| now.saturating_duration_since(closed) <= 2 * window)
+            inbound.lock().closed.is_none_or(|closed| now.saturating_duration_since(closed) <= lifetime)
         });
+
         if all.len() >= MAX_INBOUND && !all.contains_key(&(from.clone(), proven)) {
             let idle = all.iter().find(|(_, inbound)| inbound.lock().open == 0).map(|(id, _)| id.clone())?;
             all.remove(&idle);
