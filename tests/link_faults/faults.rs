@@ -16,6 +16,9 @@ use super::ledger::Leave;
 use super::plan::pick;
 use super::recovery::RECONNECT_TIMEOUT;
 
+/// The time in which a link establishes both of its connections.
+const HANDSHAKE_TIME: Duration = ms(12);
+
 /// The (actor, message) pairs at which panics are injected.
 const PANIC_POINTS: [(&str, &str); 10] = [
     ("PeerLink", "wanted"),
@@ -92,6 +95,9 @@ impl Campaign {
         let end =
             if fault == Fault::Panic { Duration::MAX } else { ledger.now() + duration + RECONNECT_TIMEOUT };
         ledger.faults.push((fault, began..end));
+        if fault == Fault::Forget && self.middlebox.has_connection_younger_than(HANDSHAKE_TIME) {
+            ledger.faults.push((Fault::Stall, began..began + self.config.tcp_timeout + secs(1)));
+        }
     }
 
     fn draw_duration(&mut self, fault: Fault) -> Duration {

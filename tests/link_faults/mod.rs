@@ -15,6 +15,7 @@
 //! - A `Recipient` reports no delivery result.
 //! - A request that is in transit when its receiver has left may have an unknown outcome.
 //! - A leave may abandon accepted work after half of its timeout, and need not refuse local messages.
+//! - A link that loses a connection while it is still connecting may wait for `tcp_timeout`.
 //! - Leaves and latencies are checked only while no unrelated fault can have an effect.
 //!
 //! `LINK_SEEDS=5000` runs 5,000 seeds. `LINK_SEED=17` runs one seed and prints its events:

@@ -7,11 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, Network};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 /// The dialling end of a connection, or `None` once the connection is forgotten.
 type Slot = Mutex<Option<Box<dyn Connection>>>;
@@ -22,6 +23,7 @@ pub struct Middlebox(Arc<Mutex<Connections>>);
 #[derive(Default)]
 struct Connections {
     open: Vec<Weak<Slot>>,
+    last_opened: Option<Instant>,
     /// These are kept because dropping a connection would notify its other end.
     forgotten: Vec<Box<dyn Connection>>,
 }
@@ -32,15 +34,21 @@ impl Middlebox {
     }
 
     pub fn forget_connections(&self) {
-        let Connections { open, forgotten } = &mut *self.0.lock().unwrap();
+        let Connections { open, forgotten, .. } = &mut *self.0.lock().unwrap();
         for slot in open.drain(..).filter_map(|slot| slot.upgrade()) {
             forgotten.extend(slot.lock().unwrap().take());
         }
     }
 
+    pub fn has_connection_younger_than(&self, age: Duration) -> bool {
+        self.0.lock().unwrap().last_opened.is_some_and(|opened| opened.elapsed() < age)
+    }
+
     fn track(&self, connection: Box<dyn Connection>) -> Box<dyn Connection> {
         let slot = Arc::new(Mutex::new(Some(connection)));
-        self.0.lock().unwrap().open.push(Arc::downgrade(&slot));
+        let mut connections = self.0.lock().unwrap();
+        connections.last_opened = Some(Instant::now());
+        connections.open.push(Arc::downgrade(&slot));
         Box::new(Tracked(slot))
     }
 }

@@ -113,6 +113,12 @@ fn delayed_append_responses_do_not_confirm_a_read() {
         };
         group.settle().await;
         sleep(ms(50)).await;
+        // A link replaces a connection that is silent for 1.5 s, so an acknowledgement arrives halfway.
+        for follower in [a, b] {
+            delay(follower, ms(1300));
+            drop(group.world.peer(leader, follower).send_bytes("".into()).unwrap());
+        }
+        sleep(ms(5)).await;
         // The first response commits the entry, and the leader then notifies the other follower.
         delay(a, ms(2500));
         delay(b, ms(2600));

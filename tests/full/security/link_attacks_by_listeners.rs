@@ -191,7 +191,11 @@ fn large_responses_are_buffered_only_while_awaited() {
         let asked = peer.ask(&Fetch(1), secs(1));
         let lying = async {
             let (mut line, _) = scenario.welcome().await;
-            sleep(secs(7)).await;
+            // The node would replace a silent connection.
+            for _ in 0..7 {
+                sleep(secs(1)).await;
+                line.write(&said(&Frame::Pong(1), b"")).await.unwrap();
+            }
             // The request has timed out. The late response is still valid, and the connection stays open.
             for number in 0..3 {
                 let (lane, how) = (Lane::Ordered, AnswerKind::Reply);

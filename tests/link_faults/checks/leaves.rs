@@ -29,7 +29,7 @@ pub fn check(ledger: &Ledger, plan: &Plan, findings: &mut Findings) {
             continue;
         }
         for entry in incoming(ledger, leave) {
-            if let Some(check) = violated_check(ledger, leave, entry) {
+            if let Some(check) = violated_check(leave, entry) {
                 findings.fail(check, || format!("{leave:?}: {entry:?}"));
             }
         }
@@ -40,7 +40,7 @@ fn incoming<'a>(ledger: &'a Ledger, leave: &Leave) -> impl Iterator<Item = &'a E
     ledger.entries.iter().filter(|entry| entry.to == leave.process && entry.called < leave.ended)
 }
 
-fn violated_check(ledger: &Ledger, leave: &Leave, entry: &Entry) -> Option<Check> {
+fn violated_check(leave: &Leave, entry: &Entry) -> Option<Check> {
     let start = leave.began + leave.drain_delay;
     let is_remote = entry.from != leave.process;
 
