@@ -109,7 +109,7 @@ impl Services {
     /// round-robin order.
     ///
     /// This lets code that was written for local actors work with remote actors. All recipients for one name
-    /// forward their messages in the order of sending, unless a type is [at its limit](Cluster::serve#order).
+    /// forward their messages in the order of sending, unless a type is [at its limit](Cluster::serve).
     ///
     /// `send` returns the actor's result. It fails with `MailboxError::Closed` if no actor matches, if the
     /// message is not delivered, or if no response arrives before the timeout `within`. Messages sent with

@@ -178,7 +178,7 @@ impl Peer {
 
     /// Queues a one-way message for the peer's [handler](crate::Cluster::serve). This method never blocks.
     ///
-    /// Messages arrive [in order](crate::Cluster::serve#order) and without duplicates, even across reconnections.
+    /// Messages arrive [in order](crate::Cluster::serve) and without duplicates, even across reconnections.
     /// Await the returned [`Sent`] to learn whether the message was delivered. Use [`ask`](Self::ask) if you need
     /// to know that the handler ran.
     ///
