@@ -50,6 +50,8 @@ pub struct Entry {
     pub from: usize,
     pub to: usize,
     pub route: Route,
+    /// The registration that `find` has chosen. An actor that replaces a stopped actor has a new registration.
+    pub registration: Option<u64>,
     pub kind: Kind,
     pub size: usize,
     pub response_size: usize,

@@ -87,7 +87,7 @@ impl Sender {
         }
 
         let target = self.target()?;
-        let call = self.begin(Kind::Command(N), Some(target.node()));
+        let call = self.begin_to(Kind::Command(N), &target);
         let message = Command::<N>(call.payload());
         if self.load.waits {
             call.send_wait(&target, &message).await;
@@ -113,7 +113,7 @@ impl Sender {
         }
 
         let target = self.target()?;
-        let call = self.begin(kind, Some(target.node()));
+        let call = self.begin_to(kind, &target);
         let message = Query::<N>(call.payload());
         if self.load.waits {
             call.ask_wait(target, message, self.load.timeout).await;
@@ -168,6 +168,14 @@ impl Sender {
         Some(recipient)
     }
 
+    fn begin_to<M: PeerMessage>(&mut self, kind: Kind, target: &Target<M>) -> Call {
+        let call = self.begin(kind, Some(target.node()));
+        if let Target::Service(service) = target {
+            call.ledger.borrow_mut().entries[call.number].registration = Some(service.entry().number());
+        }
+        call
+    }
+
     fn begin(&mut self, kind: Kind, to: Option<&NodeId>) -> Call {
         let size = self.draw_size();
         let response_size = if kind.is_request() && self.rng.random() { self.draw_size() } else { 8 };
@@ -179,6 +187,7 @@ impl Sender {
             from: self.process.number,
             to: to.map_or_else(|| ledger.latest_process(&self.name), |id| ledger.process_of(id)),
             route: self.load.route,
+            registration: None,
             kind,
             size,
             response_size,

@@ -77,7 +77,7 @@ fn check_turns(ledger: &Ledger, findings: &mut Findings) {
     // For each sending process and handler, the earlier call whose wait ended last.
     let mut last_served = BTreeMap::new();
     for entry in ledger.entries.iter().filter(|entry| entry.waits) {
-        let earlier = last_served.entry((entry.from, entry.handler())).or_insert(entry);
+        let earlier = last_served.entry((entry.from, entry.handler(), entry.registration)).or_insert(entry);
         if end_of_wait(entry) >= end_of_wait(earlier) {
             *earlier = entry;
         } else if !entry.is_reported_unexecuted() {
