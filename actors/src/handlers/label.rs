@@ -16,7 +16,8 @@ pub(super) struct HandlerLabel {
 impl HandlerLabel {
     /// Logs a warning about the handler.
     pub(super) fn warn(&self, core: &Core, line: LogLine, warning: impl Display) {
-        let (kind, name) = (self.kind, self.name.as_deref());
+        let kind = self.kind;
+        let name = self.name.as_deref();
         let about = name.map_or(Subject::Kind(kind), |name| Subject::Messages(kind, name.into()));
         log!(core, line.of(about), warn, kind, name, "{warning}");
     }

@@ -192,7 +192,8 @@ impl ReceivingEnd {
         payload: &[u8],
     ) -> Result<(), StreamError> {
         let Self { node, handlers, place, user, .. } = self;
-        let (mut state, mut can_wait) = (self.inbound.lock(), false);
+        let mut state = self.inbound.lock();
+        let mut can_wait = false;
         let missing_handler = std::mem::replace(&mut self.missing_handler, MissingHandler::None);
         if state.receive(place, lane, number)? == Received::New {
             let arrived = state.message(place, (lane, number), what, Payload::Read(payload));

@@ -196,7 +196,10 @@ impl LinkEnd for SendingEnd {
         if self.pinged.is_none_or(|last| at.saturating_duration_since(last) >= CLOCK_SYNC_INTERVAL) {
             self.ping(out);
         }
-        let (clock, types, mut room) = (self.clock.as_ref(), &mut self.types, [0; MAX_KIND]);
+
+        let clock = self.clock.as_ref();
+        let types = &mut self.types;
+        let mut room = [0; MAX_KIND];
         let is_idle = self.link.next(Carrier::Main, cx.waker(), |lane, number, message| {
             types.before(message, |of| of.write(out.frames()));
             if self.sends_traces
@@ -204,7 +207,8 @@ impl LinkEnd for SendingEnd {
             {
                 TraceFrame(context).write(out.frames());
             }
-            let (bytes, place) = (&message.bytes, (lane, number));
+            let bytes = &message.bytes;
+            let place = (lane, number);
             out.push(bytes, |out| message.what.begin_frame(place, bytes.len(), at, clock, &mut room, out));
             !out.is_full()
         });
@@ -298,7 +302,8 @@ impl SendingEnd {
     }
 
     fn ping(&mut self, out: &mut WriteBuffer) {
-        let (token, at) = (self.node.number(), now());
+        let token = self.node.number();
+        let at = now();
         (self.ping, self.pinged) = (Some((token, at)), Some(at));
         begin(&Frame::Ping(token), 0, out.frames());
     }
