@@ -127,6 +127,14 @@ fn tell(told: &mut BTreeMap<u32, Reported>, id: u32, fate: Reported) {
     assert_eq!(before, None, "message {id} has a second outcome: {fate:?}");
 }
 
+/// Checks that `sender` holds exactly the messages with these `sizes`, and that they are within its limits.
+fn check_pending(sender: &LinkSender<u32>, sizes: &[usize], max_count: usize, max_bytes: usize) {
+    let bytes: usize = sizes.iter().sum();
+    assert_eq!(sender.held(), (sizes.len(), bytes), "exactly the messages without an outcome are pending");
+    assert!(sizes.len() <= max_count);
+    assert!(bytes <= max_bytes || sizes.contains(&bytes), "only a single message may exceed the size limit");
+}
+
 impl Pair {
     fn new(max: usize) -> Self {
         Self {
@@ -203,12 +211,11 @@ impl Pair {
     /// Checks the sender's limits and its count of pending messages.
     fn check(&self) {
         let open = (0..self.sent.len()).filter(|id| !self.told.contains_key(&(*id as u32)));
-        let (count, bytes) = open.fold((0, 0), |(n, sum), id| (n + 1, sum + self.sent[id].2));
-        assert_eq!(self.out.held(), (count, bytes), "exactly the messages without an outcome are pending");
+        let sizes: Vec<usize> = open.map(|id| self.sent[id].2).collect();
         // While some kinds are paused, the sender allows extra capacity for the remaining kinds.
         let with = |max: usize| if self.has_paused { max + max / 4 } else { max };
-        assert!(count <= with(self.max) && (bytes <= with(MAX_BYTES) || count == 1));
-        assert_eq!(Carrier::ALL.iter().all(|carrier| self.out.is_empty(*carrier)), count == 0);
+        check_pending(&self.out, &sizes, with(self.max), with(MAX_BYTES));
+        assert_eq!(Carrier::ALL.iter().all(|carrier| self.out.is_empty(*carrier)), sizes.is_empty());
     }
 
     fn push(&mut self, lane: Lane, bytes: usize) {
@@ -661,9 +668,8 @@ fn answer(max: usize, answers: Vec<Answer>) {
             }
         }
         let open = (0..sizes.len()).filter(|id| !told.contains_key(&(*id as u32)));
-        let held = open.fold((0, 0), |(n, sum), id| (n + 1, sum + sizes[id]));
-        assert_eq!(out.held(), held, "exactly the messages without an outcome are pending");
-        assert!(held.0 <= max && (held.1 <= MAX_BYTES || held.0 == 1));
+        let open_sizes: Vec<usize> = open.map(|id| sizes[id]).collect();
+        check_pending(&out, &open_sizes, max, MAX_BYTES);
     }
     out.end(|_, id, settled| tell(&mut told, id, Reported::Ended(settled)));
     assert_eq!((told.len(), out.held()), (sizes.len(), (0, 0)));
