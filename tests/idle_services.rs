@@ -1,6 +1,6 @@
 //! Idle services do no needless work, and still react on time to whatever ends the idle period.
 //!
-//! The unit tests of `services/src/keyed/slot_table.rs` count the work of idle hosts of keyed actors.
+//! The unit tests of `services/src/keyed/slot_table` count the work of idle hosts of keyed actors.
 
 use std::time::Duration;
 

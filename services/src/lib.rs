@@ -31,6 +31,7 @@ mod eligibility;
 pub mod internal;
 mod keyed;
 mod lease_store;
+mod placement;
 pub mod prelude;
 pub mod rate_limit;
 mod registry;

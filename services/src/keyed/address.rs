@@ -1,4 +1,4 @@
-//! Handles for sending requests to keyed actors, and the routing of a request to its key's host.
+//! Handles for sending requests to keyed actors.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,35 +14,19 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::activation::NestedRequest;
-use super::answers::Answers;
+use super::activation::nested::NestedRequest;
 use super::clock::MAX_DURATION;
-use super::envelope::margin;
-use super::error::{KeyedError, NotHandled};
-use super::host::HostHandle;
-use super::hosts::{Hosting, Hosts, peer_of};
+use super::host::supervisor::HostHandle;
 use super::key::MAX_KEY;
-use super::messages::{Deliver, IS_NESTED, Outcome, Refusal, decode};
-use super::placement::{HostId, Rendezvous, Slot, slot_of};
-use super::stats::KeyedStats;
+use super::reporting::stats::KeyedStats;
+use super::routing::error::{KeyedError, NotHandled};
+use super::routing::messages::{Deliver, IS_NESTED, decode};
+use super::routing::redirects::Route;
 use crate::eligibility;
+use crate::placement::hashing::slot_of;
 use crate::registry::entry::check_name;
 use crate::registry::inner::Inner;
 use crate::services::Services;
-
-/// The minimum and maximum delay before a request is retried. Within these bounds, the delay is a quarter of
-/// the time since the request was first sent.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
-
-/// How long to keep retrying a request while the key's host reports a missing handler. A host that has just
-/// stopped causes the same error, so a retry may succeed. After this time, the host is assumed not to support
-/// the message type.
-const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
-
-const NO_HANDLER: NotHandled = NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
-
-/// How often a caller that is waiting for a result checks that the host's node is still a cluster member.
-const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A handle for sending requests to a named group of keyed actors (virtual actors), wherever in the cluster
 /// they run.
@@ -63,19 +47,6 @@ pub struct Keyed {
 pub struct KeyedActor {
     route: Arc<Route>,
     key: Arc<str>,
-}
-
-/// Routes each request for a named group of keyed actors to the host that owns the request's key.
-struct Route {
-    inner: Arc<Inner>,
-    answers: Answers,
-    name: Arc<str>,
-    /// The cached list of hosts for this group of keyed actors, and a receiver that signals when the cache is
-    /// stale.
-    hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
-    invalid_name: Option<&'static str>,
-    /// Limits the warnings about a missing handler, for each message `KIND`.
-    warnings: LogLimiter,
 }
 
 impl fmt::Debug for Keyed {
@@ -101,23 +72,8 @@ impl Services {
 }
 
 impl Keyed {
-    pub(super) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<HostHandle>) -> Self {
-        let answers = inner.extensions.get::<Answers>().clone();
-        inner.node.upgrade().iter().for_each(|node| answers.serve(node));
-        let mut changed = inner.write().host_changes(&name);
-        changed.mark_changed();
-        let hosts = Mutex::new((Rendezvous::default(), changed));
-        Self {
-            route: Arc::new(Route {
-                inner: inner.clone(),
-                answers,
-                invalid_name: check_name(&name).err(),
-                name,
-                hosts,
-                warnings: LogLimiter::new(1, Duration::from_secs(60)),
-            }),
-            host,
-        }
+    pub(crate) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<HostHandle>) -> Self {
+        Self { route: Arc::new(Route::new(inner, name)), host }
     }
 
     /// Returns the address of the actor for `key`, which may be any string of at most [`MAX_KEY`] bytes.
@@ -205,191 +161,5 @@ impl KeyedActor {
             let result = route.ask::<M, _>(slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
             decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
-    }
-}
-
-/// The reason why one attempt to deliver a request failed.
-enum Failed {
-    /// The request was not handled, and the host redirected it to another host.
-    Redirected(HostId),
-    /// The request was not handled, and a retry may succeed.
-    Temporary(NotHandled),
-    Permanent(KeyedError),
-}
-
-impl From<AskError> for Failed {
-    fn from(error: AskError) -> Self {
-        match error {
-            AskError::Send(SendError::Full | SendError::Gone) => Self::Temporary(NotHandled::Link(error)),
-            AskError::Send(_)
-            | AskError::NotSent(NotSent::Never(Cause::Undecodable | Cause::TooLarge | Cause::Stopped)) => {
-                Self::Permanent(KeyedError::Never(NotHandled::Link(error)))
-            }
-            AskError::NotSent(NotSent::Never(_)) => Self::Temporary(NotHandled::Link(error)),
-            _ => Self::Permanent(KeyedError::Unknown(error)),
-        }
-    }
-}
-
-impl From<Refusal> for Failed {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Elsewhere(Some(owner)) => Self::Redirected(owner),
-            Refusal::Elsewhere(None) | Refusal::Moving => Self::Temporary(NotHandled::Moving),
-            Refusal::NoLease(why) => Self::Temporary(NotHandled::NoLease(why)),
-            Refusal::OutOfTouch => Self::Temporary(NotHandled::OutOfTouch),
-            Refusal::Busy => Self::Temporary(NotHandled::Busy),
-            Refusal::Starting => Self::Temporary(NotHandled::Starting),
-            Refusal::Start(why) => Self::Permanent(KeyedError::Never(NotHandled::Start(why))),
-            Refusal::Undecodable => AskError::NotSent(NotSent::Never(Cause::Undecodable)).into(),
-        }
-    }
-}
-
-impl Route {
-    fn hosts(&self) -> MutexGuard<'_, (Rendezvous, watch::Receiver<()>)> {
-        lock(&self.hosts)
-    }
-
-    fn owner(&self, slot: Slot) -> Option<HostId> {
-        let (rendezvous, changed) = &mut *self.hosts();
-        if changed.has_changed().unwrap_or(true) {
-            changed.mark_unchanged();
-            let state = self.inner.read();
-            let hosts = Hosts::read(&state, &self.name, &[Hosting::ByView, Hosting::Fenced]);
-            // If no host is ready, route to any host, so that the caller learns the reason. A request to a peer
-            // that is about to stop could end with an unknown outcome.
-            let will_respond = |host: &&HostId| {
-                host.node() == state.id || eligibility::of(&state, &host.node()) != Eligibility::Stopping
-            };
-            *rendezvous = match &hosts.offers[..] {
-                [] => Rendezvous::new(hosts.all.iter().filter(will_respond)),
-                offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
-            };
-        }
-        rendezvous.owner(slot).cloned()
-    }
-
-    /// Retries a request until it succeeds, fails permanently, has an unknown outcome or times out.
-    async fn ask<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
-        &self,
-        slot: Slot,
-        began: Instant,
-        within: Duration,
-        deliver: impl Fn(Peer, u64, Duration) -> F,
-    ) -> Result<Bytes, KeyedError> {
-        let deadline = began + within;
-        let last_try = deadline - margin(within);
-        let (mut named, mut no_handler_since) = (None, None);
-        loop {
-            let was_named = named.is_some();
-            let host = named.take().or_else(|| self.owner(slot));
-            let why = match self.try_once::<M, _>(host.as_ref(), deadline, &deliver).await {
-                Ok(result) => return Ok(result),
-                Err(Failed::Permanent(error)) => return Err(error),
-                // Follow only one redirect, so that two hosts with different views cannot cause a loop.
-                Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try => {
-                    named = Some(owner);
-                    continue;
-                }
-                Err(Failed::Redirected(_)) => NotHandled::Moving,
-                // Until its lease has expired, a host that has stopped remains the owner in the lease store.
-                Err(Failed::Temporary(NO_HANDLER)) if was_named => NotHandled::Moving,
-                Err(Failed::Temporary(why)) => why,
-            };
-            let now = Instant::now();
-            let has_no_handler = why == NO_HANDLER;
-            no_handler_since = has_no_handler.then(|| no_handler_since.unwrap_or(now));
-            let pause = ((now - began) / 4).clamp(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-            if now + pause >= last_try
-                || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT)
-            {
-                let without_handler = host.filter(|_| has_no_handler);
-                return Err(KeyedError::Never(
-                    without_handler.map_or(why, |host| self.no_handler(M::KIND, &host)),
-                ));
-            }
-            Box::pin(sleep(pause)).await;
-        }
-    }
-
-    /// Returns the error for a host that has no handler for `kind`. Also logs a warning, at most once a
-    /// minute per message `KIND`.
-    fn no_handler(&self, kind: &'static str, host: &HostId) -> NotHandled {
-        let error = NotHandled::NoHandler { kind, node: host.node() };
-        if self.warnings.allow(kind, Instant::now().into_std()).is_some() {
-            let node = self.inner.read().id.clone();
-            tracing::warn!(node = node.name(), name = %self.name, %error, "request to a keyed actor was refused");
-        }
-        error
-    }
-
-    async fn try_once<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
-        &self,
-        host: Option<&HostId>,
-        deadline: Instant,
-        deliver: impl Fn(Peer, u64, Duration) -> F,
-    ) -> Result<Bytes, Failed> {
-        let peer = self.peer(host)?;
-        let within = deadline.saturating_duration_since(Instant::now());
-        if within.is_zero() {
-            return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
-        }
-        let mut ticket = self.answers.ticket();
-        let outcome = match deliver(peer.clone(), ticket.number, within).await? {
-            Some(outcome) => outcome,
-            None => {
-                let answered = async {
-                    loop {
-                        match timeout(HOST_CHECK_INTERVAL, &mut ticket).await {
-                            Ok(outcome) => return Ok(outcome),
-                            Err(_) => self.check_present(&peer)?,
-                        }
-                    }
-                };
-                // The box keeps the timers out of the future of every request.
-                Box::pin(timeout_at(deadline, answered)).await.unwrap_or(Err(AskError::Timeout))?
-            }
-        };
-
-        // The link has delivered the envelope, so it does not know of this failure.
-        if matches!(outcome, Outcome::Refused(Refusal::Undecodable)) {
-            report_undecodable::<M>(&peer);
-        }
-        match outcome {
-            Outcome::Done(result) => Ok(result),
-            Outcome::Refused(refusal) => Err(refusal.into()),
-            Outcome::Interrupted => Err(AskError::HandlerGone.into()),
-            Outcome::Unsendable(why) => Err(AskError::Reply(why).into()),
-        }
-    }
-
-    /// Returns the peer handle for sending to `host`. Fails if `host` is `None`, gone or unreachable. Also
-    /// fails if this node has stopped.
-    fn peer(&self, host: Option<&HostId>) -> Result<Peer, Failed> {
-        let node = self
-            .inner
-            .node
-            .upgrade()
-            .filter(Cluster::is_running)
-            .ok_or(AskError::Send(SendError::Stopped))?;
-        let peer = peer_of(&node, host.ok_or(Failed::Temporary(NotHandled::NoHost))?);
-        let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
-        // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
-        // wait for the next owner.
-        if node.with_view(|view| view.is_unreachable(peer.name())) {
-            return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)).into());
-        }
-        Ok(peer)
-    }
-
-    /// Returns an error if the host that accepted a request can no longer send the answer.
-    fn check_present(&self, peer: &Peer) -> Result<(), AskError> {
-        let cause = match self.inner.node.upgrade().filter(Cluster::is_running) {
-            None => Cause::Stopped,
-            Some(_) if peer.member().is_none() => Cause::PeerDead,
-            Some(_) => return Ok(()),
-        };
-        Err(AskError::NotSent(NotSent::Unknown(cause)))
     }
 }

@@ -1,25 +1,32 @@
 //! The clock for leases, which keeps running while the machine is suspended.
 
+use std::cell::Cell;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal;
 
 /// The maximum timeout. It is effectively infinite, but can be added to an `Instant` without overflow.
-pub(super) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400);
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400);
+
+/// The maximum time between two ticks of a host. An idle host ticks too, because its watchdog needs the heartbeat. Such a
+/// tick must [visit no slot](super::slot_table).
+pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the current time, including time spent suspended. Compare the result only with other values from
 /// this clock.
-pub(super) fn now() -> Instant {
+pub(crate) fn now() -> Instant {
     from_monotonic(internal::now())
 }
 
 /// Converts the current time of the monotonic clock to this clock, for callers that need both.
-pub(super) fn from_monotonic(now: Instant) -> Instant {
+pub(crate) fn from_monotonic(now: Instant) -> Instant {
     now + suspended()
 }
 
 /// Returns the time `age` before `now`, or `now` if the platform cannot represent that time.
-pub(super) fn before(now: Instant, age: Duration) -> Instant {
+pub(crate) fn before(now: Instant, age: Duration) -> Instant {
     now.checked_sub(age.min(MAX_DURATION)).unwrap_or(now)
 }
 

@@ -1,10 +1,12 @@
-//! The values passed to a keyed actor: its key, its fencing token and its stop reason.
+//! The values passed to a keyed actor: its key, the origin of its state and its stop reason.
 
 use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
+
+use super::backups::store::outbox::Target;
 
 /// The maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 1024;
@@ -20,11 +22,11 @@ pub struct ActorKey {
 }
 
 impl ActorKey {
-    pub(super) fn new(text: Arc<str>, origin: StateOrigin) -> Self {
+    pub(crate) fn new(text: Arc<str>, origin: StateOrigin) -> Self {
         Self { text, origin, stop_reason: Arc::default() }
     }
 
-    pub(super) fn text(&self) -> &Arc<str> {
+    pub(crate) fn text(&self) -> &Arc<str> {
         &self.text
     }
 
@@ -42,7 +44,7 @@ impl ActorKey {
     }
 
     /// Sets the stop reason, unless it is already set.
-    pub(super) fn set_stop_reason(&self, reason: StopReason) {
+    pub(crate) fn set_stop_reason(&self, reason: StopReason) {
         let _ = self.stop_reason.set(reason);
     }
 }
@@ -112,58 +114,4 @@ pub enum StopReason {
     /// The host has many actors, and keeps only this quiet actor's [saved state](crate::KeyedBuilder::keep_state).
     /// The next request restores it.
     Unloaded,
-}
-
-/// The fencing token of a [fenced](crate::Fenced) actor or job.
-///
-/// Each later actor for the same key, and each later owner of the same job, has a higher token, regardless of
-/// the node on which it runs. Store one token *for each key*. Raise the stored token when an actor starts,
-/// and then reject writes whose token differs from the stored token. A token fits in an `i64` (`BIGINT` in
-/// SQL).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "i64", into = "i64")]
-#[doc(alias = "Term")]
-pub struct FencingToken(u64);
-
-impl FencingToken {
-    /// The number of low bits of a fencing token that hold the count of actors started by one host. The
-    /// remaining bits hold the lease store version.
-    const START_BITS: u32 = 22;
-
-    /// The highest lease store version that fits in a fencing token. At one lease store write per second, it
-    /// would be reached after 69,000 years.
-    pub(super) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
-
-    /// Builds a fencing token. `number` is the lease store version, and `starts` is the number of actors that
-    /// the host has started under that version. Returns `None` if `starts` does not fit in the token.
-    pub(super) fn new(number: u64, starts: u64) -> Option<Self> {
-        (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))
-    }
-}
-
-/// Converts a value loaded from storage into a token. Fails if the value is negative.
-impl TryFrom<i64> for FencingToken {
-    type Error = std::num::TryFromIntError;
-
-    fn try_from(token: i64) -> Result<Self, Self::Error> {
-        token.try_into().map(Self)
-    }
-}
-
-impl From<FencingToken> for u64 {
-    fn from(token: FencingToken) -> Self {
-        token.0
-    }
-}
-
-impl From<FencingToken> for i64 {
-    fn from(token: FencingToken) -> Self {
-        token.0.cast_signed()
-    }
-}
-
-impl fmt::Display for FencingToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
 }

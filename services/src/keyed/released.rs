@@ -8,15 +8,15 @@ use actix_memberlist::{Json, MessageType, NodeId, PeerMessage};
 use memberlist_catalog::{Catalog, message};
 use serde::{Deserialize, Serialize};
 
-use super::copies::{Backup, Claim};
-use super::hosts::{Hosting, offer_record, store_record};
-use super::late_state::Collect;
-use super::messages::{
-    Answer, Deliver, EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease, Value,
-};
-use super::placement::{HostId, Placement, hash, slot_of, weight};
-use super::row::FORMAT;
+use super::backups::messages::{Backup, Claim};
+use super::fencing::row::FORMAT;
+use super::handoff::late_state::Collect;
+use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease};
+use super::routing::messages::{Answer, Deliver, Value};
 use super::state_types::{KeptState, KeyOnly};
+use crate::placement::hashing::{HostId, hash, slot_of, weight};
+use crate::placement::offers::{Hosting, offer_record, store_record};
+use crate::placement::versions::Placement;
 use crate::registry::entry::{HOST, OFFER};
 
 /// A request of an application. It has another lane than the default, which its envelope must adopt.

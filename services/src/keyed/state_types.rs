@@ -9,8 +9,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::copies::Format;
-use super::messages::HandedState;
+use super::saved_state::{Format, HandedState};
 use crate::registry::error::ServicesError;
 
 /// A placeholder for the state of an actor that has no state to hand off. It is sent when `resume_after_move`
@@ -18,13 +17,13 @@ use crate::registry::error::ServicesError;
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.resume/1")]
-pub(super) struct KeyOnly;
+pub(crate) struct KeyOnly;
 
 /// Stands for any state of `keep_state`. `Json` has the same description whatever it contains.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.state/1")]
-pub(super) struct KeptState;
+pub(crate) struct KeptState;
 
 type AnyState = Box<dyn Any>;
 
@@ -51,30 +50,30 @@ struct Migration {
 }
 
 #[derive(Default)]
-pub(super) struct StateTypes {
+pub(crate) struct StateTypes {
     current: Option<StateType>,
     migrations: Vec<Migration>,
 }
 
 impl StateTypes {
-    pub(super) fn set_current<S: PeerMessage>(&mut self) {
+    pub(crate) fn set_current<S: PeerMessage>(&mut self) {
         self.current = Some(StateType::of::<S>());
     }
 
-    pub(super) fn set_kept<S: DeserializeOwned + 'static>(&mut self) {
+    pub(crate) fn set_kept<S: DeserializeOwned + 'static>(&mut self) {
         let decode = |bytes: &[u8]| decode_value(bytes).map(|Json::<S>(state)| Box::new(state) as AnyState);
         let (id, name) = (TypeId::of::<S>(), type_name::<S>());
         self.current = Some(StateType { id, name, decode, ..StateType::of::<Json<KeptState>>() });
     }
 
     /// Gives the state of `keep_state` its `KIND`, and returns the format in which it is written.
-    pub(super) fn kept_format(&mut self, kind: &'static str) -> Format {
+    pub(crate) fn kept_format(&mut self, kind: &'static str) -> Format {
         self.current.iter_mut().for_each(|current| current.kind = kind);
         let description = Bytes::copy_from_slice(MessageType::of::<Json<KeptState>>().description());
         Format { kind: kind.into(), description }
     }
 
-    pub(super) fn add_migration<Old: PeerMessage, New: 'static>(
+    pub(crate) fn add_migration<Old: PeerMessage, New: 'static>(
         &mut self,
         convert: impl Fn(Old) -> New + 'static,
     ) {
@@ -83,7 +82,7 @@ impl StateTypes {
         self.migrations.push(Migration { from: StateType::of::<Old>(), to: TypeId::of::<New>(), convert });
     }
 
-    pub(super) fn has_state(&self) -> bool {
+    pub(crate) fn has_state(&self) -> bool {
         self.current.is_some()
     }
 
@@ -98,20 +97,20 @@ impl StateTypes {
     }
 
     /// Checks that each older state type can be converted to the current state type.
-    pub(super) fn validate(&self) -> Result<(), ServicesError> {
+    pub(crate) fn validate(&self) -> Result<(), ServicesError> {
         let leads_to_current = |from: &StateType| self.chain(from.id).any(|step| self.is_current(step.to));
         let broken = self.migrations.iter().map(|step| &step.from).find(|from| !leads_to_current(from));
         broken.map_or(Ok(()), |from| Err(ServicesError::Migration { from: from.name }))
     }
 
     /// Checks that a handed-off actor state can be decoded. If not, the error describes the type mismatch.
-    pub(super) fn check(&self, state: &HandedState) -> Result<(), String> {
+    pub(crate) fn check(&self, state: &HandedState) -> Result<(), String> {
         if *state.kind == *KeyOnly::KIND { Ok(()) } else { self.decode(state).map(drop) }
     }
 
     /// Decodes a handed-off actor state, and converts it to the current state type. Returns `None` for a
     /// placeholder.
-    pub(super) fn read(&self, state: &HandedState) -> Result<Option<AnyState>, String> {
+    pub(crate) fn read(&self, state: &HandedState) -> Result<Option<AnyState>, String> {
         if *state.kind == *KeyOnly::KIND {
             return Ok(None);
         }

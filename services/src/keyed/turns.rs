@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use actix_memberlist::internal::now;
 
 /// How long actors may block the thread before they must yield.
-pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
+pub(crate) const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// The minimum time for which actors are paused after they have blocked the thread. It equals the resolution
 /// of tokio's timers. A poll that takes less time than this is not treated as blocking, so ordinary actors
@@ -34,7 +34,7 @@ thread_local! {
 
 /// Records the duration of an actor's poll, which started at `began`. Pauses all actors on this thread if
 /// they have blocked the thread for too long.
-pub(super) fn record_poll(began: Instant) {
+pub(crate) fn record_poll(began: Instant) {
     let now = now();
     let took = now.saturating_duration_since(began);
     if took >= SLOW_POLL {
@@ -52,7 +52,7 @@ pub(super) fn record_poll(began: Instant) {
 
 /// Returns whether the handlers on this thread have recently been so quick that a host may run them in its
 /// own task.
-pub(super) fn are_handlers_quick() -> bool {
+pub(crate) fn are_handlers_quick() -> bool {
     let period = AFTER_SLOW_POLL.get().filter(|(start, end)| (*start..*end).contains(&now()));
     AFTER_SLOW_POLL.set(period);
     period.is_none()
@@ -63,7 +63,7 @@ pub(super) fn are_handlers_quick() -> bool {
 /// Actors are paused after they have blocked the thread for too long. The pause continues while a lease store
 /// call is in flight, because such a call needs several iterations of the runtime. The pause is never longer
 /// than the blocking that caused it, so an unavailable lease store costs at most half of the thread's time.
-pub(super) fn pause(now: Instant) -> Option<Duration> {
+pub(crate) fn pause(now: Instant) -> Option<Duration> {
     let (began, latest_end) = CURRENT_PAUSE.get()?;
     // A pause that starts in the future belongs to an earlier test runtime on this thread.
     let paused_for = now.checked_duration_since(began);
@@ -76,10 +76,10 @@ pub(super) fn pause(now: Instant) -> Option<Duration> {
 }
 
 /// A guard that marks a lease store call as in flight.
-pub(super) struct LeaseStoreCall(());
+pub(crate) struct LeaseStoreCall(());
 
 impl LeaseStoreCall {
-    pub(super) fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         LEASE_STORE_CALLS.set(LEASE_STORE_CALLS.get() + 1);
         Self(())
     }

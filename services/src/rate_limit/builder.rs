@@ -13,7 +13,7 @@ use super::owners::handler_number;
 use super::shard::Rules;
 use super::state::{Settings, State};
 use super::upkeep::{NodeLimiters, Upkeep};
-use crate::keyed::SLOTS;
+use crate::placement::hashing::SLOTS;
 use crate::registry::entry::check_name;
 use crate::registry::error::ServicesError;
 use crate::services::Services;

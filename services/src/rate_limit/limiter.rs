@@ -14,7 +14,7 @@ use super::owners::handler_number;
 use super::state::State;
 use super::table::{Debt, KeyId};
 use super::upkeep::Upkeep;
-use crate::keyed::slot_of;
+use crate::placement::hashing::slot_of;
 
 /// When to retry a request that was refused only because its owner did not answer.
 const RETRY_WITHOUT_OWNER: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use actix_memberlist::{Cluster, MemberState, NodeId, Peer, View};
 
 use super::gcra::Nanos;
-use crate::keyed::{SLOTS, hash, weight};
+use crate::placement::hashing::{SLOTS, hash, weight};
 use crate::registry::entry::{Entry, HOST, Record, Role};
 use crate::registry::state::State;
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::keyed::SLOTS;
+use crate::placement::hashing::SLOTS;
 
 const BITS: u16 = u64::BITS as u16;
 

@@ -13,7 +13,7 @@ use super::messages::{Check, Checked, Transfer};
 use super::owners::Owners;
 use super::shard::{Rules, Shard};
 use super::slot_set::SlotSet;
-use crate::keyed::SLOTS;
+use crate::placement::hashing::SLOTS;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {

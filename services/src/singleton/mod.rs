@@ -2,7 +2,7 @@
 //! name.
 //!
 //! The registry decides which of two claims wins. The fenced variant of a job is a keyed actor with a single
-//! key; see `keyed::fenced_singleton`.
+//! key; see `keyed::builder::fenced_singleton`.
 
 mod claim;
 pub(crate) mod job;

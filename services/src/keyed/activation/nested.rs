@@ -11,11 +11,11 @@ thread_local! {
 }
 
 /// A guard that marks an actor as waiting for the response of another keyed actor.
-pub(in crate::keyed) struct NestedRequest(Arc<Activation>);
+pub(crate) struct NestedRequest(Arc<Activation>);
 
 impl NestedRequest {
     /// Returns `None` if the caller is not a keyed actor.
-    pub(in crate::keyed) fn begin() -> Option<Self> {
+    pub(crate) fn begin() -> Option<Self> {
         let current = CURRENT.take()?;
         CURRENT.set(Some(current.clone()));
         current.nested_requests.fetch_add(1);
@@ -33,7 +33,7 @@ impl Activation {
     /// Returns whether a moving actor still begins the requests of other keyed actors. It does while it waits for another keyed actor,
     /// because that actor may need a response from this one. Only requests from before the move count, so that
     /// steady traffic cannot keep the actor busy.
-    pub(in crate::keyed) fn serves_late(&self) -> bool {
+    pub(crate) fn serves_late(&self) -> bool {
         self.is_moving()
             && self.nested_requests.load() > 0
             && self.unanswered.load() > self.unanswered_late.load() as usize

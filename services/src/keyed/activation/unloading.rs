@@ -13,7 +13,7 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 /// Whether an actor may be stopped to save memory, while the store keeps its state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(in crate::keyed) enum Unloading {
+pub(crate) enum Unloading {
     Never,
     Allowed,
     Due,

@@ -12,11 +12,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{KeyedBuilder, StateHook};
-use crate::keyed::actor::{ActorHooks, Restore};
+use crate::keyed::activation::actor::{ActorHooks, Restore};
+use crate::keyed::activation::pump::{Handlers, Save, Saving};
+use crate::keyed::activation::saving::{Encode, Keeping};
 use crate::keyed::clock::MAX_DURATION;
-use crate::keyed::keeping::{Encode, Keeping};
-use crate::keyed::messages::HandedState;
-use crate::keyed::pump::{Handlers, Save, Saving};
+use crate::keyed::routing::messages::encode;
+use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::KeyOnly;
 
 fn restoring<A, S: 'static>(restore: impl Fn(&mut A, S) + 'static) -> Restore<A> {

@@ -6,16 +6,18 @@ use actix::prelude::*;
 use actix_memberlist::internal::lock;
 
 use super::{Host, Source};
-use crate::keyed::activation::{Activation, Ending, Unloading};
+use crate::keyed::activation::runner::EndReport;
+use crate::keyed::activation::unloading::Unloading;
+use crate::keyed::activation::{Activation, Ending};
+use crate::keyed::backups::store::writes::Rejection;
 use crate::keyed::clock;
-use crate::keyed::copies::Rejection;
-use crate::keyed::envelope::Queue;
-use crate::keyed::hosts::Hosting;
+use crate::keyed::handoff::slot::Phase;
 use crate::keyed::key::{ActorKey, StateOrigin, StopReason};
-use crate::keyed::messages::{HandedState, Refusal};
-use crate::keyed::placement::Slot;
-use crate::keyed::runner::EndReport;
-use crate::keyed::slot::Phase;
+use crate::keyed::routing::messages::Refusal;
+use crate::keyed::routing::queue::Queue;
+use crate::keyed::saved_state::HandedState;
+use crate::placement::hashing::Slot;
+use crate::placement::offers::Hosting;
 
 /// The maximum length, in characters, of the error message that a caller receives when an actor fails to
 /// start.

@@ -9,11 +9,13 @@ use actix_memberlist::internal::let_waiters_lock;
 use actix_memberlist::{AskError, Cluster, SendError};
 
 use super::{Host, Source};
+use crate::keyed::backups::messages::Verdict;
+use crate::keyed::backups::store::outbox::{Batch, Sent, Target};
+use crate::keyed::backups::store::{Copies, Store};
 use crate::keyed::clock;
-use crate::keyed::copies::{Batch, Copies, Sent, Store, Target, Verdict};
-use crate::keyed::hosts::{peer_of, store_record};
-use crate::keyed::placement::{HostId, SLOTS, Slot, name_hash, weight};
-use crate::keyed::slot::Phase;
+use crate::keyed::handoff::slot::Phase;
+use crate::placement::hashing::{HostId, SLOTS, Slot, name_hash, weight};
+use crate::placement::offers::{peer_of, store_record};
 use crate::registry::registration::Registration;
 
 /// The number of states that are checked for expiry before the node's thread may use the store.

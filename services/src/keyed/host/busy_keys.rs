@@ -12,16 +12,18 @@ use actix::prelude::*;
 use actix_memberlist::{AskError, Cluster};
 
 use super::handoff::{NO_HANDLER, RELEASE_TIMEOUT, TRANSFER_TIMEOUT};
-use super::{Host, Source, TICK_INTERVAL};
+use super::{Host, Source};
 use crate::keyed::activation::Activation;
-use crate::keyed::clock;
-use crate::keyed::copies::{Responses, Version};
-use crate::keyed::hosts::peer_of;
+use crate::keyed::backups::history::Version;
+use crate::keyed::backups::store::Responses;
+use crate::keyed::clock::{self, TICK_INTERVAL};
+use crate::keyed::handoff::late_state::{Collect, Collected, LateChange, LateState, Receipt};
+use crate::keyed::handoff::slot::{Phase, STATE_RETENTION};
 use crate::keyed::key::StopReason;
-use crate::keyed::late_state::{Collect, Collected, LateChange, LateState, Receipt};
-use crate::keyed::messages::HandedState;
-use crate::keyed::placement::{HostId, Slot, slot_of};
-use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase, STATE_RETENTION};
+use crate::keyed::reporting::loss::Loss;
+use crate::keyed::saved_state::{HandedState, MAX_SLOT_STATES};
+use crate::placement::hashing::{HostId, Slot, slot_of};
+use crate::placement::offers::peer_of;
 
 /// How long a slot waits for its actors before it is released without the busy ones.
 pub(super) const DRAIN_TIME: Duration = Duration::from_millis(50);

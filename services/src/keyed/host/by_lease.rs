@@ -14,14 +14,15 @@ use tokio::time::timeout;
 use super::successors::Successors;
 use super::{Host, Source};
 use crate::keyed::clock;
-use crate::keyed::hosts::{Hosting, Hosts};
-use crate::keyed::key::FencingToken;
-use crate::keyed::lease::{CallStart, Lease, PeerView, Renewal};
-use crate::keyed::permit::Basis;
-use crate::keyed::placement::{HostId, Offer, Placement};
-use crate::keyed::row::{Fencing, LeaseStoreResponse, PlacementRow};
-use crate::keyed::slot::Loss;
+use crate::keyed::fencing::lease::{CallStart, Lease, PeerView, Renewal};
+use crate::keyed::fencing::permit::Basis;
+use crate::keyed::fencing::row::{Fencing, LeaseStoreResponse, PlacementRow};
+use crate::keyed::fencing::token::FencingToken;
+use crate::keyed::reporting::loss::Loss;
 use crate::keyed::turns::LeaseStoreCall;
+use crate::placement::hashing::HostId;
+use crate::placement::offers::{Hosting, Hosts};
+use crate::placement::versions::{Offer, Placement};
 use crate::singleton::join_gate::{JoinGate, refusal};
 
 /// The state of a host in fenced placement.

@@ -8,9 +8,9 @@ use actix_memberlist::{Cluster, JoinState};
 
 use super::leaving::ANNOUNCEMENT_TIME;
 use super::{Host, Source};
-use crate::keyed::permit::Basis;
-use crate::keyed::placement::{NumberHistory, Offer, Placement};
-use crate::keyed::slot::PreviousOwner;
+use crate::keyed::fencing::permit::Basis;
+use crate::keyed::handoff::slot::PreviousOwner;
+use crate::placement::versions::{NumberHistory, Offer, Placement};
 use crate::singleton::join_gate::JoinGate;
 
 /// How long after a placement change a slot's previous owner may still be running actors. During this time,

@@ -7,14 +7,17 @@ use std::time::{Duration, Instant};
 use actix::prelude::*;
 use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer};
 
-use super::{Host, Source, TICK_INTERVAL};
-use crate::keyed::clock;
-use crate::keyed::hosts::peer_of;
-use crate::keyed::messages::{
+use super::{Host, Source};
+use crate::keyed::clock::{self, TICK_INTERVAL};
+use crate::keyed::handoff::messages::{
     BusyList, EarlyRelease, HandoffState, HostUpdate, Release, Releases, StatesRefused, TypedRelease,
 };
-use crate::keyed::placement::{HostId, Slot, slot_of};
-use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase, Winner};
+use crate::keyed::handoff::slot::Phase;
+use crate::keyed::handoff::slot::conflict::Winner;
+use crate::keyed::reporting::loss::Loss;
+use crate::keyed::saved_state::MAX_SLOT_STATES;
+use crate::placement::hashing::{HostId, Slot, slot_of};
+use crate::placement::offers::peer_of;
 
 /// How long to wait for a slot's previous owner to respond to a release request. The timeout is long because
 /// the response may contain megabytes of actor state.

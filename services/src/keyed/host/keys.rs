@@ -9,16 +9,18 @@ use actix_memberlist::internal;
 
 use super::busy_keys::DRAIN_TIME;
 use super::{Host, Source};
+use crate::keyed::activation::runner::LocalTask;
 use crate::keyed::activation::{Activation, HostShared};
-use crate::keyed::envelope::{Envelope, Load, Queue};
-use crate::keyed::hosts::Hosting;
+use crate::keyed::handoff::slot::{Phase, SlotAction};
 use crate::keyed::key::StopReason;
-use crate::keyed::messages::Refusal;
-use crate::keyed::placement::{Rule, Slot};
-use crate::keyed::reporter::Reporter;
-use crate::keyed::runner::LocalTask;
-use crate::keyed::slot::{Loss, Phase, SlotAction};
+use crate::keyed::reporting::loss::Loss;
+use crate::keyed::reporting::reporter::Reporter;
+use crate::keyed::routing::messages::Refusal;
+use crate::keyed::routing::queue::{Envelope, Load, Queue};
 use crate::keyed::{clock, turns};
+use crate::placement::hashing::Slot;
+use crate::placement::offers::Hosting;
+use crate::placement::versions::Rule;
 
 /// The maximum number of requests per key, queued or in progress.
 const MAX_REQUESTS_PER_KEY: usize = 4096;

@@ -12,10 +12,11 @@ use tokio::sync::oneshot;
 
 use super::{Host, Source};
 use crate::keyed::clock::{self, MAX_DURATION};
-use crate::keyed::hosts::Hosting;
+use crate::keyed::handoff::slot::{Phase, STATE_RETENTION};
 use crate::keyed::key::StopReason;
-use crate::keyed::placement::SLOTS;
-use crate::keyed::slot::{Loss, Phase, STATE_RETENTION};
+use crate::keyed::reporting::loss::Loss;
+use crate::placement::hashing::SLOTS;
+use crate::placement::offers::Hosting;
 
 /// The time allowed for peers to learn that this host is leaving. In best-effort placement, a leaving host
 /// keeps its slots for this long, unless a peer requests a slot release earlier.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::{Host, OnLeave, Source};
 use crate::eligibility::{self, Standing};
-use crate::keyed::hosts::offer_record;
-use crate::keyed::slot::Phase;
+use crate::keyed::handoff::slot::Phase;
+use crate::placement::offers::offer_record;
 use crate::registry::registration::Registration;
 
 impl Host {

@@ -6,12 +6,12 @@ use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::{Host, Source};
 use crate::keyed::clock;
-use crate::keyed::hosts::Hosting;
-use crate::keyed::late_state::Collect;
-use crate::keyed::messages::{
+use crate::keyed::handoff::late_state::Collect;
+use crate::keyed::handoff::messages::{
     EarlyRelease, EarlyReleases, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
 };
-use crate::keyed::slot::Winner;
+use crate::keyed::handoff::slot::conflict::Winner;
+use crate::placement::offers::Hosting;
 
 /// Registers the handlers for the messages between hosts.
 pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 6] {

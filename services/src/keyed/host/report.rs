@@ -4,12 +4,12 @@ use std::fmt::Display;
 
 use actix_memberlist::MemberState;
 
-use super::partitions::Split;
 use super::{Host, Source};
 use crate::keyed::clock;
-use crate::keyed::hosts::Hosts;
-use crate::keyed::slot::Phase;
-use crate::keyed::stats::KeyedStats;
+use crate::keyed::handoff::partitions::Split;
+use crate::keyed::handoff::slot::Phase;
+use crate::keyed::reporting::stats::KeyedStats;
+use crate::placement::offers::Hosts;
 
 impl Host {
     /// Returns the number of actor states that would be lost if this host crashed, except those in its store.

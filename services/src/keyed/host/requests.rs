@@ -16,12 +16,12 @@ use tracing::Span;
 
 use super::{Host, Source};
 use crate::keyed::activation::Activation;
+use crate::keyed::activation::runner::Runner;
 use crate::keyed::clock;
-use crate::keyed::envelope::{Caller, Envelope, Load, Outlet, margin};
-use crate::keyed::messages::{Answer, Deliver, IS_NESTED, Outcome, Refusal, Reply};
-use crate::keyed::placement::{Slot, slot_of};
-use crate::keyed::runner::Runner;
-use crate::keyed::slot::Phase;
+use crate::keyed::handoff::slot::Phase;
+use crate::keyed::routing::messages::{Answer, Deliver, IS_NESTED, Outcome, Refusal, Reply};
+use crate::keyed::routing::queue::{Caller, Envelope, Load, Outlet, margin};
+use crate::placement::hashing::{Slot, slot_of};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 
@@ -38,14 +38,14 @@ const NO_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A message type that the actors of a host handle.
 #[derive(Clone)]
-pub(in crate::keyed) struct RequestType {
+pub(crate) struct RequestType {
     kind: &'static str,
     pub(super) check: fn(&Inner) -> Result<(), ServicesError>,
     pub(super) serve: fn(&Cluster, u64, &Addr<Host>) -> Result<Subscription, Stopped>,
 }
 
 impl RequestType {
-    pub(in crate::keyed) fn of<M: PeerMessage>() -> Self {
+    pub(crate) fn of<M: PeerMessage>() -> Self {
         Self {
             kind: M::KIND,
             check: Inner::check_type::<M>,
@@ -81,7 +81,7 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
 }
 
 /// The way in which a host responds to a request.
-pub(in crate::keyed) enum Admission {
+pub(crate) enum Admission {
     /// The request was rejected, or its actor has answered immediately.
     Done(Outcome),
     /// The host responds when the outcome is known.

@@ -9,8 +9,8 @@ use actix::prelude::*;
 use super::Host;
 use crate::keyed::activation::Activation;
 use crate::keyed::clock;
-use crate::keyed::placement::{SLOTS, Slot};
-use crate::keyed::slot::Phase;
+use crate::keyed::handoff::slot::Phase;
+use crate::placement::hashing::{SLOTS, Slot};
 
 /// The maximum number of moved actors that a host starts concurrently. Starting an actor often reads from a
 /// database, which could be overloaded if all moved actors started together.

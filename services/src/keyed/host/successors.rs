@@ -13,9 +13,9 @@ use futures_util::future::join_all;
 use super::leaving::Leaving;
 use super::{Host, Source};
 use crate::keyed::clock;
-use crate::keyed::hosts::peer_of;
-use crate::keyed::messages::Release;
-use crate::keyed::placement::HostId;
+use crate::keyed::handoff::messages::Release;
+use crate::placement::hashing::HostId;
+use crate::placement::offers::peer_of;
 
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -15,14 +15,15 @@ use actix_memberlist::internal::{Backoff, can_run_actors, max_message_size, now,
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Host, HostSettings, TICK_INTERVAL};
-use crate::keyed::activation::catch;
-use crate::keyed::actor::Running;
-use crate::keyed::copies::{Budget, StoreServer};
-use crate::keyed::hosts::Hosting;
-use crate::keyed::reporter::Reporter;
-use crate::keyed::slot::MAX_SLOT_STATES;
-use crate::keyed::stats::{KeyedStats, SharedStats};
+use super::{Host, HostSettings};
+use crate::keyed::activation::panics::{Running, catch};
+use crate::keyed::backups::server::StoreServer;
+use crate::keyed::backups::store::Budget;
+use crate::keyed::clock::TICK_INTERVAL;
+use crate::keyed::reporting::reporter::Reporter;
+use crate::keyed::reporting::stats::{KeyedStats, SharedStats};
+use crate::keyed::saved_state::MAX_SLOT_STATES;
+use crate::placement::offers::Hosting;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 
@@ -34,7 +35,7 @@ const THREAD_LINGER: Duration = Duration::from_secs(1);
 
 /// The application's handle to a running host. Dropping the handle does not stop the host.
 #[derive(Clone)]
-pub(in crate::keyed) struct HostHandle {
+pub(crate) struct HostHandle {
     stop: watch::Sender<bool>,
     /// A channel that closes when the host's supervisor task ends.
     running: watch::Receiver<()>,
@@ -43,15 +44,15 @@ pub(in crate::keyed) struct HostHandle {
 
 impl HostHandle {
     /// Asks the host to hand off all slots and then stop.
-    pub(in crate::keyed) fn request_stop(&self) {
+    pub(crate) fn request_stop(&self) {
         self.stop.send_replace(true);
     }
 
-    pub(in crate::keyed) async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         let _ = self.running.clone().changed().await;
     }
 
-    pub(in crate::keyed) fn stats(&self) -> KeyedStats {
+    pub(crate) fn stats(&self) -> KeyedStats {
         *self.stats.lock()
     }
 }
@@ -67,10 +68,7 @@ pub(super) struct HostSetup {
 }
 
 /// Starts a supervised host on the current arbiter.
-pub(in crate::keyed) fn start(
-    inner: &Arc<Inner>,
-    settings: HostSettings,
-) -> Result<HostHandle, ServicesError> {
+pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<HostHandle, ServicesError> {
     if !can_run_actors() {
         return Err(ServicesError::NoActixSystem);
     }
@@ -109,7 +107,7 @@ pub(in crate::keyed) fn start(
 }
 
 /// Calls `start` on the current arbiter. Outside an actix system, calls it on a new thread, which ends with the host.
-pub(in crate::keyed) fn on_arbiter<T: Send + 'static>(
+pub(crate) fn on_arbiter<T: Send + 'static>(
     start: impl FnOnce() -> Result<(T, HostHandle), ServicesError> + Send + 'static,
 ) -> Result<(T, HostHandle), ServicesError> {
     if System::is_registered() {

@@ -7,12 +7,16 @@ use std::time::{Duration, Instant};
 use actix::prelude::*;
 use actix_memberlist::{AskError, Cluster};
 
-use super::{Host, TICK_INTERVAL};
-use crate::keyed::clock;
-use crate::keyed::copies::{Claim, Claimed, Progress, Recovery, Store, Surroundings, writer_id};
-use crate::keyed::hosts::peer_of;
-use crate::keyed::placement::{HostId, SLOTS, Slot};
-use crate::keyed::slot::{Loss, Phase, STATE_RETENTION};
+use super::Host;
+use crate::keyed::backups::history::writer_id;
+use crate::keyed::backups::messages::{Claim, Claimed};
+use crate::keyed::backups::recovery::{Progress, Recovery, Surroundings};
+use crate::keyed::backups::store::Store;
+use crate::keyed::clock::{self, TICK_INTERVAL};
+use crate::keyed::handoff::slot::{Phase, STATE_RETENTION};
+use crate::keyed::reporting::loss::Loss;
+use crate::placement::hashing::{HostId, SLOTS, Slot};
+use crate::placement::offers::peer_of;
 
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -8,7 +8,7 @@ use actix_memberlist::internal::{lock, now};
 use tokio::time::sleep;
 
 use super::{INTERVAL, Upkeep};
-use crate::keyed::SLOTS;
+use crate::placement::hashing::SLOTS;
 use crate::rate_limit::gcra::Nanos;
 
 /// The slots whose repaid keys are dropped in one interval, so that each slot has its turn every four seconds.

@@ -1,0 +1,138 @@
+//! The typed part of an activation, which starts the actor, restores its state, runs it and records its end.
+
+use std::any::Any;
+use std::error::Error;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context as Task, Poll};
+use std::time::Duration;
+
+use actix::dev::ContextFut;
+use actix::prelude::*;
+use actix_memberlist::internal::lock;
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use tokio::time::{Sleep, sleep};
+
+use super::Activation;
+use super::panics::{Running, catch};
+use super::pump::{Handlers, Pump, Requests, Saving};
+use super::runner::NewBody;
+use crate::keyed::clock;
+use crate::keyed::fencing::token::FencingToken;
+use crate::keyed::key::ActorKey;
+
+/// Creates the actor for a key.
+pub(crate) type Start<A> =
+    Box<dyn Fn(ActorKey, Option<FencingToken>) -> LocalBoxFuture<'static, Result<A, Box<dyn Error>>>>;
+
+/// A callback that loads the state saved by the key's previous actor into a new actor.
+pub(crate) type Restore<A> = Box<dyn Fn(&mut A, Box<dyn Any>)>;
+
+/// The application's callbacks for starting keyed actors, handling their messages and handing off their
+/// state.
+pub(crate) struct ActorHooks<A: Actor<Context = Context<A>>> {
+    pub(crate) start: Start<A>,
+    pub(crate) restore: Option<Restore<A>>,
+    pub(crate) handlers: Rc<Handlers<A>>,
+}
+
+impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
+    pub(crate) fn into_new_body(self) -> NewBody {
+        let hooks = Rc::new(self);
+        Box::new(move |activation| Box::pin(hooks.clone().body(activation)))
+    }
+
+    /// Starts the actor, and runs it until it has stopped and all its requests have ended.
+    async fn body(self: Rc<Self>, activation: Arc<Activation>) -> Result<(), String> {
+        // The boxes keep what only the start needs out of the task of an idle actor.
+        let mut life = Box::pin(self.start_actor(activation)).await?;
+        poll_fn(move |cx| life.poll(cx)).await
+    }
+
+    async fn start_actor(&self, activation: Arc<Activation>) -> Result<Box<Life<A>>, String> {
+        let state = lock(&activation.state).clone();
+        let saved = state.as_ref().map(|state| self.handlers.state_types.read(state)).transpose();
+        let saved = saved.map_err(|why| format!("this release cannot read the key's state: {why}"))?;
+        let started = (self.start)(activation.key.clone(), activation.token);
+        let mut actor = started.await.map_err(|error| error.to_string())?;
+        *lock(&activation.state) = None;
+        if let Some((restore, saved)) = self.restore.as_ref().zip(saved.flatten()) {
+            restore(&mut actor, saved);
+        }
+        activation.set_has_state(matches!(self.handlers.saving, Saving::AtMove(_)));
+        activation.is_started.store(true);
+        // A move is no activity, or daily deploys would keep abandoned keys forever.
+        let inherited = state.and_then(|state| state.last_request).filter(|_| activation.is_resumed.load());
+        activation.last_active.store(inherited.unwrap_or_else(clock::now));
+        let requests = Rc::new(Requests::new(activation, &self.handlers.saving));
+        let (mut ctx, handlers) = (Context::new(), self.handlers.clone());
+        ctx.spawn(Pump { handlers: handlers.clone(), requests: requests.clone() });
+        Ok(Box::new(Life { actor: Running::new(ctx, actor), handlers, requests, next_save: None }))
+    }
+}
+
+/// An actor that has started.
+struct Life<A: Actor<Context = Context<A>>> {
+    actor: Running<A>,
+    handlers: Rc<Handlers<A>>,
+    requests: Rc<Requests>,
+    /// The timer of `back_up_every`, which runs if the actor has been polled since it was last saved.
+    next_save: Option<Pin<Box<Sleep>>>,
+}
+
+impl<A: Actor<Context = Context<A>>> Life<A> {
+    fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+        let has_panicked = self.requests.poll_tasks(cx);
+        if self.actor.0.is_some() {
+            let polled = if has_panicked {
+                Poll::Ready(Err("panicked in the `ResponseFuture` of a handler".into()))
+            } else {
+                self.poll_actor(cx)
+            };
+            if let Poll::Ready(ended) = polled {
+                let _ = catch(|| self.actor = Running(None));
+                self.record_end(ended);
+            }
+        }
+        if self.actor.0.is_some() {
+            return Poll::Pending;
+        }
+        let activation = &self.requests.activation;
+        self.requests.respond_after_end(lock(&activation.panic).is_none());
+        if activation.unanswered.load() > 0 {
+            return Poll::Pending;
+        }
+        Poll::Ready(lock(&activation.panic).take().map_or(Ok(()), Err))
+    }
+
+    fn poll_actor(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+        let mut polled = self.actor.poll(cx);
+        if let (Poll::Pending, Saving::Always(keeping)) = (&polled, &self.handlers.saving) {
+            // Only the pump has access to the actor, and timers may have run after it. So it is polled again.
+            if keeping.interval.is_none_or(|interval| self.is_save_due(interval, cx)) {
+                self.requests.wants_save.set(true);
+                polled = self.actor.poll(cx);
+            }
+        }
+        self.requests.failure.take().map_or(polled, |why| Poll::Ready(Err(why.into())))
+    }
+
+    fn is_save_due(&mut self, interval: Duration, cx: &mut Task<'_>) -> bool {
+        let timer = self.next_save.get_or_insert_with(|| Box::pin(sleep(interval)));
+        let is_due = timer.poll_unpin(cx).is_ready();
+        self.next_save.take_if(|_| is_due).is_some()
+    }
+
+    fn record_end(&self, ended: Result<(), String>) {
+        let activation = &self.requests.activation;
+        // An actor that stops itself discards its state on purpose, so the state is not reported as lost.
+        if ended.is_ok() && !activation.has_lost_state() {
+            activation.set_has_state(lock(&activation.state).is_some());
+        }
+        *lock(&activation.panic) = ended.err();
+        activation.limit_end();
+    }
+}

@@ -1,0 +1,111 @@
+//! Starts the tasks of a host's actors, on the host's thread or on worker threads.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use futures_util::future::LocalBoxFuture;
+
+use super::workers::Workers;
+use super::{Activation, Body, Ending};
+
+/// Creates the future that runs one instance (activation) of a keyed actor or job.
+pub(crate) type NewBody = Box<dyn Fn(Arc<Activation>) -> Body>;
+
+/// Determines where the actors of a host run.
+pub(crate) enum Runner {
+    Local(NewBody),
+    Threads(Workers),
+}
+
+impl Runner {
+    /// Starts the task of an activation. Returns the task if it runs on this thread.
+    pub(crate) fn start(&self, activation: Arc<Activation>, report: EndReport) -> Option<LocalTask> {
+        match self {
+            Self::Local(new_body) => {
+                let run = activation.clone().run(new_body(activation));
+                Some(LocalTask::spawn(Box::pin(async move { report.send(run.await) })))
+            }
+            Self::Threads(workers) => {
+                workers.start(activation, report);
+                None
+            }
+        }
+    }
+
+    /// Returns whether every thread of the actors has made progress since this function last returned true.
+    pub(crate) fn check_threads(&self) -> bool {
+        match self {
+            Self::Local(_) => true,
+            Self::Threads(workers) => workers.check(),
+        }
+    }
+}
+
+/// Tells the host how an activation has ended, even if the activation's thread stops first.
+pub(crate) struct EndReport(Option<Box<dyn FnOnce(Ending) + Send>>);
+
+impl EndReport {
+    pub(crate) fn new(send: impl FnOnce(Ending) + Send + 'static) -> Self {
+        Self(Some(Box::new(send)))
+    }
+
+    pub(crate) fn send(mut self, ending: Ending) {
+        if let Some(send) = self.0.take() {
+            send(ending);
+        }
+    }
+}
+
+impl Drop for EndReport {
+    fn drop(&mut self) {
+        if let Some(send) = self.0.take() {
+            send(Ending::Panicked("the actor's thread has stopped".into()));
+        }
+    }
+}
+
+/// A task on the host's thread that the host can also poll directly. An actor can then answer a request
+/// without two task switches.
+#[derive(Clone)]
+pub(crate) struct LocalTask(Rc<RefCell<TaskState>>);
+
+struct TaskState {
+    /// `None` once the future has completed.
+    future: Option<LocalBoxFuture<'static, ()>>,
+    /// The waker of the spawned task, once that task has run.
+    waker: Option<Waker>,
+}
+
+impl LocalTask {
+    fn spawn(future: LocalBoxFuture<'static, ()>) -> Self {
+        let state = Rc::new(RefCell::new(TaskState { future: Some(future), waker: None }));
+        let task = Self(state.clone());
+        #[expect(clippy::disallowed_methods, reason = "an activation catches the panics of its actor")]
+        actix::spawn(poll_fn(move |cx| {
+            let TaskState { future, waker } = &mut *state.borrow_mut();
+            waker.get_or_insert_with(|| cx.waker().clone());
+            poll(future, cx)
+        }));
+        task
+    }
+
+    /// Polls the task now, as if it had been woken. A task that has not run yet is already scheduled.
+    pub(crate) fn poll_now(&self) {
+        if let TaskState { future, waker: Some(waker) } = &mut *self.0.borrow_mut()
+            && poll(future, &mut Context::from_waker(waker)).is_ready()
+        {
+            waker.wake_by_ref();
+        }
+    }
+}
+
+fn poll(future: &mut Option<LocalBoxFuture<'static, ()>>, cx: &mut Context<'_>) -> Poll<()> {
+    if future.as_mut().is_some_and(|future| future.as_mut().poll(cx).is_pending()) {
+        return Poll::Pending;
+    }
+    *future = None;
+    Poll::Ready(())
+}

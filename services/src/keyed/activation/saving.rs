@@ -1,0 +1,104 @@
+//! Saves the state of a running actor for `keep_state`, and holds its responses back until the state is safe.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Activation;
+use crate::keyed::backups::store::Responses;
+use crate::keyed::backups::store::writes::{Change, Rejection, State};
+use crate::keyed::clock;
+use crate::keyed::key::StopReason;
+use crate::keyed::routing::messages::Outcome;
+use crate::keyed::saved_state::{Format, HandedState};
+use crate::keyed::state_types::StateTypes;
+
+/// One in this many states is decoded again. That detects a type that cannot read its own output.
+const CHECK_INTERVAL: u32 = 1024;
+
+/// The number of states that are all decoded again, so that a first test shows such a type.
+const FIRST_CHECKS: u32 = 16;
+
+/// Encodes an actor's state, and passes the bytes to a callback.
+pub(crate) type Encode<A> = Box<dyn Fn(&A, &mut dyn FnMut(&[u8])) -> Result<(), String>>;
+
+pub(crate) struct Keeping<A> {
+    encode: Encode<A>,
+    format: Arc<Format>,
+    /// If set, the state is saved at this interval, and responses do not wait for it.
+    pub(crate) interval: Option<Duration>,
+    saves: Cell<u32>,
+}
+
+impl<A> Keeping<A> {
+    pub(crate) fn new(encode: Encode<A>, format: Format, interval: Option<Duration>) -> Self {
+        Self { encode, format: Arc::new(format), interval, saves: Cell::new(0) }
+    }
+
+    /// Saves the actor's state, and sends the `responses` as soon as it is safe. After an error, the actor has
+    /// changes that will never be saved, so it must not run again.
+    pub(crate) fn save(
+        &self,
+        actor: &A,
+        activation: &Activation,
+        types: &StateTypes,
+        responses: &mut Responses,
+    ) -> Result<(), String> {
+        let count = self.saves.replace(self.saves.get().wrapping_add(1));
+        let mut committed = Ok(());
+        let encoded = (self.encode)(actor, &mut |bytes| {
+            let last_request = activation.has_begun.load().then(|| activation.last_active.load());
+            let state = State { format: &self.format, bytes, last_request };
+            if count < FIRST_CHECKS || count.is_multiple_of(CHECK_INTERVAL) {
+                committed = types.check(&to_state(state));
+            }
+            if committed.is_ok() {
+                committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
+            }
+        });
+        respond(encoded.and(committed), responses)
+    }
+}
+
+/// Removes the state of an actor that has stopped for good, and sends the `responses` as soon as that is safe.
+pub(crate) fn discard(activation: &Activation, responses: &mut Responses) {
+    let is_idle = activation.key.stop_reason() == Some(StopReason::Idle);
+    let change = if is_idle { Change::Expired } else { Change::Stopped };
+    let _ = respond(commit(activation, change, responses).map_err(|why| why.to_string()), responses);
+}
+
+fn to_state(State { format, bytes, last_request }: State<'_>) -> HandedState {
+    let (kind, description) = (format.kind.clone(), format.description.clone());
+    HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
+}
+
+fn commit(activation: &Activation, change: Change<'_>, responses: &mut Responses) -> Result<(), Rejection> {
+    let Some(copies) = &activation.host.copies else { return Ok(()) };
+    // The lock orders this change with the release of the slot.
+    let mut store = copies.lock();
+    if let Some(late) = activation.late.get() {
+        let state = if let Change::Ran(state) = change { Some(to_state(state)) } else { None };
+        late.lock().commit(state, responses);
+        copies.has_work.notify_one();
+        return Ok(());
+    }
+    let (changed, now) = (store.changed.len(), clock::from_monotonic(activation.poll_began.load()));
+    store.commit((activation.slot, activation.key.text()), change, responses, now)?;
+    if store.changed.len() > changed {
+        copies.has_work.notify_one();
+    }
+    Ok(())
+}
+
+/// Sends the responses that need not wait.
+fn respond(saved: Result<(), String>, responses: &mut Responses) -> Result<(), String> {
+    for (caller, outcome) in responses.drain(..) {
+        caller.send(match &saved {
+            Ok(()) => outcome,
+            Err(why) => Outcome::Unsendable(format!("the actor's state cannot be saved: {why}")),
+        });
+    }
+    saved
+}

@@ -1,0 +1,196 @@
+//! Singleton jobs with fenced placement. A job is hosted like a group of keyed actors that has only one key.
+//! The job's future may run only while that key is active on this node.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use actix::System;
+use actix_memberlist::{NodeId, Stopped};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::LocalSet;
+
+use super::fenced::Fenced;
+use crate::keyed::activation::runner::Runner;
+use crate::keyed::activation::{Activation, Limits};
+use crate::keyed::clock::{self, MAX_DURATION};
+use crate::keyed::fencing::token::FencingToken;
+use crate::keyed::host::supervisor::{HostHandle, start_host};
+use crate::keyed::host::{HostSettings, OnLeave};
+use crate::placement::offers::{Hosting, Hosts};
+use crate::registry::error::ServicesError;
+use crate::registry::state::State;
+use crate::singleton::job::JobRuns;
+
+/// A period during which this node owns the job.
+struct JobTurn {
+    activation: Arc<Activation>,
+    /// A channel that closes when this node must stop running the job.
+    is_over: oneshot::Receiver<()>,
+    /// Dropping this sender tells the host that the job's future has been dropped.
+    _has_ended: oneshot::Sender<()>,
+}
+
+/// Keeps this node registered as a candidate to run a singleton job. Dropping this value stops the job's
+/// host, so that another node can take over.
+pub(crate) struct FencedCandidate {
+    host: HostHandle,
+    turns: mpsc::UnboundedReceiver<JobTurn>,
+}
+
+impl FencedCandidate {
+    /// Registers this node as a candidate to run the job `name`.
+    pub(crate) fn start(fenced: &Fenced, name: &str, on_leave: OnLeave) -> Result<Self, ServicesError> {
+        let (sender, turns) = mpsc::unbounded_channel();
+        let settings = HostSettings {
+            name: name.into(),
+            hosting: Hosting::Job,
+            fencing: Some(fenced.fencing.clone()),
+            // A short timeout is enough, because the job's future is dropped the next time that `take_turn`
+            // is polled, and does not run until then.
+            limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
+            served: Vec::new(),
+            state_types: Rc::default(),
+            resumes_after_move: false,
+            max_keys: 1,
+            max_state_bytes: None,
+            on_leave,
+            runner: Runner::Local(Box::new(move |activation| {
+                Box::pin(offer_turn(activation, sender.clone()))
+            })),
+        };
+        Ok(Self { host: start_host(&fenced.inner, settings)?, turns })
+    }
+
+    /// Returns the other nodes that run the job `name`, or offer to run it.
+    pub(crate) fn competitors(state: &State, name: &str) -> Vec<NodeId> {
+        Hosts::read(state, name, &[Hosting::Job]).competitors(&state.id)
+    }
+
+    /// Waits until this node owns the job, and then runs `job`. Returns `None` if the node loses ownership
+    /// before `job` completes.
+    pub(crate) async fn take_turn<T>(
+        &mut self,
+        job: impl AsyncFnOnce(FencingToken) -> T,
+    ) -> Result<Option<T>, Stopped> {
+        let mut turn = self.turns.recv().await.ok_or(Stopped)?;
+        let activation = &turn.activation;
+        let Some(token) = activation.token else { return Ok(None) };
+        let mut run = pin!(async { job(token).await });
+        let outcome = poll_fn(|cx| {
+            if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin(clock::now()) {
+                return Poll::Ready(None);
+            }
+            run.as_mut().poll(cx).map(Some)
+        });
+        Ok(outcome.await)
+    }
+
+    /// Withdraws this node as a candidate for the job. Returns once another node can take over without
+    /// waiting for this node's lease to expire.
+    pub(crate) async fn resign(self) {
+        let host = self.host.clone();
+        drop(self);
+        host.ended().await;
+    }
+}
+
+impl Drop for FencedCandidate {
+    fn drop(&mut self) {
+        self.host.request_stop();
+    }
+}
+
+impl Fenced {
+    /// Runs a job as a cluster singleton with a fencing token.
+    ///
+    /// Unlike [`Services::while_claimed`](crate::Services::while_claimed), this method uses the lease store,
+    /// so the job runs on one node at a time even during a partition. The job receives a [`FencingToken`]
+    /// with which to fence its writes.
+    ///
+    /// The job stays on its node until the node leaves, dies or loses its lease, and is then dropped at its
+    /// next `await`. If the job's thread hangs for the duration of a lease, the job moves to another node.
+    /// Panics, joins, leaves and ineligible replicas are handled as in `Services::while_claimed`.
+    ///
+    /// A job of the same name that runs without the lease store is independent of this job, and is not
+    /// excluded.
+    ///
+    /// The future is not `Send`. On plain tokio, await it in `main`, beside the server. If it is dropped there,
+    /// the job moves only after its lease has expired.
+    ///
+    /// ```
+    /// # use actix_memberlist_services::{MemoryLeaseStore, ServicesError, Services, FencingToken};
+    /// # async fn forward_next_event(_: FencingToken) {}
+    /// # async fn example(services: Services, lease_store: MemoryLeaseStore) -> Result<(), ServicesError> {
+    /// let relay_outbox = async |token: FencingToken| {
+    ///     loop {
+    ///         forward_next_event(token).await;
+    ///     }
+    /// };
+    /// services.fenced(lease_store).while_claimed("outbox", relay_outbox).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. While the
+    /// lease store is unavailable, the call waits and logs the reason.
+    #[doc(alias = "singleton")]
+    pub async fn while_claimed<T>(
+        &self,
+        name: &str,
+        job: impl AsyncFnMut(FencingToken) -> T,
+    ) -> Result<T, ServicesError> {
+        if System::is_registered() {
+            return self.compete(name, job).await.map(|(result, _)| result);
+        }
+        // The host ends with this set, so it must give up its lease first.
+        let run = async {
+            let (result, candidate) = self.compete(name, job).await?;
+            candidate.resign().await;
+            Ok(result)
+        };
+        LocalSet::new().run_until(run).await
+    }
+
+    /// Runs `job` whenever this node owns it, until the job completes.
+    async fn compete<T>(
+        &self,
+        name: &str,
+        mut job: impl AsyncFnMut(FencingToken) -> T,
+    ) -> Result<(T, FencedCandidate), ServicesError> {
+        let mut runs = JobRuns::new(&self.inner, name)?;
+        let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
+        loop {
+            match candidate.take_turn(async |token| runs.run(async { job(token).await }).await).await? {
+                Some(Ok(result)) => return Ok((result, candidate)),
+                Some(Err(backoff)) => {
+                    drop(candidate);
+                    tokio::time::sleep(backoff).await;
+                    candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
+                }
+                None => {}
+            }
+        }
+    }
+}
+
+/// Notifies the caller of `take_turn` that this node now owns the job. Completes after ownership has ended
+/// and the caller has dropped the job's future.
+async fn offer_turn(
+    activation: Arc<Activation>,
+    turns: mpsc::UnboundedSender<JobTurn>,
+) -> Result<(), String> {
+    let (end, is_over) = oneshot::channel();
+    let (_has_ended, has_ended) = oneshot::channel();
+    activation.is_started.store(true);
+    // If the `FencedCandidate` has been dropped, it has already asked the host to stop.
+    let _ = turns.send(JobTurn { activation: activation.clone(), is_over, _has_ended });
+    drop(turns);
+    poll_fn(|_| if activation.key.stop_reason().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
+    drop(end);
+    let _ = has_ended.await;
+    Ok(())
+}

@@ -1,0 +1,326 @@
+//! The builder that configures the keyed actors hosted by a node.
+
+use std::error::Error;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::{Actor, Context, Handler};
+use actix_memberlist::PeerMessage;
+use actix_memberlist::internal::is_clock_paused;
+
+use super::activation::Limits;
+use super::activation::actor::{Restore, Start};
+use super::activation::pump::{Begin, Save, begin};
+use super::activation::runner::{NewBody, Runner};
+use super::activation::saving::Encode;
+use super::activation::workers::Workers;
+use super::address::Keyed;
+use super::clock::MAX_DURATION;
+use super::fencing::row::Fencing;
+use super::host::requests::RequestType;
+use super::host::supervisor::{HostHandle, on_arbiter, start_host};
+use super::host::{HostSettings, OnLeave};
+use super::key::ActorKey;
+use super::state_types::{KeptState, StateTypes};
+use crate::placement::offers::Hosting;
+use crate::registry::error::ServicesError;
+use crate::registry::inner::Inner;
+use crate::services::Services;
+
+pub(super) mod fenced;
+pub(super) mod fenced_singleton;
+mod state;
+
+const DEFAULT_LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
+
+const DEFAULT_MAX_KEYS: usize = 1_000_000;
+const DEFAULT_MAX_STATE_BYTES: usize = 256 << 20;
+
+/// The maximum number of threads for the keyed actors of one name.
+const MAX_THREADS: usize = 256;
+
+impl Services {
+    /// Returns a builder for keyed actors (virtual actors) with best-effort placement.
+    ///
+    /// The cluster runs one actor per key, and each node derives the placement from its own membership view.
+    /// `start` creates the actor for a key when the first message arrives, and must complete within 30 s.
+    ///
+    /// In a planned move, a key's new actor starts after the old actor has stopped. However, a key can have
+    /// two actors during a partition, or when its node is wrongly declared dead. If that is unacceptable,
+    /// make your storage reject writes from the older actor, or use fenced placement with
+    /// [`fenced`](Services::fenced).
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
+    /// # use {serde::{Deserialize, Serialize}, std::time::Duration};
+    /// #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "u64")]
+    /// struct Visit;
+    ///
+    /// struct Page(u64);
+    ///
+    /// impl Actor for Page {
+    ///     type Context = Context<Self>;
+    /// }
+    ///
+    /// impl Handler<Visit> for Page {
+    ///     type Result = u64;
+    ///
+    ///     fn handle(&mut self, _: Visit, _: &mut Context<Self>) -> u64 {
+    ///         self.0 += 1;
+    ///         self.0
+    ///     }
+    /// }
+    ///
+    /// # async fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
+    /// let pages = services.keyed("page", async |_| Ok(Page(0))).handles::<Visit>().start()?;
+    /// let visits = pages.at("/index.html").ask(&Visit, Duration::from_secs(5)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "virtual actor", alias = "best-effort placement")]
+    pub fn keyed<A: Actor<Context = Context<A>>>(
+        &self,
+        name: &str,
+        start: impl AsyncFn(ActorKey) -> Result<A, Box<dyn Error>> + 'static,
+    ) -> KeyedBuilder<A> {
+        let start = Rc::new(start);
+        let start: Start<A> = Box::new(move |key, _| {
+            let start = start.clone();
+            Box::pin(async move { start(key).await })
+        });
+        KeyedBuilder::new(&self.inner, name, None, start)
+    }
+
+    /// Starts hosting keyed actors on `threads` new threads, so that they can use several cores. This
+    /// works in any runtime, and is the way to host keyed actors on plain tokio.
+    ///
+    /// `build` returns the builder from [`keyed`](Self::keyed) or [`Fenced::keyed`](crate::Fenced::keyed).
+    /// It is called once on the host's thread and once on each new thread, like the factory of actix-web's
+    /// `HttpServer`, and must configure the same actors each time. The actors therefore need not be `Send`.
+    ///
+    /// New actors are assigned to the threads in turn, and each actor stays on its thread. Every request
+    /// still passes through the host's thread. In an actix system, that is the current thread, which must not
+    /// block. Otherwise it is one more new thread. This adds two thread switches, so in an actix system use
+    /// [`KeyedBuilder::start`] unless the handlers compute for tens of microseconds or more.
+    ///
+    /// `threads` is limited to the range from 1 to 256. If the clock is paused, as in a `TestCluster`, the
+    /// actors run on the current thread, because other threads would not share that clock. That thread
+    /// then needs an actix system.
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
+    /// # use serde::{Deserialize, Serialize};
+    /// # #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    /// # #[rtype(result = "()")]
+    /// # struct Render;
+    /// # struct Document;
+    /// # impl Actor for Document { type Context = Context<Self>; }
+    /// # impl Handler<Render> for Document {
+    /// #     type Result = ();
+    /// #     fn handle(&mut self, _: Render, _: &mut Context<Self>) {}
+    /// # }
+    /// # fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
+    /// let documents = services.keyed_on_threads(4, |services| {
+    ///     services.keyed("document", async |_| Ok(Document)).handles::<Render>()
+    /// })?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the same errors as [`KeyedBuilder::start`].
+    ///
+    /// # Panics
+    /// Panics if a thread cannot be started.
+    #[doc(alias = "workers", alias = "multi-threaded")]
+    pub fn keyed_on_threads<A: Actor<Context = Context<A>>>(
+        &self,
+        threads: usize,
+        build: impl Fn(&Self) -> KeyedBuilder<A> + Send + Sync + 'static,
+    ) -> Result<Keyed, ServicesError> {
+        let services = self.clone();
+        let is_paused = self.inner.node.upgrade().is_some_and(|node| is_clock_paused(&node));
+        let start = move || {
+            let builder = build(&services);
+            if is_paused {
+                return builder.start_host(|_, new_body| Runner::Local(new_body));
+            }
+            // Requests refer to these handlers by index, so all threads must use the same list.
+            let handlers = builder.handlers.clone();
+            let setup = move || {
+                KeyedBuilder { handlers: handlers.clone(), ..build(&services) }.into_hooks().into_new_body()
+            };
+            let threads = threads.clamp(1, MAX_THREADS);
+            builder
+                .start_host(|name, _| Runner::Threads(Workers::new(name.clone(), threads, Arc::new(setup))))
+        };
+
+        // Another thread would not share a paused clock.
+        let started = if is_paused { start() } else { on_arbiter(start) };
+        started.map(|(keyed, _)| keyed)
+    }
+}
+
+/// A builder for hosting keyed actors, returned by [`Services::keyed`] and
+/// [`Fenced::keyed`](crate::Fenced::keyed).
+#[must_use = "no actors are hosted until you call `start`"]
+pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
+    inner: Arc<Inner>,
+    name: Arc<str>,
+    fencing: Option<Fencing>,
+    limits: Limits,
+    served: Vec<RequestType>,
+    start: Start<A>,
+    handlers: Vec<Begin<A>>,
+    state: Option<(StateHook<A>, Restore<A>)>,
+    state_types: StateTypes,
+    state_kind: &'static str,
+    backup_interval: Option<Duration>,
+    resumes_after_move: bool,
+    max_keys: usize,
+    max_state_bytes: usize,
+}
+
+/// The callback that reads an actor's state.
+enum StateHook<A> {
+    HandOver(Save<A>),
+    Keep(Encode<A>),
+}
+
+impl<A: Actor<Context = Context<A>>> fmt::Debug for KeyedBuilder<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("KeyedBuilder").field(&self.name).finish()
+    }
+}
+
+impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
+    pub(crate) fn new(inner: &Arc<Inner>, name: &str, fencing: Option<Fencing>, start: Start<A>) -> Self {
+        Self {
+            inner: inner.clone(),
+            name: name.into(),
+            fencing,
+            limits: DEFAULT_LIMITS,
+            served: Vec::new(),
+            start,
+            handlers: Vec::new(),
+            state: None,
+            state_kind: KeptState::KIND,
+            backup_interval: None,
+            max_keys: DEFAULT_MAX_KEYS,
+            max_state_bytes: DEFAULT_MAX_STATE_BYTES,
+            state_types: StateTypes::default(),
+            resumes_after_move: false,
+        }
+    }
+
+    /// Adds a message type that the actors accept. The type's `KIND` must be at most 46 bytes long, which is
+    /// checked at compile time.
+    pub fn handles<M: PeerMessage>(mut self) -> Self
+    where
+        A: Handler<M>,
+    {
+        self.served.push(RequestType::of::<M>());
+        self.handlers.push(begin::<A, M>);
+        self
+    }
+
+    /// Sets the idle timeout, after which an actor without requests is stopped. The next request starts a new
+    /// actor.
+    ///
+    /// The default is ten minutes.
+    #[doc(alias = "idle timeout", alias = "passivation")]
+    pub fn idle(mut self, idle: Duration) -> Self {
+        self.limits.idle = idle.clamp(Duration::from_millis(1), MAX_DURATION);
+        self
+    }
+
+    /// Sets how long an actor may take to stop. In this time, the actor must finish the requests that it has
+    /// begun and run `stopping`.
+    ///
+    /// After this timeout the actor is dropped together with the futures of its handlers. With
+    /// [`hand_over`](Self::hand_over), its state is then lost.
+    ///
+    /// By default an actor has three seconds. While a caller is still waiting for a result, that default is
+    /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
+    /// lease in fenced placement. Other keys do not wait for the actor.
+    #[doc(alias = "stop timeout")]
+    pub fn stop_within(mut self, limit: Duration) -> Self {
+        self.limits.stop_within = Some(limit.min(MAX_DURATION));
+        self
+    }
+
+    /// Limits the number of keys on this host. With [`keep_state`](Self::keep_state), the backups that the host
+    /// holds for its peers count too.
+    ///
+    /// At the limit, a request for a new key fails immediately with [`NotHandled::Start`](crate::NotHandled::Start).
+    /// Existing keys keep working, and the host still takes over the keys of its peers. The default is 1,000,000.
+    pub fn max_keys(mut self, max: usize) -> Self {
+        self.max_keys = max;
+        self
+    }
+
+    /// Limits the total size of the states that [`keep_state`](Self::keep_state) has saved on this host, including
+    /// backups. New keys are refused at this size, as with [`max_keys`](Self::max_keys). At twice this size, a
+    /// request also fails if it makes an existing state larger.
+    ///
+    /// A state counts as its JSON text, its key and 64 more bytes. The default is 256 MiB.
+    pub fn max_state_bytes(mut self, max: usize) -> Self {
+        self.max_state_bytes = max;
+        self
+    }
+
+    /// Starts hosting this node's share of the keys. The actors run on the current arbiter; see
+    /// [`Services::keyed_on_threads`] for an alternative.
+    ///
+    /// With best-effort placement, the node gets no keys before it has joined, or for 15 s if its seeds are
+    /// unreachable. While the replica is starting, drained or shutting down, it has keys only if no replica
+    /// in a better state can take them.
+    ///
+    /// Hosting continues until the node leaves or you call [`Keyed::stop_hosting`]. Dropping the returned
+    /// handle does not stop it.
+    ///
+    /// # Errors
+    /// - [`ServicesError::Taken`] if this node already hosts the name.
+    /// - [`ServicesError::OtherPromise`] if a peer hosts the name with the other placement mode.
+    /// - [`ServicesError::Migration`] if a migration does not lead to the state type.
+    /// - [`ServicesError::NoActixSystem`] on plain tokio, which needs [`Services::keyed_on_threads`].
+    /// - Another [`ServicesError`] if the host cannot be registered.
+    ///
+    /// # Panics
+    /// In an actix system, panics if called from a `tokio::spawn` task, as [`Actor::start`] does.
+    pub fn start(self) -> Result<Keyed, ServicesError> {
+        self.start_host(|_, new_body| Runner::Local(new_body)).map(|(keyed, _)| keyed)
+    }
+
+    /// Starts the host. `runner` receives the name and the function that runs an actor on this thread.
+    fn start_host(
+        self,
+        runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
+    ) -> Result<(Keyed, HostHandle), ServicesError> {
+        self.state_types.validate()?;
+        let (inner, name, fencing) = (self.inner.clone(), self.name.clone(), self.fencing.clone());
+        let (limits, served, resumes_after_move) =
+            (self.limits, self.served.clone(), self.resumes_after_move);
+        let keeps_state = matches!(self.state, Some((StateHook::Keep(_), _)));
+        let (max_keys, max_state_bytes) = (self.max_keys, keeps_state.then_some(self.max_state_bytes));
+        let hooks = self.into_hooks();
+        let settings = HostSettings {
+            name: name.clone(),
+            hosting: if fencing.is_some() { Hosting::Fenced } else { Hosting::ByView },
+            fencing,
+            limits,
+            served,
+            state_types: hooks.handlers.state_types.clone(),
+            resumes_after_move,
+            max_keys,
+            max_state_bytes,
+            on_leave: OnLeave::HandOver,
+            runner: runner(&name, hooks.into_new_body()),
+        };
+        let host = start_host(&inner, settings)?;
+        Ok((Keyed::new(&inner, name, Some(host.clone())), host))
+    }
+}

@@ -1,0 +1,123 @@
+//! The watchdog that takes a host out of service while the host's thread is blocked.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use actix_memberlist::internal::Eligibility;
+use tokio::time::sleep;
+
+use super::presence::Presence;
+use super::row::Fencing;
+use crate::eligibility;
+use crate::keyed::clock::TICK_INTERVAL;
+use crate::placement::hashing::HostId;
+use crate::placement::offers::{Hosting, Hosts};
+use crate::registry::inner::Inner;
+use crate::registry::state::State;
+
+/// How long a host's thread may be blocked before the watchdog moves the host's keys to other hosts. Applies
+/// only to best-effort placement.
+///
+/// A failover loses all actor states, and this mode has no lease that would force an early failover. The
+/// timeout is therefore much longer than a typical lease.
+const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
+
+/// Replaces `HUNG_TIMEOUT_BY_VIEW` with `keep_state`, where a failover loses no state.
+const HUNG_TIMEOUT_WITH_STORE: Duration = Duration::from_secs(5);
+
+/// How long a host's thread may be blocked before a leaving host skips it as a successor. Nothing is lost if
+/// the thread continues, so this timeout is short.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Replaces `SUCCESSOR_TIMEOUT` beside a drained host. Such a host can stay for days, in which short blocks
+/// should not move keys.
+const DRAINED_SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The minimum number of consecutive checks that must find no heartbeat before a host's thread is considered
+/// hung. The watchdog counts checks instead of reading a clock. A pause of the whole process therefore causes
+/// only one missed check.
+const MIN_CHECKS: u32 = 5;
+
+/// Returns how long a host's thread may be blocked before its keys move.
+pub(crate) fn hung_timeout(fencing: Option<&Fencing>, has_store: bool) -> Duration {
+    match fencing {
+        Some(fencing) => fencing.lease,
+        None if has_store => HUNG_TIMEOUT_WITH_STORE,
+        None => HUNG_TIMEOUT_BY_VIEW,
+    }
+}
+
+/// Watches the host's heartbeat, and removes the host from the registry if the host's thread hangs. In
+/// best-effort placement, the host is removed only if another node can take over. Runs on the node's thread
+/// until the host stops.
+pub(crate) async fn watchdog(
+    presence: Weak<Presence>,
+    inner: Arc<Inner>,
+    name: Arc<str>,
+    hosting: Hosting,
+    limit: Duration,
+    write_off_states: Option<impl Fn() -> u64>,
+) {
+    let has_keys = hosting != Hosting::Job;
+    let interval = if has_keys { TICK_INTERVAL.min(limit / MIN_CHECKS) } else { limit / MIN_CHECKS };
+    let mut missed = 0_u32;
+    loop {
+        sleep(interval).await;
+        let Some(presence) = presence.upgrade().filter(|presence| !presence.is_revoked()) else { return };
+        missed = if presence.take_heartbeat() { 0 } else { missed.saturating_add(1) };
+        let blocked = interval * missed;
+        if blocked < SUCCESSOR_TIMEOUT.min(limit) {
+            continue;
+        }
+        let state = inner.read();
+        let (node, name, hosts) = (state.id.clone(), &*name, Hosts::read(&state, &name, &[hosting]));
+        let is_in_the_way =
+            has_keys && skip_timeout(&state, &hosts).is_some_and(|timeout| blocked >= timeout);
+        // A host that has given way to this one makes an offer as soon as this one is gone.
+        let can_take_over = |host: &HostId| {
+            hosts.has_offer(host) || eligibility::of(&state, &host.node()) != Eligibility::Stopping
+        };
+        let has_successor = hosts.all.iter().any(|host| host.node() != node && can_take_over(host));
+        drop(state);
+        let node = node.name();
+        if blocked >= limit && (hosting != Hosting::ByView || has_successor) {
+            let states = write_off_states.as_ref().map(|write_off| write_off());
+            presence.revoke_as_hung();
+            let how = if states.is_some() { "without" } else { "with" };
+            tracing::error!(
+                node,
+                name,
+                ?limit,
+                states,
+                "the thread of keyed actors or a job is blocked; moving them {how} their states"
+            );
+        } else if (limit..limit + interval).contains(&blocked) {
+            tracing::error!(
+                node,
+                name,
+                ?limit,
+                "the thread of keyed actors is blocked, and no other node hosts them"
+            );
+        } else if is_in_the_way {
+            presence.skip();
+            tracing::warn!(
+                node,
+                name,
+                "the thread of keyed actors is blocked; a leaving host skips this node"
+            );
+        }
+    }
+}
+
+/// Returns how long this host may be blocked before its offer is withdrawn. Returns `None` if the host has no
+/// offer, or if no other host can be handing off its slots.
+fn skip_timeout(state: &State, hosts: &Hosts) -> Option<Duration> {
+    hosts.offers.iter().find(|offer| offer.host.node() == state.id)?;
+    let timeout = |host: &HostId| match eligibility::of(state, &host.node()) {
+        // A leaving host of version 0.1.3 or earlier counts as eligible.
+        Eligibility::Eligible | Eligibility::Stopping => Some(SUCCESSOR_TIMEOUT),
+        Eligibility::Drained => Some(DRAINED_SUCCESSOR_TIMEOUT),
+        Eligibility::Starting | Eligibility::Joining => None,
+    };
+    hosts.all.iter().filter(|host| !hosts.has_offer(host)).filter_map(timeout).min()
+}

@@ -1,0 +1,162 @@
+//! The messages with which hosts hand slots off. Each is addressed to one host, by its registration number.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use actix::{Message, MessageResponse};
+use actix_memberlist::{Lane, PeerMessage, from_bytes, to_bytes};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::keyed::clock::before;
+use crate::keyed::saved_state::HandedState;
+use crate::placement::hashing::{HostId, Slot};
+
+/// Asks a host to release the given slots. The slots' new owner sends this request to each host that may have
+/// owned them before.
+#[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Releases")]
+#[peer_message(kind = "services.release/1")]
+pub(crate) struct Release {
+    pub(crate) from: HostId,
+    /// The lease store version that assigned the slots to the sender, or 0 in best-effort placement.
+    pub(crate) number: u64,
+    pub(crate) slots: Vec<Slot>,
+    /// The maximum total size of the states in the response, in bytes.
+    #[serde(rename = "room")]
+    pub(crate) max_bytes: usize,
+}
+
+/// The response to a release request, listing the slots that were released. A slot that still has running
+/// actors is omitted, and a later [`HostUpdate`] tells the requester to ask again.
+#[derive(Default, MessageResponse, Serialize, Deserialize)]
+pub(crate) struct Releases(pub(crate) Vec<Released>);
+
+/// A variant of [`Release`] whose response also includes the schemas of the actor states. Nodes that run
+/// version 0.1.2 do not support this message.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "TypedReleases")]
+#[peer_message(kind = "services.release/2")]
+pub(crate) struct TypedRelease(pub(crate) Release);
+
+#[derive(MessageResponse, Serialize, Deserialize)]
+pub(crate) struct TypedReleases {
+    releases: Releases,
+    descriptions: Vec<Bytes>,
+    /// For each actor state in `releases`, in order, the index of its schema in `descriptions`.
+    types: Vec<usize>,
+}
+
+impl From<Releases> for TypedReleases {
+    fn from(releases: Releases) -> Self {
+        let (mut descriptions, mut types) = (Vec::new(), Vec::new());
+        for state in releases.0.iter().flat_map(|released| released.handoff.states.values()) {
+            let known = descriptions.iter().position(|known| *known == state.description);
+            types.push(known.unwrap_or(descriptions.len()));
+            descriptions.extend(known.is_none().then(|| state.description.clone()));
+        }
+        Self { releases, descriptions, types }
+    }
+}
+
+impl From<TypedReleases> for Releases {
+    fn from(TypedReleases { mut releases, descriptions, types }: TypedReleases) -> Self {
+        let states = releases.0.iter_mut().flat_map(|released| released.handoff.states.values_mut());
+        for (state, index) in states.zip(types) {
+            state.description = descriptions.get(index).cloned().unwrap_or_default();
+        }
+        releases
+    }
+}
+
+/// A variant of [`TypedRelease`] that accepts slots whose actors are still busy. Versions up to 0.1.3 do not
+/// support this message.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "EarlyReleases")]
+#[peer_message(kind = "services.release/3")]
+pub(crate) struct EarlyRelease {
+    pub(crate) release: Release,
+    /// Whether the sender recovers kept states from the stores, so that the response need not contain them.
+    pub(crate) has_store: bool,
+}
+
+/// The keys whose actors are still running, each with the host of its actor.
+pub(crate) type BusyList = Vec<(Arc<str>, HostId)>;
+
+#[derive(MessageResponse, Serialize, Deserialize)]
+pub(crate) struct EarlyReleases {
+    releases: TypedReleases,
+    /// For each actor state, in order, the time since its last request.
+    idle_times: Vec<Duration>,
+    busy: BusyList,
+}
+
+impl EarlyReleases {
+    pub(crate) fn new(releases: Releases, busy: BusyList, now: Instant) -> Self {
+        let states = releases.0.iter().flat_map(|released| released.handoff.states.values());
+        let idle_times = states.map(|state| state.idle_time(now)).collect();
+        Self { releases: releases.into(), idle_times, busy }
+    }
+
+    pub(crate) fn unpack(self, now: Instant) -> (Releases, BusyList) {
+        let mut releases = Releases::from(self.releases);
+        let states = releases.0.iter_mut().flat_map(|released| released.handoff.states.values_mut());
+        states.zip(self.idle_times).for_each(|(state, idle)| state.last_request = Some(before(now, idle)));
+        (releases, self.busy)
+    }
+}
+
+/// Tells a slot's previous owner how many of the handed-off actor states the new owner could not decode. The
+/// new owner sends this message before it acknowledges the handoff.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.states-refused/1")]
+pub(crate) struct StatesRefused {
+    pub(crate) from: HostId,
+    pub(crate) count: u32,
+}
+
+/// A host's confirmation that it has released a slot: the host does not own the slot and runs no actors in
+/// it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Released {
+    pub(crate) slot: Slot,
+    #[serde(rename = "baton")]
+    pub(crate) handoff: HandoffState,
+    /// The host that recently received this slot from the responding host, if any. The requesting host may
+    /// not know about that host yet.
+    pub(crate) given_to: Option<HostId>,
+}
+
+/// The data that the previous owner of a slot hands off.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct HandoffState {
+    /// A counter that increases each time a new owner opens the slot. The most recent handoff therefore has
+    /// the highest generation.
+    pub(crate) generation: u64,
+    /// Whether the receiver becomes responsible for these actor states. If `false`, the states are only a
+    /// copy of what was already handed off to another host.
+    pub(crate) is_fresh: bool,
+    /// Whether any actor has run in the slot.
+    pub(crate) is_used: bool,
+    /// The states of the slot's actors, by key.
+    pub(crate) states: BTreeMap<Arc<str>, HandedState>,
+}
+
+/// Notifies another host that the sender's placement or slots have changed. The receiver repeats any pending
+/// release request to the sender. If `number` is newer than the receiver's last known lease store version,
+/// the receiver also reads the lease store.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.news/1")]
+pub(crate) struct HostUpdate {
+    pub(crate) from: HostId,
+    pub(crate) number: u64,
+    /// The slots that have moved from the sender to the receiver but have not been handed off yet. Used only
+    /// in best-effort placement.
+    pub(crate) unclaimed: Vec<Slot>,
+    /// The handoffs that this update acknowledges, as pairs of slot and generation.
+    pub(crate) acknowledged: Vec<(Slot, u64)>,
+}

@@ -1,0 +1,165 @@
+//! Remembers which hosts were recently cut off from this host. After a partition, this decides whose state wins
+//! for a key that both sides have used. It also tells a host with a store when it
+//! may be on the wrong side. Used only in best-effort placement.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use actix_memberlist::{Cluster, MemberState, NodeId, View, WeakCluster};
+
+use super::slot::STATE_RETENTION;
+use super::slot::conflict::Winner;
+use crate::placement::versions::Offer;
+
+/// Hosts that were declared dead within this time of each other count as one side of a partition. An isolated
+/// node can need more than a minute to declare all of its peers dead.
+const DETECTION_TIME: Duration = Duration::from_secs(120);
+
+/// How long a host that has lost all its peers at once acknowledges no change of a kept state. Afterwards it
+/// assumes that the peers have crashed, because it would otherwise be unavailable for good.
+const MINORITY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a host that returns from a partition waits for the hosts that it has lost. They may have crashed.
+const REUNION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of hosts that are remembered. It is far more than the number of hosts that slots are meant for.
+const MAX_LOST: usize = 256;
+
+/// The hosts as this host saw them when one of them was declared dead.
+#[derive(Clone, Copy)]
+pub(crate) struct Split {
+    /// The number of hosts that were alive and not suspected, including this host.
+    reachable: usize,
+    is_outnumbered: bool,
+    has_majority: bool,
+    /// The incarnation of this node.
+    incarnation: u32,
+}
+
+impl Split {
+    pub(crate) fn of(node: &Cluster, offers: &[Offer]) -> Self {
+        let view = node.view();
+        let is_reachable = |offer: &&Offer| state_of(&view, &offer.host.node()) == Some(MemberState::Alive);
+        // An isolated node declares its first peer dead before it suspects the last.
+        let reachable =
+            if node.is_in_touch() { offers.iter().filter(is_reachable).count().max(1) } else { 1 };
+        Self {
+            reachable,
+            is_outnumbered: offers.len() > 2 * reachable,
+            has_majority: offers.len() < 2 * reachable,
+            incarnation: view.local().incarnation,
+        }
+    }
+}
+
+struct LostHost {
+    node: NodeId,
+    died: Instant,
+    split: Split,
+    returned: Option<Instant>,
+}
+
+fn state_of(view: &View, node: &NodeId) -> Option<MemberState> {
+    view.get(node.name()).filter(|member| member.id == *node).map(|member| member.state)
+}
+
+#[derive(Default)]
+pub(crate) struct Partitions {
+    lost: VecDeque<LostHost>,
+    /// The incarnation with which this node has lost the majority. Peers that have declared the node dead send it
+    /// requests again only after it has raised its incarnation.
+    cut_off_as: Option<u32>,
+    /// Until when this host waits for the lost hosts, after it has raised that incarnation.
+    reunion_deadline: Option<Instant>,
+}
+
+impl Partitions {
+    /// Records that the node of a host was declared dead.
+    pub(crate) fn lost(&mut self, node: NodeId, split: Split, now: Instant) {
+        self.lost.retain(|lost| lost.node != node);
+        self.lost.push_front(LostHost { node, died: now, split, returned: None });
+        self.lost.truncate(MAX_LOST);
+        if !split.has_majority {
+            self.cut_off_as.get_or_insert(split.incarnation);
+        }
+    }
+
+    /// Notes the hosts that have returned. Forgets the hosts that cannot return, or can no longer have states
+    /// from the partition.
+    pub(crate) fn follow(&mut self, view: &View, now: Instant) {
+        self.lost.retain_mut(|lost| match state_of(view, &lost.node) {
+            None | Some(MemberState::Left) => false,
+            Some(MemberState::Dead) => true,
+            Some(_) => now < *lost.returned.get_or_insert(now) + STATE_RETENTION,
+        });
+    }
+
+    /// Returns whether this node has refuted its death since it lost the majority. Its peers may then have newer
+    /// states.
+    pub(crate) fn has_returned(&self, node: &WeakCluster) -> bool {
+        let current = || node.upgrade().map(|node| node.with_view(|view| view.local().incarnation));
+        self.cut_off_as.is_some() && self.cut_off_as != current()
+    }
+
+    /// Returns whether a request comes from the other side of a partition. Such a request was held up in the
+    /// network. Its caller has given up, and the other side may have changed the key since.
+    pub(crate) fn is_from_other_side(&self, node: &WeakCluster, from: &NodeId) -> bool {
+        let is_gone =
+            |node: Cluster| node.with_view(|view| state_of(view, from).is_some_and(MemberState::is_gone));
+        self.cut_off_as.is_some() && node.upgrade().is_some_and(is_gone)
+    }
+
+    /// Returns whether this host must not serve yet, because it has returned from a partition and may not know
+    /// the stores of the other side.
+    pub(crate) fn awaits_reunion(&mut self, node: &Cluster, knows_all_hosts: bool, now: Instant) -> bool {
+        if !self.has_returned(&node.downgrade()) {
+            return false;
+        }
+        let is_first_call = self.reunion_deadline.is_none();
+        let deadline = *self.reunion_deadline.get_or_insert(now + REUNION_TIMEOUT);
+        let is_complete = self.lost.iter().all(|lost| lost.returned.is_some()) && knows_all_hosts;
+        if is_first_call || now < deadline && !is_complete {
+            return true;
+        }
+        // A change of tags raises the incarnation too, so a node that is still alone keeps watching.
+        let view = node.view();
+        self.cut_off_as = (view.alive_count() == 1).then(|| view.local().incarnation);
+        self.reunion_deadline = None;
+        false
+    }
+
+    fn outnumbered_since(&self) -> Option<Instant> {
+        self.lost
+            .iter()
+            .find(|lost| lost.split.is_outnumbered && lost.returned.is_none())
+            .map(|lost| lost.died)
+    }
+
+    /// Returns whether most hosts are gone, and may be serving on the other side of a partition.
+    pub(crate) fn is_outnumbered(&self) -> bool {
+        self.outnumbered_since().is_some()
+    }
+
+    pub(crate) fn is_newly_outnumbered(&self, now: Instant) -> bool {
+        self.outnumbered_since().is_some_and(|since| now < since + MINORITY_TIMEOUT)
+    }
+
+    /// Decides a conflict with the states that `sender` hands off. The side with more hosts wins.
+    pub(crate) fn winner(&self, sender: &NodeId) -> Winner {
+        let has_returned = |lost: &&LostHost| lost.returned.is_some() || lost.node == *sender;
+        let Some(died) = self.lost.iter().find(has_returned).map(|lost| lost.died) else {
+            return Winner::Unpaused;
+        };
+        let is_close = |lost: &&LostHost| lost.died.max(died) - lost.died.min(died) <= DETECTION_TIME;
+        // A host that has not returned may have crashed, so it does not count for the other side.
+        let returned = self.lost.iter().filter(is_close).filter(has_returned).count();
+        let was_smaller = |lost: &LostHost| lost.split.is_outnumbered || returned > lost.split.reachable;
+        if self.lost.iter().filter(is_close).any(was_smaller) {
+            Winner::Sender
+        } else if self.lost.iter().any(|lost| lost.node == *sender) {
+            Winner::Receiver
+        } else {
+            Winner::Unpaused
+        }
+    }
+}

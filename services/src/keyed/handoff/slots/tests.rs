@@ -1,0 +1,180 @@
+use bytes::Bytes;
+
+use super::*;
+use crate::keyed::saved_state::{HandedState, MAX_SLOT_STATES};
+use crate::placement::versions::tests::{host, offers};
+
+/// Returns placements, numbered from 1, that assign the only slot to each of `owners` in turn.
+fn placements(owners: &[usize]) -> Vec<Placement> {
+    let mut all = vec![Placement::default()];
+    for (number, owner) in (1..).zip(owners) {
+        all.push(all[all.len() - 1].next(number, &offers([*owner]), 0));
+    }
+    all
+}
+
+/// Returns the slots of host `i` after it has applied placement `number` and opened the slots that are ready.
+fn host_at(i: usize, mode: PlacementMode, all: &[Placement], number: usize) -> Slots {
+    let mut slots = Slots::new(host(i), mode, Rule::Seniority);
+    apply(&mut slots, all, number);
+    slots
+}
+
+fn apply(slots: &mut Slots, all: &[Placement], number: usize) {
+    slots.apply(number as u64, &all[number], false, Instant::now());
+    slots.open_ready(true, Instant::now());
+}
+
+/// Makes `new` request the slot from `old`. Returns whether `old` released it.
+fn ask(new: &mut Slots, old: &mut Slots) -> bool {
+    let wait = new.wanted()[&old.me][&0];
+    let released = old.release(&new.me, &[0], MAX_SLOT_STATES, Instant::now()).pop();
+    let is_released = released.is_some();
+    if let Some(released) = released {
+        let handoff = (0, released.handoff.generation);
+        assert!(new.released(&old.me, released, wait, |_| {}, None, Instant::now()));
+        old.acknowledged(&new.me, &[handoff]);
+    }
+    new.open_ready(true, Instant::now());
+    is_released
+}
+
+fn state(size: usize) -> HandedState {
+    HandedState {
+        kind: "s".into(),
+        bytes: vec![0; size].into(),
+        description: Bytes::new(),
+        last_request: None,
+    }
+}
+
+/// Ends the key's actor and saves its state for the handoff.
+fn end_with_state(slots: &mut Slots) {
+    slots.at(0).keep_state("key".into(), state(0));
+    slots.at(0).ended();
+}
+
+#[test]
+fn slot_is_released_only_after_its_last_actor_has_ended() {
+    for mode in [PlacementMode::ByView, PlacementMode::Fenced] {
+        let all = placements(&[0, 1]);
+        let (mut old, mut new) = (host_at(0, mode, &all, 1), host_at(1, mode, &all, 2));
+        old.at(0).started("key");
+        assert!(!ask(&mut new, &mut old), "the slot is open");
+        apply(&mut old, &all, 2);
+        assert!(!ask(&mut new, &mut old), "the slot is draining");
+        assert_eq!(new.phase(0), Phase::Waiting);
+        end_with_state(&mut old);
+        assert!(ask(&mut new, &mut old));
+        assert!(new.phase(0) == Phase::Open && new.at(0).started("key").is_some() && old.is_drained());
+    }
+}
+
+#[test]
+fn owner_that_missed_an_ownership_change_stops_its_actors_and_waits() {
+    let all = placements(&[0, 1, 0]);
+    let mut slots = host_at(0, PlacementMode::Fenced, &all, 1);
+    slots.take_steps();
+    apply(&mut slots, &all, 3);
+    assert_eq!(
+        (slots.take_steps(), slots.phase(0)),
+        (vec![(0, SlotAction::Stop(StopReason::Moved))], Phase::Waiting)
+    );
+}
+
+#[test]
+fn new_owner_waits_for_all_previous_owners() {
+    let all = placements(&[0, 1, 2]);
+    let [mut first, mut second, mut third] =
+        [(0, 1), (1, 3), (2, 3)].map(|(i, at)| host_at(i, PlacementMode::Fenced, &all, at));
+    first.at(0).started("key");
+    assert!(ask(&mut third, &mut second));
+    assert_eq!(third.phase(0), Phase::Waiting);
+    apply(&mut first, &all, 3);
+    end_with_state(&mut first);
+    assert!(ask(&mut third, &mut first));
+    assert!(third.phase(0) == Phase::Open && third.at(0).started("key").is_some());
+}
+
+#[test]
+fn state_is_dropped_if_a_later_owner_has_not_answered() {
+    let all = placements(&[0, 1, 2]);
+    let (mut first, mut third) =
+        (host_at(0, PlacementMode::Fenced, &all, 1), host_at(2, PlacementMode::Fenced, &all, 3));
+    first.at(0).started("key");
+    apply(&mut first, &all, 3);
+    end_with_state(&mut first);
+    assert!(ask(&mut third, &mut first));
+    third.forget_previous_owners(|_| true);
+    third.open_ready(true, Instant::now());
+    assert!(third.phase(0) == Phase::Open && third.at(0).started("key").is_none());
+}
+
+/// The slot moves from host 0 to hosts 1, 2 and 3. Host 2 stops waiting for host 1 with `skip`, and receives
+/// the state from host 0 only after the slot has moved on. Returns hosts 2 and 3.
+fn hand_off_late(skip: impl Fn(&mut SlotState)) -> (Slots, Slots) {
+    let all = placements(&[0, 1, 2, 3]);
+    let [mut first, mut third, mut fourth] =
+        [(0, 1), (2, 3), (3, 4)].map(|(i, at)| host_at(i, PlacementMode::Fenced, &all, at));
+    first.at(0).started("key");
+    apply(&mut first, &all, 3);
+    end_with_state(&mut first);
+    skip(third.at(0));
+    let wait = third.wanted()[&first.me][&0];
+    let late = first.release(&third.me, &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
+    apply(&mut third, &all, 4);
+    assert!(third.released(&first.me, late, wait, |_| {}, None, Instant::now()));
+
+    apply(&mut first, &all, 4);
+    skip(fourth.at(0));
+    assert!(ask(&mut fourth, &mut first) && ask(&mut fourth, &mut third));
+    assert!(fourth.phase(0) == Phase::Open && first.is_drained());
+    (third, fourth)
+}
+
+#[test]
+fn late_state_is_forwarded_past_an_owner_that_has_left_without_it() {
+    let (_, mut fourth) = hand_off_late(|slot| slot.forget_released(|period| period.host == host(1)));
+    assert!(fourth.at(0).started("key").is_some());
+}
+
+#[test]
+fn late_state_is_counted_as_lost_if_a_later_owner_has_not_answered() {
+    let (mut third, mut fourth) = hand_off_late(|slot| {
+        slot.forget_previous_owners(PlacementMode::Fenced, |owner| owner.period.host == host(1));
+    });
+    assert!(fourth.at(0).started("key").is_none());
+    assert_eq!((&third.at(0).losses[..], &fourth.at(0).losses[..]), (&[(Loss::Conflict, 1)][..], &[][..]));
+}
+
+#[test]
+fn slot_holds_4_mib_of_states_and_drops_the_largest() {
+    let mut slots = host_at(0, PlacementMode::ByView, &placements(&[0]), 1);
+    for (key, size) in [("a", 1 << 20), ("b", 2 << 20), ("c", (1 << 20) - 100), ("d", 100)] {
+        assert_eq!(slots.at(0).losses, []);
+        slots.at(0).keep_state(key.into(), state(size));
+    }
+    assert_eq!(slots.at(0).losses, [(Loss::TooLarge, 1)]);
+    assert!(slots.at(0).states().keys().map(|key| &**key).eq(["a", "c", "d"]));
+}
+
+#[test]
+fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
+    let (own, apart) = (placements(&[0]), placements(&[1, 0]));
+    let (mut owner, mut other) =
+        (host_at(0, PlacementMode::ByView, &own, 1), host_at(1, PlacementMode::ByView, &apart, 1));
+    owner.at(0).started("key");
+    owner.at(0).ended();
+    other.at(0).started("key");
+    apply(&mut other, &apart, 2);
+    other.at(0).ended();
+    let mut answer = || other.release(&host(0), &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
+    drop(answer());
+    for expected in [vec![(0, SlotAction::Stop(StopReason::Replaced))], vec![]] {
+        owner.take_steps();
+        owner.ask_for(&host(1), &[0], Instant::now());
+        owner.released(&host(1), answer(), owner.wanted()[&host(1)][&0], |_| {}, None, Instant::now());
+        assert_eq!(owner.take_steps(), expected);
+        owner.open_ready(true, Instant::now());
+    }
+}

@@ -1,0 +1,184 @@
+//! The statistics, metrics and warnings of one host.
+
+use std::fmt::Display;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::{LogLimiter, SortedMap, lock, stops_alone};
+use actix_memberlist::metrics::KeyedMetrics;
+use actix_memberlist::{Cluster, WeakCluster};
+
+use super::loss::Loss;
+use super::stats::{KeyedStats, SharedStats};
+use crate::keyed::clock;
+
+/// The minimum time between two warnings with the same message.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The interval at which lost actor states are logged. Losses are collected in the meantime, so that a
+/// handoff logs a few lines instead of one line per actor.
+const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Publishes the statistics and warnings of a host. The reporter outlives restarts of the host.
+pub(crate) struct Reporter {
+    /// The host's current statistics. They become visible to handles and to the node's metrics when
+    /// [`publish`](Self::publish) is called.
+    pub(crate) stats: KeyedStats,
+    pub(crate) published: SharedStats,
+    metrics: Arc<Mutex<KeyedMetrics>>,
+    /// The number of actor states that a hung host still holds, although the watchdog has already reported
+    /// them as lost. Used to avoid counting them twice.
+    written_off: Arc<AtomicU64>,
+    cluster: WeakCluster,
+    node: Box<str>,
+    name: Box<str>,
+    warnings: LogLimiter,
+    /// The lost actor states that have not been logged yet, grouped by reason. Each value holds the number of
+    /// states and the details of the first loss.
+    unlogged: SortedMap<Loss, (usize, String)>,
+    next_loss_log: Instant,
+}
+
+impl Reporter {
+    pub(crate) fn new(node: &Cluster, name: &str) -> Self {
+        let reporter = Self {
+            stats: KeyedStats::default(),
+            published: SharedStats::default(),
+            metrics: node.keyed_metrics(name),
+            cluster: node.downgrade(),
+            node: node.view().local().name().into(),
+            name: name.into(),
+            written_off: Arc::default(),
+            warnings: LogLimiter::new(1, WARNING_INTERVAL),
+            unlogged: SortedMap::new(),
+            next_loss_log: clock::now(),
+        };
+        // Create each counter at zero, because an alert on an increase would miss a counter that first
+        // appears with a non-zero value.
+        for loss in Loss::ALL {
+            reporter.metrics().lost_states.entry(loss.label()).or_default();
+        }
+        reporter
+    }
+
+    fn metrics(&self) -> MutexGuard<'_, KeyedMetrics> {
+        lock(&self.metrics)
+    }
+
+    /// Logs a warning, unless the same message was logged within the last minute.
+    pub(crate) fn warn(&mut self, message: &'static str, cause: &dyn Display) {
+        if self.warnings.allow(message, clock::now()).is_some() {
+            tracing::warn!(node = &*self.node, name = &*self.name, "{message}: {cause}");
+        }
+    }
+
+    pub(crate) fn count_lost(&mut self, loss: Loss, states: usize, details: impl FnOnce() -> String) {
+        if states > 0 {
+            self.stats.dropped_states += states as u64;
+            let counted = self.written_off.load(Relaxed).min(states as u64);
+            self.written_off.fetch_sub(counted, Relaxed);
+            *self.metrics().lost_states.entry(loss.label()).or_default() += states as u64 - counted;
+            self.unlogged.entry(loss).or_insert_with(|| (0, details())).0 += states;
+        }
+    }
+
+    /// Returns a callback for the watchdog to call if the host's thread hangs. The callback reports all of
+    /// the host's actor states as lost, because the hung host cannot do so itself. It returns the number of
+    /// lost states.
+    pub(crate) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
+        self.written_off.store(0, Relaxed);
+        let (published, metrics, written_off) =
+            (self.published.clone(), self.metrics.clone(), self.written_off.clone());
+        move || {
+            let states = std::mem::take(&mut published.lock().states) as u64;
+            written_off.store(states, Relaxed);
+            let mut metrics = lock(&metrics);
+            metrics.states = metrics.states.saturating_sub(states);
+            *metrics.lost_states.entry(Loss::HostStopped.label()).or_default() += states;
+            states
+        }
+    }
+
+    pub(crate) fn count_refused_by(&mut self, successor: &str, states: u32) {
+        self.metrics().refused_states += u64::from(states);
+        self.warn(
+            "a successor cannot read the states of keyed actors",
+            &format_args!("see the log of {successor}"),
+        );
+    }
+
+    pub(crate) fn log_losses(&mut self) {
+        for (loss, (states, details)) in std::mem::take(&mut self.unlogged) {
+            // A node that stops alone logs all of its losses in one line.
+            if loss == Loss::NoSuccessor && self.cluster.upgrade().is_some_and(|node| stops_alone(&node)) {
+                continue;
+            }
+            self.next_loss_log = clock::now() + LOSS_LOG_INTERVAL;
+            let (node, name, reason) = (&*self.node, &*self.name, loss.label());
+            tracing::warn!(
+                node,
+                name,
+                states,
+                reason,
+                details,
+                "states of keyed actors were lost: {}",
+                loss.advice()
+            );
+        }
+    }
+
+    pub(crate) fn publish(&mut self) {
+        let (new, old) = (self.stats, std::mem::replace(&mut *self.published.lock(), self.stats));
+        if new != old {
+            self.add_to_metrics(&new, &old);
+        }
+        if !self.unlogged.is_empty() && self.next_loss_log <= clock::now() {
+            self.log_losses();
+        }
+    }
+
+    /// Adds the change from `old` to `new` to the node's metrics. The values are not simply overwritten,
+    /// because several hosts with the same name may share the metrics.
+    fn add_to_metrics(&self, new: &KeyedStats, old: &KeyedStats) {
+        let add = |metric: &mut u64, field: fn(&KeyedStats) -> u64| {
+            *metric = (*metric + field(new)).saturating_sub(field(old))
+        };
+        let KeyedMetrics {
+            slots,
+            keys,
+            requests,
+            states,
+            events,
+            unprotected_states,
+            backups,
+            state_bytes,
+            ..
+        } = &mut *self.metrics();
+        add(slots.entry("open").or_default(), |stats| stats.open_slots as u64);
+        add(slots.entry("waiting").or_default(), |stats| stats.waiting_slots as u64);
+        add(keys, |stats| stats.keys as u64);
+        add(requests, |stats| stats.requests as u64);
+        add(states, |stats| stats.states as u64);
+        add(unprotected_states, |stats| stats.unprotected_states as u64);
+        add(backups, |stats| stats.backups as u64);
+        add(state_bytes, |stats| stats.state_bytes as u64);
+        let mut event = |name, field| add(events.entry(name).or_default(), field);
+        event("started", |stats| stats.started);
+        event("failed_start", |stats| stats.failed_starts);
+        event("panicked", |stats| stats.panics);
+        event("moved", |stats| stats.moved);
+        event("replaced", |stats| stats.replaced);
+        event("stopped_late", |stats| stats.stopped_late);
+        event("refused_request", |stats| stats.refused);
+        event("overdue_request", |stats| stats.overdue_requests);
+        event("register_error", |stats| stats.register_errors);
+        event("lost_lease", |stats| stats.lost_leases);
+        event("lost_host", |stats| stats.lost_hosts);
+        event("refused_key", |stats| stats.refused_keys);
+        event("failed_save", |stats| stats.failed_saves);
+        event("lost_slot", |stats| stats.lost_slots);
+        event("restarted", |stats| stats.restarts);
+    }
+}

@@ -1,0 +1,7 @@
+//! Carries a request from its caller to the queue of its key, and carries the outcome back.
+
+pub(super) mod answers;
+pub(super) mod error;
+pub(super) mod messages;
+pub(super) mod queue;
+pub(super) mod redirects;

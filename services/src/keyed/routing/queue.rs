@@ -1,0 +1,232 @@
+//! Queues and tracks the requests on a host. Each request has exactly one outcome, and uses part of the
+//! host's capacity until that outcome is sent.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::lock;
+use bytes::Bytes;
+use crossbeam_utils::atomic::AtomicCell;
+use tokio::sync::Semaphore;
+use tracing::Span;
+
+use super::messages::{Outcome, Refusal};
+
+/// Returns the safety margin for a queued request. `left` is the time until the request's deadline.
+///
+/// The host rejects a request that is still queued this long before its deadline. The caller then learns that
+/// the request was not executed, and does not time out.
+pub(crate) fn margin(left: Duration) -> Duration {
+    (left / 8).min(Duration::from_millis(100))
+}
+
+/// The maximum number of pending requests on a host. `MAX_BYTES` limits their total size. The host rejects
+/// requests beyond either limit, and the callers retry them.
+const MAX_REQUESTS: usize = 65_536;
+const MAX_BYTES: usize = 64 << 20;
+
+/// The number and total size of the requests on a host.
+pub(crate) struct Load {
+    pub(crate) requests: AtomicCell<usize>,
+    bytes: AtomicCell<usize>,
+    /// The number of requests for which the host is delaying its response until the outcome is known. For all
+    /// other requests, the host responds immediately and sends the outcome later in a separate message.
+    pub(crate) held: AtomicCell<usize>,
+    /// The number of requests that have exceeded their deadline since the host last published its statistics.
+    pub(crate) overdue: AtomicCell<u64>,
+    /// The remaining buffer space, in bytes, for request outcomes that cannot be sent yet because the link to
+    /// the caller is full.
+    pub(crate) answer_budget: Arc<Semaphore>,
+}
+
+impl Load {
+    pub(crate) fn new() -> Self {
+        let answer_budget = Arc::new(Semaphore::new(MAX_BYTES));
+        Self {
+            requests: AtomicCell::new(0),
+            bytes: AtomicCell::new(0),
+            held: AtomicCell::new(0),
+            overdue: AtomicCell::new(0),
+            answer_budget,
+        }
+    }
+
+    /// Returns whether the host can accept another request of the given size.
+    ///
+    /// While many outcomes are waiting to be sent, the remaining buffer space is reserved for the outcomes of
+    /// accepted requests. This method then returns `false`.
+    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
+        let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
+        self.requests.load() < MAX_REQUESTS && self.bytes.load() + bytes <= MAX_BYTES && answers_leave
+    }
+}
+
+/// A request that is queued for an actor.
+pub(crate) struct Envelope {
+    /// The index of the handler for the message type.
+    pub(crate) handler: usize,
+    pub(crate) body: Bytes,
+    /// The time after which the request is rejected instead of being passed to the actor.
+    pub(crate) expires: Instant,
+    pub(crate) deadline: Instant,
+    pub(crate) caller: Caller,
+    /// The request's tracing span. It is boxed so that queues stay small when tracing is off.
+    pub(crate) span: Option<Box<Span>>,
+}
+
+/// The requests queued for a key's actor. The queue outlives the actor.
+#[derive(Default)]
+pub(crate) struct Queue {
+    envelopes: Mutex<VecDeque<Envelope>>,
+    /// The number and total size of the envelopes, which can be read without the lock.
+    len: AtomicCell<usize>,
+    bytes: AtomicCell<usize>,
+}
+
+impl Queue {
+    pub(crate) fn len(&self) -> usize {
+        self.len.load()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load()
+    }
+
+    pub(crate) fn push(&self, envelope: Envelope) {
+        let mut envelopes = lock(&self.envelopes);
+        self.bytes.store(self.bytes() + envelope.body.len());
+        // Most keys never have a second request in their queue.
+        if envelopes.capacity() == 0 {
+            envelopes.reserve_exact(1);
+        }
+        envelopes.push_back(envelope);
+        self.len.store(envelopes.len());
+    }
+
+    pub(crate) fn pop(&self) -> Option<Envelope> {
+        let mut envelopes = lock(&self.envelopes);
+        let envelope = envelopes.pop_front()?;
+        self.bytes.store(self.bytes() - envelope.body.len());
+        self.len.store(envelopes.len());
+        Some(envelope)
+    }
+
+    pub(crate) fn refuse_all(&self, why: &Refusal) {
+        std::iter::from_fn(|| self.pop()).for_each(|envelope| envelope.caller.refuse(why.clone()));
+    }
+
+    /// Rejects the queued requests that have expired. Returns the time at which the next remaining request
+    /// expires.
+    pub(crate) fn refuse_expired(&self, now: Instant, why: &Refusal) -> Option<Instant> {
+        let next_expiry = |all: &VecDeque<Envelope>| all.iter().map(|envelope| envelope.expires).min();
+        let (mut envelopes, mut expired) = (lock(&self.envelopes), VecDeque::new());
+        if next_expiry(&envelopes)? <= now {
+            (expired, *envelopes) = envelopes.drain(..).partition(|envelope| envelope.expires <= now);
+            self.bytes.store(envelopes.iter().map(|envelope| envelope.body.len()).sum());
+            self.len.store(envelopes.len());
+        }
+        let next = next_expiry(&envelopes);
+        drop(envelopes);
+        expired.into_iter().for_each(|envelope| envelope.caller.refuse(why.clone()));
+        next
+    }
+}
+
+/// Passes the outcome of a request to the requesting node. The host chooses how to send the outcome only
+/// after the actor has had a chance to answer immediately.
+#[derive(Default)]
+pub(crate) struct Outlet(Mutex<Delivery>);
+
+#[derive(Default)]
+enum Delivery {
+    #[default]
+    Pending,
+    /// The outcome is known, but not yet how to send it.
+    Ready(Outcome),
+    Connected(Box<dyn FnOnce(Outcome) + Send>),
+}
+
+impl Outlet {
+    /// Takes the outcome if it is already known.
+    pub(crate) fn take(&self) -> Option<Outcome> {
+        match std::mem::take(&mut *lock(&self.0)) {
+            Delivery::Ready(outcome) => Some(outcome),
+            Delivery::Pending | Delivery::Connected(_) => None,
+        }
+    }
+
+    /// Calls `send` with the outcome as soon as it is known.
+    pub(crate) fn connect(&self, send: impl FnOnce(Outcome) + Send + 'static) {
+        let mut delivery = lock(&self.0);
+        match std::mem::take(&mut *delivery) {
+            Delivery::Ready(outcome) => {
+                drop(delivery);
+                send(outcome);
+            }
+            Delivery::Pending | Delivery::Connected(_) => *delivery = Delivery::Connected(Box::new(send)),
+        }
+    }
+
+    fn send(&self, outcome: Outcome) {
+        let mut delivery = lock(&self.0);
+        match std::mem::take(&mut *delivery) {
+            Delivery::Connected(send) => {
+                drop(delivery);
+                send(outcome);
+            }
+            Delivery::Pending | Delivery::Ready(_) => *delivery = Delivery::Ready(outcome),
+        }
+    }
+}
+
+/// The reply channel of a request. If the channel is dropped unused, the requesting node is told whether the
+/// actor had started handling the request.
+pub(crate) struct Caller {
+    outlet: Option<Arc<Outlet>>,
+    pub(crate) has_begun: bool,
+    load: Arc<Load>,
+    bytes: usize,
+}
+
+impl Caller {
+    pub(crate) fn new(load: &Arc<Load>, bytes: usize, outlet: Arc<Outlet>) -> Self {
+        load.requests.fetch_add(1);
+        load.bytes.fetch_add(bytes);
+        Self { outlet: Some(outlet), has_begun: false, load: load.clone(), bytes }
+    }
+
+    pub(crate) fn send(mut self, outcome: Outcome) {
+        if let Some(outlet) = self.outlet.take() {
+            outlet.send(outcome);
+        }
+    }
+
+    /// Gives up on a request whose caller has timed out. This frees the host capacity that the request was
+    /// using, and counts the request as overdue.
+    pub(crate) fn abandon(self) {
+        self.load.overdue.fetch_add(1);
+    }
+
+    pub(crate) fn refuse(self, why: Refusal) {
+        self.send(Outcome::Refused(why));
+    }
+}
+
+impl Drop for Caller {
+    fn drop(&mut self) {
+        self.load.requests.fetch_sub(1);
+        self.load.bytes.fetch_sub(self.bytes);
+        if let Some(outlet) = self.outlet.take() {
+            outlet.send(if self.has_begun {
+                Outcome::Interrupted
+            } else {
+                Outcome::Refused(Refusal::Elsewhere(None))
+            });
+        }
+    }
+}

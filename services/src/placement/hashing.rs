@@ -1,0 +1,76 @@
+//! Maps keys to slots, and slots to hosts by rendezvous hashing.
+
+use std::hash::Hasher;
+use std::sync::Arc;
+
+use actix_memberlist::NodeId;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+/// The number of slots (shards) into which each group of keyed actors is divided.
+pub(crate) const SLOTS: u16 = 1024;
+
+/// The index of a slot.
+pub(crate) type Slot = u16;
+
+/// Returns a hash of `text` that is identical on all nodes and in all versions of this library.
+pub(crate) fn hash(text: &str) -> u64 {
+    let mut hasher = SipHasher13::new();
+    hasher.write(text.as_bytes());
+    hasher.finish()
+}
+
+pub(crate) fn slot_of(key: &str) -> Slot {
+    (hash(key) % u64::from(SLOTS)) as Slot
+}
+
+/// Uniquely identifies a host. The ID changes whenever the host or its node restarts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct HostId {
+    name: Arc<str>,
+    run: u64,
+    /// The ID of the host's registry entry. Messages for the host are addressed to this ID.
+    pub(crate) number: u64,
+}
+
+impl HostId {
+    pub(crate) fn new(node: &NodeId, number: u64) -> Self {
+        Self { name: node.name().into(), run: node.run(), number }
+    }
+
+    pub(crate) fn node(&self) -> NodeId {
+        NodeId::new(&*self.name, self.run)
+    }
+
+    /// Returns whether both IDs belong to the same instance of a node.
+    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+        self.run == other.run && self.name == other.name
+    }
+}
+
+pub(crate) fn name_hash(host: &HostId) -> u64 {
+    hash(&host.name)
+}
+
+/// Returns how strongly a slot prefers the host with the given [`name_hash`]. This is the SplitMix64 finalizer.
+pub(crate) fn weight(name: u64, slot: Slot) -> u64 {
+    let mixed = name.wrapping_add(u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ mixed >> 31
+}
+
+/// Assigns slots to hosts by rendezvous hashing. Only the node names are hashed, so a restarted node gets the
+/// same slots again.
+#[derive(Default)]
+pub(crate) struct Rendezvous(Vec<(u64, HostId)>);
+
+impl Rendezvous {
+    pub(crate) fn new<'h>(hosts: impl IntoIterator<Item = &'h HostId>) -> Self {
+        Self(hosts.into_iter().map(|host| (name_hash(host), host.clone())).collect())
+    }
+
+    pub(crate) fn owner(&self, slot: Slot) -> Option<&HostId> {
+        self.0.iter().max_by_key(|(name, host)| (weight(*name, slot), host)).map(|(_, host)| host)
+    }
+}

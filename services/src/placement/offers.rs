@@ -1,0 +1,164 @@
+//! The registry entries that describe the hosts of a named group of keyed actors.
+//!
+//! A host has one entry for as long as it runs. While it is ready to own slots, it has a second entry, called
+//! its offer. A host that is leaving, is [outranked](crate::eligibility) or cannot read the lease store
+//! withdraws its offer, but still responds to requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_memberlist::{Cluster, NodeId, Peer};
+
+use super::hashing::HostId;
+use super::versions::{MAX_LEASE, Offer, Rule};
+use crate::registry::entry::{Entry, HOST, OFFER, Record, Role};
+use crate::registry::state::State;
+
+/// The type of a host. A host runs one of three things: keyed actors with best-effort placement, keyed actors
+/// with fenced placement, or a fenced job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hosting {
+    ByView,
+    Fenced,
+    Job,
+}
+
+impl Hosting {
+    pub(crate) fn rule(self) -> Rule {
+        if self == Self::Job { Rule::Seniority } else { Rule::Hashed }
+    }
+
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Self::ByView => "view",
+            Self::Fenced => "numbered",
+            Self::Job => "job",
+        }
+    }
+
+    /// Returns the registry record for a host.
+    pub(crate) fn record(self, name: &Arc<str>) -> Record {
+        Record { name: name.clone(), kind: HOST.into(), label: Some(self.label().into()), role: Role::Hub }
+    }
+
+    /// Returns the registry entry of the host that already runs the keyed actors of `name` on this node, if
+    /// any.
+    pub(crate) fn own(self, state: &State, name: &str) -> Option<Arc<Entry>> {
+        self.entries(state, name).find(|entry| entry.node == state.id && self != Self::Job).cloned()
+    }
+
+    fn entries<'s>(self, state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
+        state
+            .registry
+            .of_name(name)
+            .filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
+    }
+
+    /// Looks for a host of `name` that uses a different placement mode than `self`, and returns its registry
+    /// entry.
+    pub(crate) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
+        let other = match self {
+            Self::ByView => Self::Fenced,
+            Self::Fenced => Self::ByView,
+            Self::Job => return None,
+        };
+        other.entries(state, name).next().cloned()
+    }
+}
+
+/// Returns the registry record with which a host announces that it is ready to own slots.
+pub(crate) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> Record {
+    let label = format!("{} {}", host.number, lease.as_millis());
+    Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
+}
+
+/// The labels of a store's entry, and of the second entry that it has while its node is leaving. Versions up to
+/// 0.1.3 ignore both.
+const STORE: &str = "store";
+const CLOSING_STORE: &str = "closing store";
+
+pub(crate) fn store_record(name: &Arc<str>, is_closing: bool) -> Record {
+    let label = if is_closing { CLOSING_STORE } else { STORE };
+    Record { name: name.clone(), kind: HOST.into(), label: Some(label.into()), role: Role::Hub }
+}
+
+/// Returns a peer handle that addresses a host, which may be on this node.
+pub(crate) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
+    let id = host.node();
+    let peer = node.peer(&id).or_else(|| Some(node.loopback()).filter(|own| *own.id() == id));
+    peer.map(|peer| peer.at(host.number))
+}
+
+/// All hosts of a named group of keyed actors, and the subset that is ready to own slots. All lists are
+/// sorted.
+#[derive(Default)]
+pub(crate) struct Hosts {
+    pub(crate) all: Vec<HostId>,
+    pub(crate) offers: Vec<Offer>,
+    /// The stores of kept states, and whether each is about to close.
+    pub(crate) stores: Vec<(HostId, bool)>,
+    pub(crate) without_store: Vec<HostId>,
+}
+
+impl Hosts {
+    /// Reads the hosts of `name` from the registry. Only hosts whose type is listed in `kinds` are included.
+    pub(crate) fn read(state: &State, name: &str, kinds: &[Hosting]) -> Self {
+        let hosts = kinds.iter().flat_map(|kind| kind.entries(state, name));
+        let mut all: Vec<_> = hosts.map(|entry| HostId::new(&entry.node, entry.number)).collect();
+        all.sort();
+        let offer = |entry: &Arc<Entry>| {
+            let (number, lease) = entry.label().split_once(' ')?;
+            let host = HostId::new(&entry.node, number.parse().ok()?);
+            let lease = Duration::from_millis(lease.parse::<u32>().ok()?.into()).min(MAX_LEASE);
+            all.binary_search(&host).is_ok().then_some(Offer { host, lease })
+        };
+        let mut offers: Vec<_> =
+            state.registry.of_name(name).filter(|entry| entry.kind() == OFFER).filter_map(offer).collect();
+        offers.sort();
+        offers.dedup_by(|a, b| a.host == b.host);
+        let labelled = |label| {
+            let entries = state.registry.of_name(name);
+            entries.filter(move |entry| entry.kind() == HOST && entry.label() == label)
+        };
+        let closing: Vec<_> = labelled(CLOSING_STORE).map(|entry| &entry.node).collect();
+        let store =
+            |entry: &Arc<Entry>| (HostId::new(&entry.node, entry.number), closing.contains(&&entry.node));
+        let mut stores: Vec<_> = labelled(STORE).map(store).collect();
+        stores.sort();
+        let lacks_store = |host: &&HostId| !stores.iter().any(|(store, _)| store.is_beside(host));
+        let without_store = all.iter().filter(lacks_store).cloned().collect();
+        Self { all, offers, stores, without_store }
+    }
+
+    pub(crate) fn has_offer(&self, host: &HostId) -> bool {
+        self.offers.binary_search_by(|offer| offer.host.cmp(host)).is_ok()
+    }
+
+    /// Returns whether `host` has stopped, and its node runs a newer host. A missing entry alone proves nothing,
+    /// because the entry may not have arrived yet.
+    pub(crate) fn is_replaced(&self, host: &HostId) -> bool {
+        let is_newer = |other: &HostId| other.is_beside(host) && other.number > host.number;
+        self.all.binary_search(host).is_err() && self.all.iter().any(is_newer)
+    }
+
+    /// Returns the nodes other than `own` that offer to own slots.
+    pub(crate) fn competitors(&self, own: &NodeId) -> Vec<NodeId> {
+        self.offers.iter().map(|offer| offer.host.node()).filter(|node| node != own).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_is_replaced_only_if_it_is_gone_and_its_node_has_a_newer_host() {
+        let host = |name, number| HostId::new(&NodeId::new(name, 1), number);
+        let is_replaced_among = |all| Hosts { all, ..Hosts::default() }.is_replaced(&host("a", 5));
+
+        assert!(is_replaced_among(vec![host("a", 6)]));
+        assert!(!is_replaced_among(vec![host("a", 4)]));
+        assert!(!is_replaced_among(vec![host("a", 5), host("a", 6)]));
+        assert!(!is_replaced_among(vec![host("b", 6)]));
+    }
+}
