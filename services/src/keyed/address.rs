@@ -1,18 +1,12 @@
 //! Handles for sending requests to keyed actors.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{
-    Eligibility, LogLimiter, eligibility, lock, needing_work, report_undecodable,
-};
-use actix_memberlist::{
-    AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, ReadinessCheck, SendError, to_bytes,
-};
-use bytes::Bytes;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use actix_memberlist::internal::{Eligibility, eligibility, needing_work};
+use actix_memberlist::{AskError, Cluster, NodeId, Peer, PeerMessage, ReadinessCheck, to_bytes};
+use tokio::time::Instant;
 
 use super::activation::nested::NestedRequest;
 use super::clock::MAX_DURATION;
@@ -22,9 +16,7 @@ use super::reporting::stats::KeyedStats;
 use super::routing::error::{KeyedError, NotHandled};
 use super::routing::messages::{Deliver, IS_NESTED, decode};
 use super::routing::redirects::Route;
-use crate::eligibility;
 use crate::placement::hashing::slot_of;
-use crate::registry::entry::check_name;
 use crate::registry::inner::Inner;
 use crate::services::Services;
 

@@ -1,8 +1,5 @@
 //! The clock for leases, which keeps running while the machine is suspended.
 
-use std::cell::Cell;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal;

@@ -4,10 +4,6 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use serde::{Deserialize, Serialize};
-
-use super::backups::store::outbox::Target;
-
 /// The maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 1024;
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backups::messages::{Backup, Claim};
 use super::fencing::row::FORMAT;
-use super::handoff::late_state::Collect;
+use super::handoff::busy_keys::late_state::Collect;
 use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease};
 use super::routing::messages::{Answer, Deliver, Value};
 use super::state_types::{KeptState, KeyOnly};

@@ -7,12 +7,10 @@
 
 use std::collections::VecDeque;
 use std::hash::Hasher;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::SortedSet;
 use serde::{Deserialize, Serialize};
-use siphasher::sip::SipHasher13;
 
 use super::hashing::{HostId, Rendezvous, SLOTS, Slot};
 

@@ -39,7 +39,7 @@ const SERVICES: Rows = &[
     &["start"],
     &["scheduler", "rate_limit"],
     &["keyed"],
-    &["topic", "singleton", "lease_store", "session"],
+    &["placement", "topic", "singleton", "lease_store", "session"],
     &["services", "eligibility"],
     &["registry"],
 ];

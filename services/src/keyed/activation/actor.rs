@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 use std::time::Duration;
 
-use actix::dev::ContextFut;
 use actix::prelude::*;
 use actix_memberlist::internal::lock;
 use futures_util::FutureExt;

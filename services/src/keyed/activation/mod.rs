@@ -6,14 +6,12 @@
 //! in time is dropped.
 
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use actix_memberlist::Stopped;
-use actix_memberlist::internal::{self, lock, panic_error};
+use actix_memberlist::internal::{self, lock};
 use crossbeam_utils::atomic::AtomicCell;
 use futures_util::future::LocalBoxFuture;
 use tokio::task::unconstrained;
@@ -25,7 +23,7 @@ use self::unloading::Unloading;
 use super::backups::store::Copies;
 use super::fencing::permit::Permit;
 use super::fencing::token::FencingToken;
-use super::handoff::late_state::LateState;
+use super::handoff::busy_keys::late_state::LateState;
 use super::key::{ActorKey, StopReason};
 use super::reporting::loss::Loss;
 use super::routing::queue::Queue;
@@ -34,9 +32,11 @@ use super::{clock, turns};
 use crate::placement::hashing::Slot;
 
 pub(super) mod actor;
+pub(super) mod keys;
 pub(super) mod nested;
 pub(super) mod panics;
 pub(super) mod pump;
+pub(super) mod resuming;
 pub(super) mod runner;
 pub(super) mod saving;
 pub(super) mod unloading;

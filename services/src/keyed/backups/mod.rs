@@ -21,9 +21,48 @@
 //! - A store that has answered a claim refuses older epochs, so a former owner can acknowledge nothing more.
 //! - A store gives up a copy only for one whose history covers it.
 
+use std::rc::Rc;
+use std::sync::Arc;
+
+use self::replication::Replication;
+use self::server::StoreServer;
+use self::takeovers::Takeovers;
+use crate::placement::offers::store_record;
+use crate::registry::inner::Inner;
+use crate::registry::registration::Registration;
+
+pub(super) mod confirmations;
 mod copy;
+mod expiry;
 pub(super) mod history;
 pub(super) mod messages;
 pub(super) mod recovery;
+pub(super) mod replication;
 pub(super) mod server;
 pub(super) mod store;
+pub(super) mod takeovers;
+
+/// The part of a host that protects kept states.
+pub(crate) struct Backups {
+    pub(crate) server: Rc<StoreServer>,
+    pub(crate) replication: Replication,
+    pub(crate) takeovers: Takeovers,
+    /// The registry entry that asks other hosts to move their backups away from this node.
+    closing: Option<Registration>,
+}
+
+impl Backups {
+    pub(crate) fn new(server: Rc<StoreServer>) -> Self {
+        Self { server, replication: Replication::default(), takeovers: Takeovers::default(), closing: None }
+    }
+
+    pub(crate) fn set_closing(&mut self, is_closing: bool, inner: &Arc<Inner>, name: &Arc<str>) {
+        if !is_closing {
+            self.closing = None;
+        } else if self.closing.is_none() {
+            let record = store_record(name, true);
+            // Without the entry, the leave only takes longer.
+            self.closing = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None)).ok();
+        }
+    }
+}

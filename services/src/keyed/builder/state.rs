@@ -16,7 +16,6 @@ use crate::keyed::activation::actor::{ActorHooks, Restore};
 use crate::keyed::activation::pump::{Handlers, Save, Saving};
 use crate::keyed::activation::saving::{Encode, Keeping};
 use crate::keyed::clock::MAX_DURATION;
-use crate::keyed::routing::messages::encode;
 use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::KeyOnly;
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::View;
 use crossbeam_utils::atomic::AtomicCell;
 
 use super::presence::Presence;

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Message, MessageResponse};
-use actix_memberlist::{Lane, PeerMessage, from_bytes, to_bytes};
+use actix_memberlist::PeerMessage;
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::keyed::clock::before;

@@ -20,8 +20,12 @@
 //! has custody of a slot's states, and that host counts any that are lost. With `keep_state`, the handoff
 //! carries no states, and the new owner recovers them from the stores in `backups`.
 
-pub(super) mod late_state;
+pub(super) mod busy_keys;
+pub(super) mod by_view;
+pub(super) mod last_host;
+pub(super) mod leaving;
 pub(super) mod messages;
 pub(super) mod partitions;
+pub(super) mod protocol;
 pub(super) mod slot;
 pub(super) mod slots;

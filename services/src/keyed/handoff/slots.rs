@@ -19,7 +19,7 @@ mod summary;
 /// One host's state for all slots (shards) of a group of keyed actors.
 pub(crate) struct Slots {
     pub(crate) me: HostId,
-    mode: PlacementMode,
+    pub(crate) mode: PlacementMode,
     rule: Rule,
     /// The version of the most recently applied placement.
     number: u64,

@@ -7,35 +7,33 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, Stopped, Subscription, View};
+use actix_memberlist::{Cluster, Stopped, Subscription};
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::watch;
 
-use self::backups::Backups;
-use self::busy_keys::BusyKeys;
-use self::by_lease::ByLease;
-use self::by_view::ByView;
-use self::handoff::Handoffs;
-use self::keys::Keys;
-use self::last_host::LastHost;
-use self::leaving::Leaving;
 use self::requests::RequestType;
-use self::resume::Resuming;
 use self::supervisor::HostSetup;
-use self::takeover::Takeovers;
 use self::timer::{Ticks, Timer};
+use super::activation::keys::Keys;
+use super::activation::resuming::Resuming;
 use super::activation::runner::Runner;
 use super::activation::{HostShared, Limits};
-use super::backups::server::StoreServer;
+use super::backups::Backups;
 use super::clock::{self, TICK_INTERVAL};
+use super::fencing::by_lease::ByLease;
 use super::fencing::permit::{Basis, Permit};
 use super::fencing::presence::{Entries, Presence};
 use super::fencing::row::Fencing;
 use super::fencing::watchdog::{hung_timeout, watchdog};
+use super::handoff::busy_keys::BusyKeys;
+use super::handoff::by_view::ByView;
+use super::handoff::last_host::LastHost;
+use super::handoff::leaving::Leaving;
 use super::handoff::partitions::Partitions;
+use super::handoff::protocol::Handoffs;
 use super::handoff::slot::PlacementMode;
 use super::handoff::slots::Slots;
 use super::key::StopReason;
@@ -57,14 +55,12 @@ mod by_lease;
 mod by_view;
 mod handoff;
 mod keys;
-mod last_host;
 mod leaving;
 mod offer;
 mod releases;
 mod report;
 pub(super) mod requests;
 mod resume;
-mod successors;
 pub(super) mod supervisor;
 mod takeover;
 mod timer;
@@ -136,9 +132,8 @@ pub(crate) struct Host {
     keys: Keys,
     handoffs: Handoffs,
     busy_keys: BusyKeys,
-    store: Option<Rc<StoreServer>>,
-    backups: Backups,
-    takeovers: Takeovers,
+    /// `None` unless the actors use `keep_state`.
+    backups: Option<Backups>,
     resuming: Resuming,
     leaving: Option<Leaving>,
     last_host: LastHost,
@@ -211,9 +206,7 @@ impl Host {
             slots: Slots::new(me, mode, rule).with_recovery(store.is_some()),
             keys: Keys::new(rule, shared),
             busy_keys: BusyKeys::default(),
-            store: store.clone(),
-            backups: Backups::default(),
-            takeovers: Takeovers::default(),
+            backups: store.clone().map(Backups::new),
             handoffs: Handoffs::default(),
             resuming: Resuming::default(),
             leaving: None,
@@ -250,7 +243,8 @@ impl Host {
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
             self.update_standing();
-            self.follow_stopping_peers(&node, now);
+            let needs_successor = self.leaving.is_some() && !self.has_successor();
+            self.last_host.follow(&node, &self.inner, &self.hosts, needs_successor, now);
             self.follow_view(&node, now);
             self.follow_lease_store(&node, now, ctx);
         }
@@ -260,7 +254,7 @@ impl Host {
         self.discard_orphans(now);
         self.follow_busy_keys(&node, now, ctx);
         self.ask_previous_owners(&node, now, ctx);
-        self.send_updates(&node, now);
+        self.handoffs.send_updates(&node, &self.slots, self.number(), now);
         self.sweep(now);
         self.expire_states(now);
         self.retry_resuming(now, ctx);
@@ -320,21 +314,7 @@ impl Host {
         match &mut self.source {
             Source::Lease(_) if hosts.offers == self.hosts.offers => {}
             Source::Lease(by_lease) => by_lease.lease.offers_changed(clock::now()),
-            Source::View(by_view) => {
-                // The entry of a starting host appears before its offer. But if this host is new itself, a
-                // host without an offer may also be a leaving host that still holds states.
-                let is_new_host = by_view.is_new(clock::now()) || self.hosts.all.len() <= 1;
-                let unknown = hosts
-                    .all
-                    .iter()
-                    .filter(|host| **host != self.slots.me && self.hosts.all.binary_search(host).is_err());
-                let unknown: Vec<_> =
-                    unknown.filter(|host| is_new_host || hosts.has_offer(host)).cloned().collect();
-                if !unknown.is_empty() {
-                    // An established host must not stall its slots for an unknown host that it cannot reach.
-                    self.slots.reconsider_unused(&unknown, !by_view.is_new(clock::now()), clock::now());
-                }
-            }
+            Source::View(by_view) => by_view.follow_hosts(&self.hosts, &hosts, &mut self.slots, clock::now()),
         }
         let before = std::mem::replace(&mut self.hosts, hosts);
         self.report_lost_hosts(&before);

@@ -6,7 +6,7 @@ use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::{Host, Source};
 use crate::keyed::clock;
-use crate::keyed::handoff::late_state::Collect;
+use crate::keyed::handoff::busy_keys::late_state::Collect;
 use crate::keyed::handoff::messages::{
     EarlyRelease, EarlyReleases, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
 };
@@ -52,7 +52,7 @@ impl Host {
         slots.retain(|slot| {
             may_release && (self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot))
         });
-        let exports = self.store.is_some() && !requester.has_store;
+        let exports = self.backups.is_some() && !requester.has_store;
         let takes_busy_keys =
             requester.waits_for_busy_keys && !exports && self.settings.hosting != Hosting::Job;
         // After a partition, the new owner needs all states of a slot to resolve the conflicts.

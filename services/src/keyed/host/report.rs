@@ -15,7 +15,8 @@ impl Host {
     /// Returns the number of actor states that would be lost if this host crashed, except those in its store.
     pub(super) fn held_states(&self) -> usize {
         if self.settings.state_types.has_state() {
-            let uncollected = if self.copies().is_none() { self.busy_keys.uncollected() } else { 0 };
+            let uncollected =
+                if self.copies().is_none() { self.busy_keys.stragglers.uncollected() } else { 0 };
             self.keys.with_state() + self.slots.held_states() + uncollected
         } else {
             0

@@ -1,17 +1,12 @@
-//! Admission of requests on a host, and delivery of their outcomes.
+//! Admission of requests on a host.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix::dev::MessageResponse;
 use actix::prelude::*;
 use actix_memberlist::internal::{LibraryHandlers, now};
-use actix_memberlist::{
-    Cluster, JoinState, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
-};
+use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped, Subscription};
 use bytes::Bytes;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout_at;
 use tracing::Span;
 
 use super::{Host, Source};
@@ -19,8 +14,9 @@ use crate::keyed::activation::Activation;
 use crate::keyed::activation::runner::Runner;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
-use crate::keyed::routing::messages::{Answer, Deliver, IS_NESTED, Outcome, Refusal, Reply};
-use crate::keyed::routing::queue::{Caller, Envelope, Load, Outlet, margin};
+use crate::keyed::routing::messages::{Answer, Deliver, IS_NESTED, Outcome, Refusal};
+use crate::keyed::routing::queue::{Caller, Envelope, Outlet, margin};
+use crate::keyed::routing::responses::{Admission, answer};
 use crate::placement::hashing::{Slot, slot_of};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
@@ -77,48 +73,6 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
         let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
         let deadline = deadline.unwrap_or_else(|| now() + NO_DEADLINE);
         self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body, span }, ctx)
-    }
-}
-
-/// The way in which a host responds to a request.
-pub(crate) enum Admission {
-    /// The request was rejected, or its actor has answered immediately.
-    Done(Outcome),
-    /// The host responds when the outcome is known.
-    Held(Arc<Outlet>, Arc<Load>),
-    /// The same for an actor on a worker thread. The host's own thread must send the response, because the
-    /// node delivers further requests on the thread from which a handler's first response comes.
-    HeldForWorker(Arc<Outlet>, Arc<Load>),
-    /// The host responds that the outcome will arrive later in an [`Answer`].
-    Deferred,
-}
-
-impl<M: PeerMessage> MessageResponse<Host, Request<Deliver<M>>> for Admission {
-    fn handle(self, _: &mut Context<Host>, response: Option<oneshot::Sender<Reply<M::Result>>>) {
-        let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
-        match self {
-            Self::Done(outcome) => respond(Some(outcome)),
-            Self::Held(outlet, load) => {
-                load.held.fetch_add(1);
-                outlet.connect(move |outcome| {
-                    load.held.fetch_sub(1);
-                    respond(Some(outcome));
-                });
-            }
-            Self::HeldForWorker(outlet, load) => {
-                load.held.fetch_add(1);
-                let (sender, outcome) = oneshot::channel();
-                outlet.connect(move |outcome| drop(sender.send(outcome)));
-                // The task must outlive the host, which refuses its queued requests when it is dropped.
-                #[expect(clippy::disallowed_methods, reason = "the task runs no application code")]
-                actix::spawn(async move {
-                    let outcome = outcome.await.unwrap_or(Outcome::Interrupted);
-                    load.held.fetch_sub(1);
-                    respond(Some(outcome));
-                });
-            }
-            Self::Deferred => respond(None),
-        }
     }
 }
 
@@ -205,7 +159,8 @@ impl Host {
                 && (self.partitions.has_returned(node)
                     || self.partitions.is_from_other_side(node, &request.from))
         };
-        if self.store.is_some() && (self.backups.is_stalled() || may_be_outdated()) {
+        if self.backups.as_ref().is_some_and(|backups| backups.replication.is_stalled() || may_be_outdated())
+        {
             return Err(Refusal::OutOfTouch);
         }
         if !(self.keys.load.has_capacity(request.body.len()) && self.keys.has_capacity(slot, &request.key)) {
@@ -213,30 +168,5 @@ impl Host {
             return Err(Refusal::Busy);
         }
         Ok(())
-    }
-}
-
-/// Sends the outcome of a request to the requesting node as a separate message. If sending fails, the request
-/// times out on that node.
-fn answer(node: &WeakCluster, budget: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
-    let Some(node) = node.upgrade() else { return };
-    let is_own = node.with_view(|view| view.local().id == *to);
-    let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
-    match peer.send(&answer) {
-        Err(SendError::Full) => {
-            let bytes = if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
-            let Ok(budget) = budget.try_acquire_many_owned(u32::try_from(bytes + 512).unwrap_or(u32::MAX))
-            else {
-                return;
-            };
-            let _ = node.spawn(async move {
-                let _ = timeout_at(deadline.into(), peer.send_wait(&answer)).await;
-                drop(budget);
-            });
-        }
-        Err(error @ SendError::TooLarge { .. }) => {
-            let _ = peer.send(&Answer { outcome: Outcome::Unsendable(error.to_string()), ..answer });
-        }
-        _ => {}
     }
 }

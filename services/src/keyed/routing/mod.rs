@@ -5,3 +5,4 @@ pub(super) mod error;
 pub(super) mod messages;
 pub(super) mod queue;
 pub(super) mod redirects;
+pub(super) mod responses;

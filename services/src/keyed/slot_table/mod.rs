@@ -7,8 +7,6 @@
 use std::cell::OnceCell;
 use std::ops::{Deref, DerefMut};
 
-use super::backups::store::outbox::Target;
-
 pub(crate) struct SlotTable<T, S> {
     values: Vec<T>,
     summary: OnceCell<S>,

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use actix_memberlist::Stopped;
-
 use super::{Copies, Protection, Responses, Store, StoredSlot};
 use crate::keyed::backups::copy::Entry;
 use crate::keyed::backups::history::Version;

@@ -1,8 +1,6 @@
 //! Resolves a conflict between two hosts that have used the same slot, key by key. Used only in best-effort
 //! placement.
 
-use actix_memberlist::Receiver;
-
 use super::{Custody, SlotAction, SlotState};
 use crate::keyed::handoff::messages::HandoffState;
 use crate::keyed::reporting::loss::Loss;

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use actix_memberlist::internal::{self, Eligibility};
 use actix_memberlist::{Cluster, Member};
 
-use super::Host;
 use crate::eligibility;
+use crate::placement::offers::Hosts;
+use crate::registry::inner::Inner;
 
 /// How long a host still waits for a successor if all hosts are stopping. A host whose server still runs needs this
 /// time to offer itself.
@@ -16,7 +17,7 @@ const OFFER_TIME: Duration = Duration::from_secs(1);
 const STARTUP_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) struct LastHost {
+pub(crate) struct LastHost {
     /// Whether another host was stopping during this replica's shutdown. The last of them would otherwise look like
     /// a single replica whose replacement is about to start.
     stops_with_peers: bool,
@@ -24,24 +25,33 @@ pub(super) struct LastHost {
     pub(super) gives_up: Option<Instant>,
 }
 
-impl Host {
-    pub(super) fn follow_stopping_peers(&mut self, node: &Cluster, now: Instant) {
+impl LastHost {
+    /// `needs_successor` means that the host is leaving, and that no other host has an offer.
+    pub(crate) fn follow(
+        &mut self,
+        node: &Cluster,
+        inner: &Inner,
+        hosts: &Hosts,
+        needs_successor: bool,
+        now: Instant,
+    ) {
         if internal::stops_alone(node) {
-            self.last_host.gives_up.get_or_insert(now);
-        } else if !internal::is_shutting_down(node) || !self.are_all_stopping(node) {
-            self.last_host.gives_up = None;
-        } else if self.last_host.gives_up.is_none() || self.leaving.is_none() || self.has_successor() {
-            self.last_host.gives_up = Some(now + OFFER_TIME);
+            self.gives_up.get_or_insert(now);
+        } else if !internal::is_shutting_down(node) || !self.are_all_stopping(node, inner, hosts) {
+            self.gives_up = None;
+        } else if self.gives_up.is_none() || !needs_successor {
+            self.gives_up = Some(now + OFFER_TIME);
         }
     }
 
-    fn are_all_stopping(&mut self, node: &Cluster) -> bool {
-        let (view, state) = (node.view(), self.inner.read());
+    fn are_all_stopping(&mut self, node: &Cluster, inner: &Inner, hosts: &Hosts) -> bool {
+        let view = node.view();
+        let state = inner.read();
         let is_stopping = |id: &_| eligibility::of(&state, id) == Eligibility::Stopping;
-        let mut peers = self.hosts.all.iter().map(|host| host.node()).filter(|id| *id != state.id);
-        self.last_host.stops_with_peers |= peers.clone().any(|id| is_stopping(&id));
+        let mut peers = hosts.all.iter().map(|host| host.node()).filter(|id| *id != state.id);
+        self.stops_with_peers |= peers.clone().any(|id| is_stopping(&id));
         let is_new = |member: &Member| member.id != state.id && internal::now() < member.since + STARTUP_TIME;
-        self.last_host.stops_with_peers
+        self.stops_with_peers
             && peers.all(|id| is_stopping(&id))
             && view.alive().all(|member| !is_new(member) || is_stopping(&member.id))
     }

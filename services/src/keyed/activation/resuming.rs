@@ -1,0 +1,60 @@
+//! The moved keys whose actors start without a request, at a limited rate.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use super::Activation;
+use crate::placement::hashing::Slot;
+
+/// The maximum number of moved actors that a host starts concurrently. Starting an actor often reads from a
+/// database, which could be overloaded if all moved actors started together.
+const MAX_CONCURRENT_STARTS: usize = 64;
+pub(crate) const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Resuming {
+    pending: VecDeque<(Slot, Arc<str>)>,
+    starting: Vec<Weak<Activation>>,
+    is_scheduled: bool,
+    /// When to retry starting the moved actors that failed to start.
+    next_retry: Option<Instant>,
+}
+
+impl Resuming {
+    pub(crate) fn add<'k>(&mut self, slot: Slot, keys: impl IntoIterator<Item = &'k Arc<str>>) {
+        self.pending.extend(keys.into_iter().map(|key| (slot, key.clone())));
+    }
+
+    /// Returns whether the caller must schedule a batch.
+    pub(crate) fn schedule(&mut self) -> bool {
+        !self.pending.is_empty() && !std::mem::replace(&mut self.is_scheduled, true)
+    }
+
+    pub(crate) fn begin_batch(&mut self) {
+        self.is_scheduled = false;
+        self.starting.retain(|actor| actor.upgrade().is_some_and(|actor| !actor.is_started.load()));
+    }
+
+    /// Returns the next key, unless too many actors are starting.
+    pub(crate) fn pop(&mut self) -> Option<(Slot, Arc<str>)> {
+        if self.starting.len() < MAX_CONCURRENT_STARTS { self.pending.pop_front() } else { None }
+    }
+
+    pub(crate) fn record_start(&mut self, activation: &Arc<Activation>) {
+        self.starting.push(Arc::downgrade(activation));
+    }
+
+    pub(crate) fn retry_later(&mut self, now: Instant) {
+        self.next_retry.get_or_insert(now + RETRY_INTERVAL);
+    }
+
+    pub(crate) fn is_retry_due(&self, now: Instant) -> bool {
+        self.pending.is_empty() && self.next_retry.is_some_and(|at| at <= now)
+    }
+
+    pub(crate) fn record_retry(&mut self, now: Instant) {
+        self.next_retry = (!self.pending.is_empty()).then(|| now + RETRY_INTERVAL);
+    }
+}

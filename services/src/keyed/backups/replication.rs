@@ -1,0 +1,209 @@
+//! Chooses the backup of each slot that this host owns, and sends it the changes. One batch is in flight to
+//! each store, so concurrent requests share its cost.
+
+use std::time::{Duration, Instant};
+
+use actix_memberlist::Cluster;
+
+use super::confirmations::{Confirmation, RemoteStore};
+use super::messages::Verdict;
+use super::store::outbox::{Sent, Target};
+use super::store::{Copies, Store};
+use crate::keyed::clock;
+use crate::keyed::reporting::reporter::Reporter;
+use crate::placement::hashing::{HostId, SLOTS, Slot};
+use crate::placement::offers::Hosts;
+
+/// How long a host that was out of contact waits for the registry entries of members that it has not met.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The size at which a batch takes no further slots that no response waits for. This bounds the rate at which
+/// backups are restored, and the delay of the changes in the same batch.
+const MAX_RESTORED_BYTES: usize = 256 << 10;
+
+/// The inputs of a review, besides the other stores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ReviewInputs {
+    store_revision: u64,
+    slots_revision: u64,
+    may_be_alone: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Replication {
+    stores: Vec<RemoteStore>,
+    /// Whether responses may leave without a backup if no other store stays.
+    pub(crate) may_be_alone: bool,
+    /// When this host was last out of contact with its peers.
+    pub(crate) out_of_contact_at: Option<Instant>,
+    /// Whether any slot may need a new backup, or any store may have a copy to drop.
+    needs_review: bool,
+    /// The inputs at the last tick, or `None` if the list of other stores has been reloaded since.
+    last_inputs: Option<ReviewInputs>,
+}
+
+impl Replication {
+    fn is_alone(&self) -> bool {
+        self.may_be_alone && self.stores.iter().all(|store| store.is_closing)
+    }
+
+    /// Returns whether no response could leave now. Requests should then wait where they can still be retried.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stores.iter().all(|store| store.is_silent) && !self.is_alone()
+    }
+
+    /// Returns whether a slot that is taken over now could get a backup, or needs none.
+    pub(crate) fn can_protect(&self) -> bool {
+        self.may_be_alone || !self.stores.is_empty()
+    }
+
+    /// Returns whether all stores that respond have learned what they need from this host.
+    pub(crate) fn is_settled(&self) -> bool {
+        !self.needs_review && self.stores.iter().all(RemoteStore::is_settled)
+    }
+
+    pub(crate) fn was_recently_out_of_contact(&self, now: Instant) -> bool {
+        self.out_of_contact_at.is_some_and(|at| now < at + DISCOVERY_TIMEOUT)
+    }
+
+    /// Updates the list of other stores.
+    pub(crate) fn follow_hosts(&mut self, store: &mut Store, hosts: &Hosts, me: &HostId, now: Instant) {
+        let mut before = std::mem::take(&mut self.stores);
+        for (id, is_closing) in hosts.stores.iter().filter(|(id, _)| !id.is_beside(me)) {
+            let known =
+                before.iter().position(|remote| remote.id == *id).map(|index| before.swap_remove(index));
+            let mut remote = known.unwrap_or_else(|| RemoteStore::new(id.clone(), now));
+            remote.has_offer = hosts.offers.iter().any(|offer| offer.host.is_beside(id));
+            remote.is_closing = *is_closing;
+            self.stores.push(remote);
+        }
+
+        before.iter().for_each(|gone| store.forget_store(&gone.id));
+        // The host's next tick decides whether it has been cut off.
+        self.may_be_alone &= before.is_empty();
+        self.last_inputs = None;
+    }
+
+    pub(crate) fn fill_batches(&mut self, store: &mut Store, is_open: impl Fn(Slot) -> bool, now: Instant) {
+        self.add_changes(store, now);
+        if self.needs_review {
+            self.review(store, is_open, now);
+        }
+    }
+
+    pub(crate) fn send_batches(
+        &mut self,
+        node: &Cluster,
+        now: Instant,
+    ) -> impl Iterator<Item = impl Future<Output = Confirmation> + use<>> {
+        self.stores.iter_mut().filter_map(move |remote| remote.send(node, now))
+    }
+
+    /// Applies a store's verdicts, and sends the responses that have waited for them.
+    pub(crate) fn confirm(&mut self, copies: &Copies, confirmation: &Confirmation, reporter: &mut Reporter) {
+        let Some(remote) = self.stores.iter_mut().find(|remote| remote.awaits(confirmation)) else { return };
+        let was_slow = remote.is_slow;
+        remote.record(confirmation, clock::now());
+        self.needs_review |= was_slow != remote.is_slow || confirmation.sent.iter().any(Sent::is_whole_slot);
+
+        let verdicts = confirmation.verdicts.as_deref().unwrap_or_default();
+        let mut store = copies.lock();
+        for (index, update) in confirmation.sent.iter().enumerate() {
+            let verdict = verdicts.get(index).copied().unwrap_or(Verdict::Missing);
+            self.needs_review |= verdict == Verdict::Missing;
+            store.on_verdict(&remote.id, update, verdict);
+        }
+        let released = std::mem::take(&mut store.released);
+        drop(store);
+
+        released.into_iter().for_each(|(caller, outcome)| caller.send(outcome));
+        copies.has_work.notify_one();
+        if let Err(error) = &confirmation.verdicts
+            && was_slow
+        {
+            let cause = format_args!("{}: {error}", remote.id.node());
+            reporter.warn("a host does not store the backups of keyed actors", &cause);
+        }
+    }
+
+    /// Adds the next update of a slot to a batch. Returns `false` if that batch has no room. If `keeps_backup`, a
+    /// healthy backup stays where it is.
+    fn update(
+        &mut self,
+        store: &mut Store,
+        slot: Slot,
+        keeps_backup: bool,
+        max_bytes: usize,
+        now: Instant,
+    ) -> bool {
+        let current = match store.target(slot) {
+            Target::NotNeeded => return true,
+            Target::None => None,
+            Target::Store(id) => self.stores.iter().position(|store| store.id == *id),
+        };
+        let best = || (0..self.stores.len()).max_by_key(|index| self.stores[*index].rank(slot));
+        let chosen = current.filter(|index| keeps_backup && !self.stores[*index].is_slow).or_else(best);
+        let Some(index) = chosen.filter(|_| !self.is_alone()) else {
+            store.drop_backup(slot, self.may_be_alone);
+            return true;
+        };
+        let remote = &mut self.stores[index];
+        if current == Some(index) && !store.has_unsent(slot) {
+            return true;
+        } else if !remote.has_room(max_bytes, now) {
+            return false;
+        } else if current == Some(index) {
+            store.send_changes(slot, &mut remote.batch, now);
+        } else {
+            store.replace_backup(slot, &remote.id, &mut remote.batch, now);
+        }
+        true
+    }
+
+    /// Adds the changes that responses wait for to the batches.
+    fn add_changes(&mut self, store: &mut Store, now: Instant) {
+        let (mut changed, max_bytes) = (std::mem::take(&mut store.changed), store.max_slot_bytes());
+        changed.retain(|slot| {
+            let is_done = self.update(store, *slot, true, max_bytes, now);
+            is_done.then(|| store.unmark(*slot)).is_none()
+        });
+        store.changed = changed;
+    }
+
+    /// Notes the overdue batches, and requests a review unless it would repeat the review of the last tick.
+    pub(crate) fn tick(&mut self, store: &Store, slots_revision: u64, now: Instant) {
+        self.stores.iter_mut().for_each(|remote| remote.check_overdue(now));
+
+        let inputs = ReviewInputs {
+            store_revision: store.revision(),
+            slots_revision,
+            may_be_alone: self.may_be_alone,
+        };
+        let has_changed = self.last_inputs.replace(inputs) != Some(inputs);
+        // A review does not request its own repetition for a slow store.
+        self.needs_review |= has_changed || self.stores.iter().any(|store| store.is_slow);
+    }
+
+    /// Moves backups to the best stores, and retires the other copies.
+    fn review(&mut self, store: &mut Store, is_open: impl Fn(Slot) -> bool, now: Instant) {
+        let max_bytes = MAX_RESTORED_BYTES.min(store.max_slot_bytes());
+        self.needs_review = false;
+        for slot in 0..SLOTS {
+            if !store.owns(slot) {
+                continue;
+            }
+            // The next owner of a slot that has moved away chooses its own backup.
+            if !self.update(store, slot, !is_open(slot), max_bytes, now) {
+                self.needs_review = true;
+            }
+            for remote in &mut self.stores {
+                if store.must_retire(slot, &remote.id) {
+                    if remote.has_room(max_bytes, now) {
+                        store.retire(slot, &mut remote.batch);
+                    }
+                    self.needs_review |= !remote.is_slow;
+                }
+            }
+        }
+    }
+}

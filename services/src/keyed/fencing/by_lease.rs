@@ -1,0 +1,249 @@
+//! Fenced placement: the host reads its slots from the lease store, and takes turns with other hosts to
+//! propose changes.
+
+use std::panic::AssertUnwindSafe;
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::panic_error;
+use actix_memberlist::{MemberState, View};
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use tokio::time::timeout;
+
+use super::lease::{CallStart, Lease, PeerView, Renewal};
+use super::row::{Fencing, LeaseStoreResponse, PlacementRow};
+use super::successors::Successors;
+use super::token::FencingToken;
+use crate::keyed::clock;
+use crate::keyed::reporting::reporter::Reporter;
+use crate::keyed::turns::LeaseStoreCall;
+use crate::placement::hashing::HostId;
+use crate::placement::offers::{Hosting, Hosts};
+use crate::placement::versions::{Offer, Placement};
+use crate::singleton::join_gate::JoinGate;
+
+/// The state of a host in fenced placement.
+pub(crate) struct ByLease {
+    pub(crate) lease: Lease,
+    row: PlacementRow,
+    next_read: Instant,
+    /// The highest lease store version that a peer has reported. If a lease store read returns an older
+    /// version, the host resets this field to 0 and repeats the read.
+    peers_number: u64,
+    is_proposing: bool,
+    /// Whether this host's copy of the placement may be stale. This is the case from a failed write to the
+    /// lease store until the next read.
+    is_behind: bool,
+    /// The number of actors that this host has started since the lease store version last changed.
+    starts: u64,
+    /// An explanation of why the host has no lease, used in errors and logs.
+    pub(crate) problem: String,
+    /// When the host last checked its lease for expiry. `longest_block` holds the longest gap between two
+    /// such checks since the last lease renewal.
+    last_turn: Instant,
+    longest_block: Duration,
+    pub(crate) join_gate: JoinGate,
+    pub(crate) successors: Successors,
+}
+
+impl ByLease {
+    pub(crate) fn new(fencing: Fencing, hosting: Hosting, name: &str, now: Instant) -> Self {
+        Self {
+            lease: Lease::new(fencing.lease, hosting.rule(), now),
+            row: PlacementRow::new(fencing, hosting, name),
+            next_read: now,
+            peers_number: 0,
+            is_proposing: false,
+            is_behind: false,
+            starts: 0,
+            problem: "the lease store has not answered yet".into(),
+            last_turn: now,
+            longest_block: Duration::ZERO,
+            join_gate: JoinGate::default(),
+            successors: Successors::default(),
+        }
+    }
+
+    pub(crate) fn read_at(&mut self, at: Instant) {
+        self.next_read = self.next_read.min(at);
+    }
+
+    /// Schedules an immediate read of the lease store if `number`, the lease store version reported by a
+    /// peer, is newer than any version this host knows of.
+    pub(crate) fn learn_number(&mut self, number: u64, now: Instant) {
+        if number > self.peers_number.max(self.lease.number) {
+            self.peers_number = number;
+            self.read_at(now);
+        }
+    }
+
+    /// Returns whether peers may still be waiting for this host to release its slots.
+    ///
+    /// A host confirms the release by writing to the lease store. A host that has lost its lease cannot write
+    /// that confirmation, so this method then returns `false`.
+    pub(crate) fn may_be_awaited(&self, me: &HostId) -> bool {
+        self.lease.end.is_some() && self.lease.placement.waits_for(me)
+    }
+
+    /// Returns the fencing token for the next actor that this host starts.
+    pub(crate) fn next_token(&mut self) -> Option<FencingToken> {
+        self.starts += 1;
+        FencingToken::new(self.lease.number, self.starts)
+    }
+
+    /// Ends the lease if it has expired, and returns whether it has just done so.
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+        let blocked = now.saturating_duration_since(std::mem::replace(&mut self.last_turn, now));
+        self.longest_block = self.longest_block.max(blocked);
+
+        let has_expired = self.lease.expire(now);
+        if has_expired && self.longest_block > self.lease.length / 3 {
+            self.problem = format!(
+                "the actors' thread was blocked, or the process was paused, for {:.1?}",
+                self.longest_block
+            );
+        }
+        has_expired
+    }
+
+    pub(crate) fn next_turn(&self, now: Instant) -> Instant {
+        let next = self.lease.next_change().into_iter().fold(self.next_read, Instant::min);
+        next.min(now + self.lease.length / 20)
+    }
+
+    pub(crate) fn read_if_due(&mut self, now: Instant) -> Option<impl Future<Output = FinishedCall> + use<>> {
+        if now < self.next_read {
+            return None;
+        }
+        // Repeat the read at short intervals until one succeeds.
+        self.next_read = now + self.lease.length / if self.lease.end.is_some() { 10 } else { 5 };
+        Some(self.call(self.row.read(), false))
+    }
+
+    pub(crate) fn may_propose(&self) -> bool {
+        !self.is_proposing && !self.is_behind
+    }
+
+    pub(crate) fn propose(&mut self, placement: Placement) -> impl Future<Output = FinishedCall> + use<> {
+        self.is_proposing = true;
+        self.call(self.row.propose(self.lease.number, placement), true)
+    }
+
+    fn call(
+        &self,
+        call: LocalBoxFuture<'static, LeaseStoreResponse>,
+        is_proposal: bool,
+    ) -> impl Future<Output = FinishedCall> + use<> {
+        let asked = self.lease.ask(clock::now());
+        let limit = self.lease.length;
+        let in_flight = LeaseStoreCall::begin();
+        async move {
+            let _in_flight = in_flight;
+            let response = match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
+                Ok(response) => response.unwrap_or_else(|panic| Err(panic_error(panic))),
+                Err(_) => Err(format!("the lease store has not answered within {limit:?}")),
+            };
+            FinishedCall { asked, response, is_proposal }
+        }
+    }
+
+    pub(crate) fn finish_call(
+        &mut self,
+        call: FinishedCall,
+        reporter: &mut Reporter,
+        now: Instant,
+    ) -> Option<LeaseChange> {
+        if call.is_proposal {
+            self.is_proposing = false;
+            self.is_behind = true;
+        }
+        let (number, placement) = match call.response {
+            Ok(Some(found)) => found,
+            Ok(None) => {
+                self.read_at(now);
+                return None;
+            }
+            Err(why) => {
+                self.problem = why;
+                reporter.stats.register_errors += 1;
+                reporter.warn("lease store call failed", &self.problem);
+                return None;
+            }
+        };
+
+        let known = self.lease.number;
+        let had_lease = self.lease.end.is_some();
+        let has_other_hosts = !placement.has_hosts_of(&self.lease.placement);
+        match self.lease.answered(call.asked, number, placement, now) {
+            Renewal::Late => None,
+            Renewal::WentBack => {
+                self.problem =
+                    format!("the lease store has lost writes: its number went back from {known} to {number}");
+                reporter.stats.register_errors += 1;
+                reporter.warn("the lease store cannot be used until its number is raised", &self.problem);
+                had_lease.then_some(LeaseChange::Lost)
+            }
+            Renewal::Granted => {
+                self.record_renewal(known, now);
+                Some(LeaseChange::Renewed { has_other_hosts, is_newer: number > known })
+            }
+        }
+    }
+
+    fn record_renewal(&mut self, previous_number: u64, now: Instant) {
+        self.next_read = self.lease.end.map_or(now, |end| end - self.lease.length * 2 / 3);
+        // If the read was already in flight when a peer reported a newer lease store version, the read may have
+        // missed that version, so read again.
+        if self.peers_number > self.lease.number {
+            self.peers_number = 0;
+            self.next_read = now;
+        }
+
+        if self.lease.number != previous_number {
+            self.starts = 0;
+        }
+        self.is_behind = false;
+        self.longest_block = Duration::ZERO;
+        self.problem = "the lease store has not answered in time".into();
+    }
+}
+
+/// A call to the lease store, with its response.
+pub(crate) struct FinishedCall {
+    asked: CallStart,
+    response: LeaseStoreResponse,
+    pub(crate) is_proposal: bool,
+}
+
+pub(crate) enum LeaseChange {
+    Lost,
+    Renewed { has_other_hosts: bool, is_newer: bool },
+}
+
+/// Summarizes the health of the hosts listed in the placement. A host whose node has left or restarted is not
+/// treated as unreachable, because it cannot be on the other side of a partition.
+pub(crate) fn peer_view<'a>(
+    view: &View,
+    placement: &Placement,
+    hosts: &'a Hosts,
+    is_in_touch: bool,
+) -> PeerView<'a> {
+    let (mut unreachable, mut is_abandoned) = (0, true);
+    for Offer { host, .. } in placement.listed() {
+        let node = host.node();
+        match view.get(node.name()).map(|member| (member.state, member.id == node)) {
+            Some((MemberState::Left, _) | (MemberState::Alive, false)) => {}
+            Some((MemberState::Alive, true)) if hosts.is_replaced(host) => {}
+            Some((MemberState::Alive, true)) => is_abandoned = false,
+            _ => (unreachable, is_abandoned) = (unreachable + 1, false),
+        }
+    }
+
+    PeerView {
+        offers: &hosts.offers,
+        unreachable,
+        is_abandoned,
+        is_in_touch,
+        is_alone: view.alive_count() == 1,
+    }
+}

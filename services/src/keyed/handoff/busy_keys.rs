@@ -1,0 +1,67 @@
+//! Releases a slot although some of its actors are still busy.
+//!
+//! The previous owner lists the busy keys in its release, and keeps running their actors, which are then called
+//! stragglers. The new owner serves the slot's other keys. It collects the stragglers' states, and serves each of
+//! the busy keys when the previous owner no longer lists it. The list moves with the slot.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::awaited::AwaitedKeys;
+use self::stragglers::Stragglers;
+use super::slot::Phase;
+use super::slots::Slots;
+use crate::placement::hashing::{HostId, Slot};
+
+pub(crate) mod awaited;
+pub(crate) mod late_state;
+mod stragglers;
+
+/// How long a slot waits for its actors before it is released without the busy ones.
+pub(crate) const DRAIN_TIME: Duration = Duration::from_millis(50);
+
+pub(crate) type SlotKey = (Slot, Arc<str>);
+
+#[derive(Default)]
+pub(crate) struct BusyKeys {
+    pub(crate) stragglers: Stragglers,
+    pub(crate) awaited: AwaitedKeys,
+}
+
+impl BusyKeys {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.stragglers.is_empty() && self.awaited.is_empty()
+    }
+
+    /// Returns the host on which a key is still busy.
+    pub(crate) fn host_of<'h>(&'h self, slot: Slot, key: &Arc<str>, me: &'h HostId) -> Option<&'h HostId> {
+        if self.is_empty() {
+            return None;
+        }
+        let key = (slot, key.clone());
+        if self.stragglers.contains(&key) { Some(me) } else { self.awaited.host_of(&key) }
+    }
+
+    pub(crate) fn has_any_in(&self, slot: Slot) -> bool {
+        !self.is_empty()
+            && (self.awaited.of_slot(slot).next().is_some() || self.stragglers.of_slot(slot).next().is_some())
+    }
+
+    /// Returns the busy keys of a slot, each with the host of its actor.
+    pub(crate) fn of_slot(&self, slot: Slot, me: &HostId) -> impl Iterator<Item = (Arc<str>, HostId)> {
+        self.awaited.of_slot(slot).chain(self.stragglers.of_slot(slot).map(|key| (key.clone(), me.clone())))
+    }
+
+    /// Makes this host wait for its own stragglers in the slots that have returned to it.
+    pub(crate) fn await_returned(&mut self, slots: &Slots) {
+        for key in self.stragglers.keys().filter(|(slot, _)| slots.phase(*slot) != Phase::Elsewhere) {
+            self.awaited.wait_for(key.clone(), slots.me.clone(), u64::MAX);
+        }
+    }
+}
+
+fn of_slot<T>(all: &BTreeMap<SlotKey, T>, slot: Slot) -> impl Iterator<Item = (&Arc<str>, &T)> {
+    let from_slot = all.range((slot, Arc::default())..);
+    from_slot.take_while(move |((own, _), _)| *own == slot).map(|((_, key), value)| (key, value))
+}

@@ -1,0 +1,135 @@
+//! Best-effort placement, in which each host computes which slots it owns from the list of ready hosts in its
+//! local registry.
+
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::is_presumed_alone;
+use actix_memberlist::{Cluster, JoinState, View};
+
+use super::slot::PreviousOwner;
+use super::slots::Slots;
+use crate::placement::offers::Hosts;
+use crate::placement::versions::{NumberHistory, Offer, Placement};
+use crate::singleton::join_gate::JoinGate;
+
+/// How long after a placement change a slot's previous owner may still be running actors. During this time,
+/// the new owner asks the previous owner to release the slot.
+const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
+
+/// How long a new host waits before it serves a slot that no other host has handed off to it. The delay lets
+/// hosts that start at the same time discover each other.
+const SETTLING_TIME: Duration = Duration::from_millis(500);
+
+/// Replaces `SETTLING_TIME` if the host started before its node joined the cluster. The node's first peers
+/// may still be joining too, and may not know the other hosts yet. This delay is therefore longer.
+const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
+
+/// How long a new host waits before it takes slots from other hosts. The delay is needed because a peer
+/// cannot send requests to the host until it has learned about the host's node.
+const OFFER_DELAY: Duration = Duration::from_secs(1);
+
+/// The state of a host in best-effort placement. Each host counts its placement versions independently, so
+/// version numbers cannot be compared between hosts.
+pub(crate) struct ByView {
+    number: u64,
+    pub(crate) placement: Placement,
+    seen: NumberHistory,
+    /// When the host started, or when its node joined the cluster if that is later.
+    started: Instant,
+    join_gate: JoinGate,
+    /// The time by which peers are assumed to know that this host has withdrawn its offer.
+    pub(crate) announced: Option<Instant>,
+    /// The end of a new host's startup delay. Until then, the host serves only the slots that another host
+    /// has handed off to it.
+    pub(crate) settles: Instant,
+    /// Whether the node had not yet joined the cluster when the host last checked.
+    pub(crate) is_detached: bool,
+    /// Whether the node has become ready without a peer, because its seeds were gone or by a bootstrap. A cluster may
+    /// still be running, and its states must then win.
+    pub(crate) is_presumed_alone: bool,
+}
+
+impl ByView {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            number: 0,
+            placement: Placement::default(),
+            seen: NumberHistory::default(),
+            started: now,
+            join_gate: JoinGate::default(),
+            announced: None,
+            settles: now + SETTLING_TIME,
+            is_detached: false,
+            is_presumed_alone: false,
+        }
+    }
+
+    /// Returns whether this host joined so recently that it may not know all previous owners of its slots.
+    pub(crate) fn is_new(&self, now: Instant) -> bool {
+        self.is_detached || now < self.settles + PREVIOUS_OWNER_RETENTION
+    }
+
+    /// Applies a new placement to the slots if the `offers` have changed, and returns whether they have.
+    pub(crate) fn update(&mut self, offers: &[Offer], slots: &mut Slots, now: Instant) -> bool {
+        let oldest = self.seen.passed(now);
+        if self.placement.lists_exactly(offers) {
+            return false;
+        }
+
+        self.number += 1;
+        self.placement = self.placement.next(self.number, offers, oldest);
+        self.seen.note(self.number, now + PREVIOUS_OWNER_RETENTION);
+        slots.apply(self.number, &self.placement, self.is_new(now), now);
+        true
+    }
+
+    /// Returns whether the node has joined its peers since the last call.
+    pub(crate) fn follow_join(&mut self, node: &Cluster, now: Instant) -> bool {
+        let state = node.join_state();
+        let was_detached = std::mem::replace(&mut self.is_detached, !state.is_ready());
+        let has_found_peers = self.is_presumed_alone && state == JoinState::Joined;
+        // The flag lasts until this host has seen the join, which may happen between two reads.
+        self.is_presumed_alone =
+            state != JoinState::Joined && (self.is_presumed_alone || is_presumed_alone(node));
+
+        let has_joined = was_detached && state.is_ready() || has_found_peers;
+        if has_joined {
+            self.started = now;
+            self.settles = now + LATE_JOIN_SETTLING_TIME;
+        }
+        has_joined
+    }
+
+    pub(crate) fn may_offer(&mut self, node: &Cluster, name: &str, hosts: &Hosts, now: Instant) -> bool {
+        let is_known = self.started + OFFER_DELAY <= now || hosts.offers.is_empty();
+        self.join_gate.is_open(node, name) && is_known
+    }
+
+    /// Makes the unused slots wait for the hosts that have just been discovered.
+    pub(crate) fn follow_hosts(&self, before: &Hosts, hosts: &Hosts, slots: &mut Slots, now: Instant) {
+        // The entry of a starting host appears before its offer. But if this host is new itself, a
+        // host without an offer may also be a leaving host that still holds states.
+        let is_new_host = self.is_new(now) || before.all.len() <= 1;
+        let unknown =
+            hosts.all.iter().filter(|host| **host != slots.me && before.all.binary_search(host).is_err());
+        let unknown: Vec<_> = unknown.filter(|host| is_new_host || hosts.has_offer(host)).cloned().collect();
+        if !unknown.is_empty() {
+            // An established host must not stall its slots for an unknown host that it cannot reach.
+            slots.reconsider_unused(&unknown, !self.is_new(now), now);
+        }
+    }
+}
+
+/// Stops waiting for the previous owners that are gone, or whose grace period has ended.
+pub(crate) fn forget_gone_owners(slots: &mut Slots, view: &View, now: Instant) {
+    slots.forget_previous_owners(|PreviousOwner { period, grace_until, is_precaution }| {
+        if *is_precaution && grace_until.is_some_and(|until| until <= now) {
+            return true;
+        }
+        let id = period.host.node();
+        match view.get(id.name()).filter(|member| member.id == id) {
+            Some(member) => member.state.is_gone(),
+            None => grace_until.is_none_or(|until| until <= now),
+        }
+    });
+}

@@ -1,0 +1,250 @@
+//! The handoff protocol between hosts. The new owner of a slot asks the previous owners to release it. A
+//! previous owner that cannot release the slot yet notifies the new owner when to ask again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer};
+use futures_util::FutureExt;
+
+use super::messages::{BusyList, EarlyRelease, HostUpdate, Release, Releases, TypedRelease};
+use super::slot::{Phase, PlacementMode};
+use super::slots::Slots;
+use crate::keyed::clock::{self, TICK_INTERVAL};
+use crate::keyed::reporting::reporter::Reporter;
+use crate::keyed::saved_state::MAX_SLOT_STATES;
+use crate::placement::hashing::{HostId, Slot};
+use crate::placement::offers::peer_of;
+
+/// How long to wait for a slot's previous owner to respond to a release request. The timeout is long because
+/// the response may contain megabytes of actor state.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a host keeps waiting for a previous owner whose lease has expired. The timeout starts again each
+/// time that owner releases a slot, so that a transfer of actor states can finish. Used only in fenced
+/// placement.
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum number of hosts that are remembered as waiting for this host to release slots. Any further
+/// hosts are not notified, and retry on a timer instead.
+const MAX_WAITING_HOSTS: usize = 4096;
+
+pub(crate) const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
+
+/// Tracks the release requests that this host sends to one previous owner of its slots.
+#[derive(Default)]
+struct ReleaseRequests {
+    /// The slots named in the release request that is in flight, if any. Each slot maps to the value of its
+    /// `SlotState::wait` counter when the request was sent.
+    in_flight: Option<BTreeMap<Slot, u64>>,
+    /// When to repeat the release request, unless a `HostUpdate` from the previous owner triggers a retry
+    /// earlier.
+    retry_at: Option<Instant>,
+    unanswered_since: Option<Instant>,
+    last_release: Option<Instant>,
+    dialect: Dialect,
+}
+
+#[derive(Default)]
+pub(crate) struct Handoffs {
+    requests: BTreeMap<HostId, ReleaseRequests>,
+    /// The hosts that are waiting for this host to release slots. Each has requested a slot that could not be
+    /// released yet.
+    waiting: BTreeSet<HostId>,
+    /// The hosts to which the next call of `advance` will send a `HostUpdate`. Each value lists the handoffs
+    /// that the update acknowledges, as pairs of slot and generation.
+    updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
+    /// The number of times that a peer could not respond to a release request because the response was too
+    /// large. This host does not know the peer's `max_message_size`, so it halves the requested response size
+    /// after each such failure.
+    too_large: u32,
+    /// When this host last reminded other hosts to fetch the slots that have moved to them. Used only in
+    /// best-effort placement.
+    reminded: Option<Instant>,
+}
+
+impl Handoffs {
+    /// Restarts all pending handoffs after the placement has changed. Release requests are retried
+    /// immediately, and the hosts that are waiting for this host are notified.
+    pub(crate) fn start_over(&mut self) {
+        self.requests.values_mut().for_each(|requests| requests.retry_at = None);
+        self.has_more();
+    }
+
+    /// Notifies the hosts that are waiting for slots from this host that they should repeat their release
+    /// requests.
+    pub(crate) fn has_more(&mut self) {
+        let waiting = std::mem::take(&mut self.waiting);
+        self.notify(waiting);
+    }
+
+    pub(crate) fn notify(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+        hosts.into_iter().for_each(|host| _ = self.updates.entry(host).or_default());
+    }
+
+    pub(crate) fn is_expecting_states(&self) -> bool {
+        self.requests.values().any(|requests| requests.in_flight.is_some())
+    }
+
+    /// Remembers to notify a host whose request could not be met in full.
+    pub(crate) fn add_waiting(&mut self, host: HostId) {
+        if self.waiting.len() < MAX_WAITING_HOSTS {
+            self.waiting.insert(host);
+        }
+    }
+
+    pub(crate) fn is_expecting(&self, slot: Slot) -> bool {
+        self.requests.values().flat_map(|requests| &requests.in_flight).any(|slots| slots.contains_key(&slot))
+    }
+
+    pub(crate) fn is_transferring(&self, host: &HostId, now: Instant) -> bool {
+        let last_release = self.requests.get(host).and_then(|requests| requests.last_release);
+        last_release.is_some_and(|at| now < at + TRANSFER_TIMEOUT)
+    }
+
+    pub(crate) fn acknowledge(&mut self, host: &HostId, slot: Slot, generation: u64) {
+        self.updates.entry(host.clone()).or_default().push((slot, generation));
+    }
+
+    pub(crate) fn ask_again(&mut self, host: &HostId) {
+        if let Some(requests) = self.requests.get_mut(host) {
+            requests.retry_at = None;
+        }
+    }
+
+    /// Returns the release requests that are due. `number` is the latest lease store version.
+    pub(crate) fn ask_previous_owners(
+        &mut self,
+        node: &Cluster,
+        slots: &Slots,
+        number: u64,
+        has_store: bool,
+        now: Instant,
+    ) -> Vec<impl Future<Output = ReleaseResponse> + use<>> {
+        let wanted = slots.wanted();
+        self.requests.retain(|host, requests| requests.in_flight.is_some() || wanted.contains_key(host));
+        let max_bytes = MAX_SLOT_STATES.unbounded_shr(self.too_large);
+
+        let mut due = Vec::new();
+        for (host, waits) in wanted {
+            let requests = self.requests.entry(host.clone()).or_default();
+            if requests.in_flight.is_some() || requests.retry_at.is_some_and(|at| now < at) {
+                continue;
+            }
+            let Some(peer) = peer_of(node, &host) else { continue };
+
+            let release =
+                Release { from: slots.me.clone(), number, slots: waits.keys().copied().collect(), max_bytes };
+            requests.in_flight = Some(waits);
+            requests.retry_at = Some(now + TICK_INTERVAL);
+            requests.unanswered_since.get_or_insert(now);
+            let request = request_release(peer, EarlyRelease { release, has_store }, requests.dialect);
+            due.push(request.map(|(result, dialect)| ReleaseResponse { host, result, dialect }));
+        }
+        due
+    }
+
+    /// Ends a release request. Returns the slots that it has named, each with its `wait` counter.
+    pub(crate) fn finish_request(
+        &mut self,
+        ReleaseResponse { host, result, dialect }: &ReleaseResponse,
+        slots: &mut Slots,
+        reporter: &mut Reporter,
+        now: Instant,
+    ) -> BTreeMap<Slot, u64> {
+        let Some(requests) = self.requests.get_mut(host) else { return BTreeMap::new() };
+        let waits = requests.in_flight.take().unwrap_or_default();
+        match result {
+            Ok((releases, _)) => {
+                requests.unanswered_since = None;
+                requests.dialect = *dialect;
+                // Ask again immediately, because the size limit may have excluded some slots.
+                if !releases.0.is_empty() {
+                    requests.retry_at = None;
+                    requests.last_release = Some(now);
+                }
+            }
+            Err(AskError::Reply(_)) if self.too_large < usize::BITS => {
+                self.too_large += 1;
+                requests.retry_at = None;
+            }
+            // The node is running, but the host and all its actors have stopped.
+            Err(NO_HANDLER) => slots.forget_previous_owners(|owner| owner.period.host == *host),
+            Err(error) if requests.unanswered_since.is_some_and(|since| since + RELEASE_TIMEOUT <= now) => {
+                let cause = format!(
+                    "{} received no response from {} for {} slots ({error}); check the network between them",
+                    slots.me.node(),
+                    host.node(),
+                    waits.len()
+                );
+                reporter.warn("keyed actors are waiting for their previous host", &cause);
+            }
+            Err(error) => tracing::debug!(?host, %error, "previous owner did not release its slots"),
+        }
+
+        if waits.keys().any(|slot| slots.phase(*slot) == Phase::Elsewhere) {
+            self.has_more();
+        }
+        waits
+    }
+
+    /// Sends the pending updates to other hosts. Hosts that are waiting for slots from this host are told to
+    /// repeat their requests.
+    ///
+    /// In best-effort placement, the new owner of a slot may not know that this host was the previous owner.
+    /// Such new owners are notified too.
+    pub(crate) fn send_updates(&mut self, node: &Cluster, slots: &Slots, number: u64, now: Instant) {
+        let mut unclaimed = BTreeMap::new();
+        if slots.mode == PlacementMode::ByView && self.reminded.is_none_or(|last| now >= last + TICK_INTERVAL)
+        {
+            unclaimed = slots.unclaimed();
+            self.reminded = (!unclaimed.is_empty()).then_some(now);
+            self.notify(unclaimed.keys().cloned());
+        }
+        for (host, acknowledged) in std::mem::take(&mut self.updates) {
+            let unclaimed = unclaimed.remove(&host).unwrap_or_default();
+            let update = HostUpdate { from: slots.me.clone(), number, unclaimed, acknowledged };
+            // A host that misses the update retries, or reads the lease store, slightly later.
+            let _ = peer_of(node, &host).filter(|_| host != slots.me).map(|peer| peer.send(&update));
+        }
+    }
+}
+
+pub(crate) struct ReleaseResponse {
+    pub(crate) host: HostId,
+    pub(crate) result: Response,
+    pub(crate) dialect: Dialect,
+}
+
+/// The variants of the release request, newest first.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    #[default]
+    Early,
+    Typed,
+    /// Version 0.1.2 of this library sends actor states without their schemas.
+    Untyped,
+}
+
+type Response = Result<(Releases, BusyList), AskError>;
+
+/// Sends a release request, and falls back to older variants if the peer does not support it. Returns the
+/// response, and the variant that was used.
+async fn request_release(peer: Peer, request: EarlyRelease, dialect: Dialect) -> (Response, Dialect) {
+    if dialect == Dialect::Early {
+        match peer.ask(&request, RELEASE_TIMEOUT).await {
+            Err(NO_HANDLER) => {}
+            response => return (response.map(|releases| releases.unpack(clock::now())), Dialect::Early),
+        }
+    }
+    if dialect != Dialect::Untyped {
+        match peer.ask(&TypedRelease(request.release.clone()), RELEASE_TIMEOUT).await {
+            Err(NO_HANDLER) => {}
+            response => return (response.map(|releases| (releases.into(), Vec::new())), Dialect::Typed),
+        }
+    }
+    (
+        peer.ask(&request.release, RELEASE_TIMEOUT).await.map(|releases| (releases, Vec::new())),
+        Dialect::Untyped,
+    )
+}

@@ -1,0 +1,86 @@
+//! Sends the outcome of a request from the key's host to the caller.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use actix::Actor;
+use actix::dev::MessageResponse;
+use actix_memberlist::{NodeId, PeerMessage, Request, SendError, WeakCluster};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout_at;
+
+use super::messages::{Answer, Deliver, Outcome, Reply};
+use super::queue::{Load, Outlet};
+
+/// The way in which a host responds to a request.
+pub(crate) enum Admission {
+    /// The request was rejected, or its actor has answered immediately.
+    Done(Outcome),
+    /// The host responds when the outcome is known.
+    Held(Arc<Outlet>, Arc<Load>),
+    /// The same for an actor on a worker thread. The host's own thread must send the response, because the
+    /// node delivers further requests on the thread from which a handler's first response comes.
+    HeldForWorker(Arc<Outlet>, Arc<Load>),
+    /// The host responds that the outcome will arrive later in an [`Answer`].
+    Deferred,
+}
+
+impl<A: Actor, M: PeerMessage> MessageResponse<A, Request<Deliver<M>>> for Admission {
+    fn handle(self, _: &mut A::Context, response: Option<oneshot::Sender<Reply<M::Result>>>) {
+        let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
+        match self {
+            Self::Done(outcome) => respond(Some(outcome)),
+            Self::Held(outlet, load) => {
+                load.held.fetch_add(1);
+                outlet.connect(move |outcome| {
+                    load.held.fetch_sub(1);
+                    respond(Some(outcome));
+                });
+            }
+            Self::HeldForWorker(outlet, load) => {
+                load.held.fetch_add(1);
+                let (sender, outcome) = oneshot::channel();
+                outlet.connect(move |outcome| drop(sender.send(outcome)));
+                // The task must outlive the host, which refuses its queued requests when it is dropped.
+                #[expect(clippy::disallowed_methods, reason = "the task runs no application code")]
+                actix::spawn(async move {
+                    let outcome = outcome.await.unwrap_or(Outcome::Interrupted);
+                    load.held.fetch_sub(1);
+                    respond(Some(outcome));
+                });
+            }
+            Self::Deferred => respond(None),
+        }
+    }
+}
+
+/// Sends the outcome of a request to the requesting node as a separate message. If sending fails, the request
+/// times out on that node.
+pub(crate) fn answer(
+    node: &WeakCluster,
+    budget: Arc<Semaphore>,
+    to: &NodeId,
+    answer: Answer,
+    deadline: Instant,
+) {
+    let Some(node) = node.upgrade() else { return };
+    let is_own = node.with_view(|view| view.local().id == *to);
+    let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
+    match peer.send(&answer) {
+        Err(SendError::Full) => {
+            let bytes = if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
+            let Ok(budget) = budget.try_acquire_many_owned(u32::try_from(bytes + 512).unwrap_or(u32::MAX))
+            else {
+                return;
+            };
+            let _ = node.spawn(async move {
+                let _ = timeout_at(deadline.into(), peer.send_wait(&answer)).await;
+                drop(budget);
+            });
+        }
+        Err(error @ SendError::TooLarge { .. }) => {
+            let _ = peer.send(&Answer { outcome: Outcome::Unsendable(error.to_string()), ..answer });
+        }
+        _ => {}
+    }
+}
