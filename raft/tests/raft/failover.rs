@@ -116,7 +116,9 @@ fn delayed_append_responses_do_not_confirm_a_read() {
         // A link replaces a connection that is silent for 1.5 s, so an acknowledgement arrives halfway.
         for follower in [a, b] {
             delay(follower, ms(1300));
-            drop(group.world.peer(leader, follower).send_bytes("".into()).unwrap());
+            let id = group.processes[follower].node.view().local().id.clone();
+            let peer = group.processes[leader].node.peer(&id).unwrap();
+            drop(peer.send_bytes("".into()).unwrap());
         }
         sleep(ms(5)).await;
         // The first response commits the entry, and the leader then notifies the other follower.
