@@ -26,6 +26,7 @@ pub(crate) mod shared_value;
 pub(crate) mod shutdown;
 pub(crate) mod signals;
 pub(crate) mod simulation;
+pub(crate) mod state_settings;
 pub(crate) mod subscription;
 pub(crate) mod traced_addr;
 pub(crate) mod traced_response;

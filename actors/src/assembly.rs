@@ -5,4 +5,5 @@ pub(crate) mod end;
 pub(crate) mod environment;
 pub(crate) mod plan;
 pub(crate) mod start;
+mod state_settings;
 mod supervised;

@@ -26,8 +26,9 @@ pub use crate::handlers::FlowGate;
 pub use crate::metrics::topics::TopicCounters;
 use crate::metrics::{RateLimitMetrics, RegistryMetrics};
 pub use crate::public_types::handler_span::SavedSpan;
+pub use crate::public_types::json::fields::{decode_value, unknown_fields};
 pub use crate::public_types::link_observer::LinkObserver;
-pub use crate::public_types::peer_message::{decode_value, encode_value};
+pub use crate::public_types::peer_message::encode_value;
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
@@ -48,6 +49,17 @@ use crate::{
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
 pub fn max_message_size(node: &Cluster) -> usize {
     node.node().config.max_message_size
+}
+
+/// Returns the name that was passed to [`ClusterBuilder::machine`](crate::ClusterBuilder::machine).
+pub fn machine(node: &Cluster) -> Option<&str> {
+    node.node().states.machine.as_deref()
+}
+
+/// Returns whether the node was built with
+/// [`accept_unreadable_states`](crate::ClusterBuilder::accept_unreadable_states).
+pub fn accepts_unreadable_states(node: &Cluster) -> bool {
+    node.node().states.accepts_unreadable
 }
 
 /// Runs a task on the node's thread until the task ends or the node stops. After a panic, `start` is called again.

@@ -37,6 +37,7 @@ use reasons::Reason;
 #[cfg(feature = "metrics")]
 pub use reporter::Reporter;
 pub use samples::{Described, Kind, Sample, Value, histograms};
+pub(crate) use services::StateCounts;
 pub use services::{JobMetrics, KeyedMetrics, RateLimitMetrics, ScheduleMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};

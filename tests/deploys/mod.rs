@@ -20,6 +20,8 @@ mod schedule_ledger;
 mod service;
 mod shop;
 mod shutdown;
+mod state_fields;
+mod state_settings;
 mod stop_of_all;
 mod types;
 mod value_ledger;

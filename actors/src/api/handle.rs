@@ -14,6 +14,7 @@ use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
 use crate::api::relay::Relays;
 use crate::api::simulation::{NetworkKind, SimulationRng};
+use crate::api::state_settings::StateSettings;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::{Endpoint, Network};
@@ -53,6 +54,7 @@ pub(crate) struct HandleNode {
     pub(crate) inbounds: Arc<Inbounds>,
     pub(crate) relays: Arc<Relays>,
     pub(crate) readiness: ReadinessState,
+    pub(crate) states: StateSettings,
     pub(crate) client_streams: ClientStreams,
     /// Set if the node belongs to a `TestCluster`.
     #[cfg(feature = "testing")]
@@ -81,6 +83,7 @@ impl HandleNode {
         simulation_rng: Option<SimulationRng>,
         endpoint: &Arc<dyn Endpoint>,
         own_thread: bool,
+        states: StateSettings,
     ) -> Self {
         Self {
             replicas: Arc::new(Replicas::new(joining.node.clone(), network.clone())),
@@ -99,6 +102,7 @@ impl HandleNode {
             inbounds: Arc::default(),
             relays: Arc::default(),
             readiness: ReadinessState::default(),
+            states,
             client_streams: ClientStreams::new(),
             #[cfg(feature = "testing")]
             simulated_signals: std::sync::OnceLock::new(),

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout_at};
 use crate::actor_messages::{ToQueue, ToState};
 use crate::api::handle::HandleNode;
 use crate::joining::push_pull_now::push_pull_before_leave;
+use crate::metrics::StateCounts;
 use crate::public_types::{BeforeLeave, Stopped};
 use crate::runtime::inbox::Item;
 use crate::runtime::{Inbox, Reply, after, now};
@@ -40,7 +41,14 @@ pub struct LeaveReport {
     /// - No node can take over the actor.
     /// - The timeout expires.
     /// - The new owner cannot decode the state.
+    ///
+    /// The number is an upper bound if `uncertain_states` is not zero.
     pub lost_states: u64,
+    /// How many of the `lost_states` may have survived. A state is counted here in these cases:
+    ///
+    /// - No remaining node has confirmed that it has a copy.
+    /// - An actor with `back_up_every` has responded since its last save, and may have changed its state.
+    pub uncertain_states: u64,
     /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
     /// stops. A shared value is listed if both of these conditions are true:
     ///
@@ -63,6 +71,7 @@ impl LeaveReport {
             discarded: 0,
             unhandled: 0,
             lost_states: 0,
+            uncertain_states: 0,
             lost_maps: Vec::new(),
             requests_abandoned: false,
         }
@@ -88,7 +97,7 @@ impl HandleNode {
         let half_of_the_rest = || end.saturating_duration_since(now()) / 2;
         // In a shutdown, the handoff has begun before the leave.
         let lost_before = self.readiness.lost_before_shutdown();
-        let lost_before = lost_before.unwrap_or_else(|| self.counters.keyed.lost_and_held_states().0);
+        let lost_before = lost_before.unwrap_or_else(|| self.counters.keyed.state_counts());
 
         self.notify_before_leave(within / 4 * 3).await;
 
@@ -111,11 +120,13 @@ impl HandleNode {
         refusal.keep();
 
         let recipients = self.announce_leave(end).await;
+        let states = self.counters.keyed.state_counts();
         LeaveReport {
             drained,
             discarded,
             unhandled: self.report_unhandled(),
-            lost_states: self.report_lost_states(lost_before, &lost_maps),
+            lost_states: self.report_lost_states(states, lost_before.lost, &lost_maps),
+            uncertain_states: states.uncertain - lost_before.uncertain,
             lost_maps,
             ..LeaveReport::new(recipients.is_some_and(|recipients| recipients > 0 || is_alone))
         }
@@ -179,9 +190,9 @@ impl HandleNode {
         messages
     }
 
-    fn report_lost_states(&self, lost_before: u64, lost_maps: &[String]) -> u64 {
+    fn report_lost_states(&self, states: StateCounts, lost_before: u64, lost_maps: &[String]) -> u64 {
         let node = self.logs.node();
-        let (lost, held) = self.counters.keyed.lost_and_held_states();
+        let StateCounts { lost, held, .. } = states;
         if held > 0 {
             tracing::warn!(%node, states = held, "leaving without handing off keyed actor states because their thread is blocked");
         }

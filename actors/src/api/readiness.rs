@@ -14,6 +14,7 @@ use crate::api::cluster::{Cluster, WeakCluster};
 use crate::api::handle::HandleNode;
 use crate::api::simulation::is_clock_paused;
 use crate::joining::attempts::SLOW_START_THRESHOLD;
+use crate::metrics::StateCounts;
 use crate::public_types::JoinState;
 use crate::public_types::readiness::{DRAIN_TAG, Eligibility, Readiness, ReadinessCheck};
 use crate::runtime::{now, thread};
@@ -41,7 +42,7 @@ pub(crate) struct ReadinessState {
     /// When the replica was first found to wait for something other than its join.
     waiting_since: OnceLock<Instant>,
     /// Set when the shutdown begins, to the number of actor states that the node had lost until then.
-    lost_before_shutdown: OnceLock<u64>,
+    lost_before_shutdown: OnceLock<StateCounts>,
     /// The number of leave operations in progress. Completed leaves are not counted, because the node may
     /// join again.
     leaves: AtomicUsize,
@@ -96,7 +97,7 @@ impl ReadinessState {
         self.reports_startup.load(Relaxed) && !self.is_startup_over.load(Relaxed)
     }
 
-    pub(crate) fn lost_before_shutdown(&self) -> Option<u64> {
+    pub(crate) fn lost_before_shutdown(&self) -> Option<StateCounts> {
         self.lost_before_shutdown.get().copied()
     }
 
@@ -114,7 +115,7 @@ impl ReadinessState {
 impl HandleNode {
     /// Ends the node's readiness and its eligibility for good.
     pub(super) fn begin_shutdown(&self) {
-        self.readiness.lost_before_shutdown.get_or_init(|| self.counters.keyed.lost_and_held_states().0);
+        self.readiness.lost_before_shutdown.get_or_init(|| self.counters.keyed.state_counts());
         self.readiness.began_ending.notify_one();
     }
 }

@@ -18,6 +18,7 @@ use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
 use crate::api::simulation::NetworkKind;
+use crate::api::state_settings::StateSettings;
 use crate::assembly::plan::StartPlan;
 use crate::assembly::{environment, start};
 use crate::joining::discover::{Discover, SeedSource};
@@ -82,6 +83,7 @@ impl ClusterBuilder {
             plaintext: false,
             is_tcp_only: false,
             bootstraps: false,
+            states: StateSettings::default(),
             meta: Bytes::new(),
             tags: Tags::new(),
             ping_payload: Bytes::new(),

@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 use self::mistakes::{PREFIX, is_unknown_variable, stray_character};
 use self::written_keys::WrittenKeys;
 use crate::assembly::builder::ClusterBuilder;
+use crate::assembly::state_settings::MACHINE_LIMIT;
 use crate::runtime::text_file::read_text_file;
 
 const NAME: &str = "MEMBERLIST_NAME";
@@ -34,6 +35,8 @@ const REJOIN_FILE: &str = "MEMBERLIST_REJOIN_FILE";
 const PRESET: &str = "MEMBERLIST_PRESET";
 const TCP_ONLY: &str = "MEMBERLIST_TCP_ONLY";
 const BOOTSTRAP: &str = "MEMBERLIST_BOOTSTRAP";
+const MACHINE: &str = "MEMBERLIST_MACHINE";
+const ACCEPT_UNREADABLE_STATES: &str = "MEMBERLIST_ACCEPT_UNREADABLE_STATES";
 
 /// The environment variable that provides the default node name. Container runtimes set it to a value that is
 /// unique among the replicas.
@@ -62,6 +65,8 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_BOOTSTRAP` | `true` to become ready [without the seeds](Self::bootstrap) | `false` |
     /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
     /// | `MEMBERLIST_REJOIN_FILE` | a [rejoin file](Self::rejoin_file) | none |
+    /// | `MEMBERLIST_MACHINE` | the name of the [machine](Self::machine), so that backups prefer another machine | none |
+    /// | `MEMBERLIST_ACCEPT_UNREADABLE_STATES` | `true` to become ready despite [unreadable states](Self::accept_unreadable_states) | `false` |
     ///
     /// An empty variable counts as unset, except that an empty key or key file is an error.
     /// A name, label or path is rejected if it is enclosed in quotes, or has leading or trailing whitespace.
@@ -178,6 +183,12 @@ impl Variables {
         if let Some(path) = self.path(REJOIN_FILE) {
             builder = builder.rejoin_file(path);
         }
+        if let Some(name) = self.parse(MACHINE, parse_machine) {
+            builder = builder.machine(name);
+        }
+        if self.parse(ACCEPT_UNREADABLE_STATES, parse::switch) == Some(true) {
+            builder = builder.accept_unreadable_states();
+        }
         for variable in self.unknown() {
             tracing::warn!(variable, "unknown environment variable is ignored; see ClusterBuilder::from_env");
         }
@@ -258,6 +269,12 @@ impl Variables {
     fn unknown(&self) -> impl Iterator<Item = &str> {
         self.unread.iter().filter(|(name, value)| is_unknown_variable(name, value)).map(|(name, _)| &**name)
     }
+}
+
+fn parse_machine(name: &str) -> Result<String, String> {
+    check_ends(name)?;
+    check_name(name).map_err(|_| format!("has {} bytes, but must have {MACHINE_LIMIT}", name.len()))?;
+    Ok(name.to_owned())
 }
 
 fn check_ends(value: &str) -> Result<(), &'static str> {

@@ -18,6 +18,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::simulation::NetworkKind;
+use crate::api::state_settings::StateSettings;
 use crate::joining::advertise::Advertised;
 use crate::joining::discover::{MAX_SOURCES, SeedSource};
 use crate::joining::resolve::Resolver;
@@ -45,6 +46,7 @@ pub(crate) struct StartPlan {
     pub(crate) plaintext: bool,
     pub(crate) is_tcp_only: bool,
     pub(crate) bootstraps: bool,
+    pub(crate) states: StateSettings,
     pub(crate) meta: Bytes,
     pub(crate) tags: Tags,
     pub(crate) ping_payload: Bytes,

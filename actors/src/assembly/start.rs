@@ -152,6 +152,7 @@ pub(crate) async fn start(
         simulation_rng,
         &endpoint,
         own_thread,
+        plan.states,
     );
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());

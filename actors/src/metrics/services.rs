@@ -27,7 +27,7 @@ pub struct KeyedMetrics {
     pub states: u64,
     /// Counters of keyed-actor events, such as starts, moves and panics, by kind of event.
     pub events: BTreeMap<&'static str, u64>,
-    /// The number of lost actor states, by reason.
+    /// The number of lost actor states, by reason. The counts for `unconfirmed` and `unsaved` are upper bounds.
     pub lost_states: BTreeMap<&'static str, u64>,
     /// The number of actor states that another node could not deserialize after this node handed them off.
     /// The receiving node reports these states as lost.
@@ -130,13 +130,30 @@ impl ByName<ScheduleMetrics> {
     }
 }
 
+/// The reasons in [`KeyedMetrics::lost_states`] whose counts are upper bounds.
+const UNCERTAIN_REASONS: [&str; 2] = ["unconfirmed", "unsaved"];
+
+/// The states of all groups of keyed actors on one node.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct StateCounts {
+    /// The states that were lost since the node started.
+    pub(crate) lost: u64,
+    /// The part of `lost` that may have survived.
+    pub(crate) uncertain: u64,
+    /// The states that would be lost if the node stopped now.
+    pub(crate) held: u64,
+}
+
 impl ByName<KeyedMetrics> {
-    /// Returns two counts for keyed actors: the number of actor states lost so far, and the number of actor
-    /// states that this node still holds.
-    pub(crate) fn lost_and_held_states(&self) -> (u64, u64) {
-        self.read().values().fold((0, 0), |(lost, held), keyed| {
-            (lost + keyed.refused_states + keyed.lost_states.values().sum::<u64>(), held + keyed.states)
-        })
+    pub(crate) fn state_counts(&self) -> StateCounts {
+        let mut counts = StateCounts::default();
+        for keyed in self.read().values() {
+            let uncertain = UNCERTAIN_REASONS.iter().filter_map(|reason| keyed.lost_states.get(reason));
+            counts.lost += keyed.refused_states + keyed.lost_states.values().sum::<u64>();
+            counts.uncertain += uncertain.sum::<u64>();
+            counts.held += keyed.states;
+        }
+        counts
     }
 }
 

@@ -14,6 +14,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::public_types::peer_message::{Lane, PeerMessage};
 
 pub(crate) mod errors;
+pub(crate) mod fields;
+mod position;
+mod tracker;
 mod writer;
 
 #[cfg(test)]

@@ -234,14 +234,6 @@ pub fn encode_value(value: &impl Serialize, then: &mut dyn FnMut(&[u8])) -> Resu
     result
 }
 
-/// Decodes a value that was encoded with [`encode_value`].
-///
-/// # Errors
-/// Returns the reason if the bytes are not a valid `T`.
-pub fn decode_value<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    catch(|| codec::decode_payload(bytes))?.map_err(|error| error.to_string())
-}
-
 /// Encodes a message into a reusable buffer, and passes the bytes to `then`.
 pub(crate) fn encode_in<M: PeerMessage, T>(msg: &M, then: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
     check::<M>();

@@ -38,6 +38,24 @@ fn each_variable_reaches_its_setting() {
 }
 
 #[test]
+fn state_variables_are_optional() {
+    for (machine, accepts, expected) in
+        [("", "", (None, false)), ("m1", "false", (Some("m1"), false)), ("", "true", (None, true))]
+    {
+        let states = builder(&[(MACHINE, machine), (ACCEPT_UNREADABLE_STATES, accepts)]).unwrap().plan.states;
+        assert_eq!((states.machine.as_deref(), states.accepts_unreadable), expected);
+    }
+}
+
+#[test]
+fn invalid_state_variables_are_refused() {
+    assert!(builder(&[(MACHINE, &"m".repeat(255))]).is_ok());
+
+    let error = builder(&[(MACHINE, &"m".repeat(256)), (ACCEPT_UNREADABLE_STATES, "cart")]).unwrap_err();
+    assert_eq!(error.variables().collect::<Vec<_>>(), [MACHINE, ACCEPT_UNREADABLE_STATES]);
+}
+
+#[test]
 fn name_defaults_to_the_hostname_variable_and_then_to_the_name_of_the_host() {
     let plan = builder(&[(HOSTNAME, "pod-1"), (JOIN, "")]).unwrap().plan;
     assert_eq!((&*plan.name, plan.sources.len()), ("pod-1", 0));
@@ -73,7 +91,7 @@ fn all_wrong_variables_are_reported_together() {
 
 #[test]
 fn literal_values_with_stray_characters_are_refused() {
-    for variable in [NAME, LABEL, KEY_FILE, KEYRING_FILE, REJOIN_FILE] {
+    for variable in [NAME, LABEL, MACHINE, KEY_FILE, KEYRING_FILE, REJOIN_FILE] {
         for (value, cause) in [("prod\r", "line break"), (" prod", "space"), ("\"prod\"", "quotes")] {
             let message = builder(&[(HOSTNAME, "a"), (variable, value)]).unwrap_err().to_string();
             assert!(message.starts_with(variable) && message.contains(cause), "{message}");
@@ -138,6 +156,8 @@ fn only_likely_mistakes_count_as_unknown() {
         ("MEMBERLIST_ADMIN_PORT", "tcp://10.0.0.1:7947"),
         ("MEMBERLIST_PORT_7946_UDP_PROTO", "udp"),
         (HOSTNAME, "a"),
+        (MACHINE, "m1"),
+        (ACCEPT_UNREADABLE_STATES, "true"),
         ("PATH", "/bin"),
     ]);
     let unknown = ["MEMBERLIST_BIND_PORT", "MEMBERLIST_CONFIG", "MEMBERLIST_PORT", "MEMBERLIST_SEEDS"];

@@ -43,7 +43,7 @@ pub(crate) fn is_decoding_error(message: &str) -> bool {
     message.starts_with(DECODING)
 }
 
-fn redacted(error: &Error) -> String {
+pub(super) fn redacted(error: &Error) -> String {
     let message = error.to_string();
     // Syntax errors consist of a constant message and a position.
     if !error.is_data() || WITHOUT_VALUES.iter().any(|start| message.starts_with(start)) {

@@ -1,0 +1,53 @@
+//! Decodes stored values, and names the fields in which a stored [`Json`](super::Json) differs from the reader's type.
+
+use std::cell::RefCell;
+
+use memberlist_protocol::wire::native::decode_payload;
+use serde::de::DeserializeOwned;
+
+use super::position::Position;
+use super::tracker::Tracker;
+use super::{MARKER, errors};
+use crate::supervisor::catch;
+
+/// Decodes a value that was encoded with `encode_value`.
+///
+/// # Errors
+/// Returns the reason if the bytes are not a valid `T`. If `T` is a `Json`, the reason names the field. It never quotes
+/// a value or the key of a map.
+pub fn decode_value<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    // The message of a panic may quote a value.
+    let decoded = catch(|| decode_payload(bytes)).map_err(|_| "the type's `Deserialize` panicked")?;
+    decoded.map_err(|error| explain::<T>(bytes).unwrap_or_else(|| error.to_string()))
+}
+
+/// Returns the paths of the first few fields in an encoded `Json` that `S` ignores, such as `items.*.discount`. The
+/// result is empty if `S` cannot decode the bytes.
+///
+/// Misses the fields that serde buffers before it drops them: in an untagged or internally tagged enum, and beside or
+/// inside a flattened struct.
+pub fn unknown_fields<S: DeserializeOwned>(bytes: &[u8]) -> Vec<String> {
+    match read_tracked::<S>(bytes) {
+        Some((Ok(()), position)) => position.ignored,
+        _ => Vec::new(),
+    }
+}
+
+#[cold]
+fn explain<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
+    // `T` can read the bare text, because `Json` is transparent in a human-readable format.
+    let (result, position) = read_tracked::<T>(bytes)?;
+    let cause = errors::redacted(&result.err()?);
+    let path = position.path();
+    Some(if path.is_empty() { cause } else { format!("field `{path}`: {cause}") })
+}
+
+/// Reads the text of an encoded `Json`. Returns `None` for other bytes, and after a panic.
+fn read_tracked<T: DeserializeOwned>(bytes: &[u8]) -> Option<(serde_json::Result<()>, Position)> {
+    let Ok((MARKER, text)) = decode_payload::<(char, String)>(bytes) else { return None };
+
+    let position = RefCell::default();
+    let mut reader = serde_json::Deserializer::from_str(&text);
+    let result = catch(|| T::deserialize(Tracker(&mut reader, &position)).map(drop)).ok()?;
+    Some((result.and_then(|()| reader.end()), position.into_inner()))
+}

@@ -1,0 +1,65 @@
+//! The position of a reader in a JSON text, as a path that is safe to log.
+
+/// Stands for the key of a map, and for a name that does not look like a field's name.
+const HIDDEN: &str = "*";
+
+// These limits keep a log line short.
+const MAX_IGNORED_FIELDS: usize = 8;
+const MAX_NAME_BYTES: usize = 48;
+const MAX_PATH_BYTES: usize = 120;
+
+#[derive(Default)]
+pub(super) struct Position {
+    /// The keys that lead to the current value, each preceded by a dot. Contains only ASCII.
+    path: String,
+    /// The most recent key if it is the name of a field, and otherwise empty.
+    field: String,
+    /// The distinct paths of the first fields that the reader has ignored.
+    pub(super) ignored: Vec<String>,
+}
+
+impl Position {
+    /// Returns a path such as `items.*.price`, which is empty at the top level.
+    pub(super) fn path(&self) -> String {
+        let path = self.path.trim_start_matches('.');
+        match path.len().saturating_sub(MAX_PATH_BYTES) {
+            0 => path.to_owned(),
+            excess => format!("...{}", &path[excess..]),
+        }
+    }
+
+    pub(super) fn begin_key(&mut self) {
+        self.field.clear();
+    }
+
+    pub(super) fn set_field(&mut self, name: &str) {
+        // The writer may have had a map where the reader has a struct, so an unknown name may be user data.
+        let is_plain = name.len() <= MAX_NAME_BYTES
+            && name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
+        self.field.push_str(if is_plain { name } else { HIDDEN });
+    }
+
+    /// Moves to the value of the most recent key. Returns the argument for [`return_to`](Self::return_to).
+    pub(super) fn enter_value(&mut self) -> usize {
+        let parent = self.path.len();
+        self.path.push('.');
+        self.path.push_str(if self.field.is_empty() { HIDDEN } else { &self.field });
+        parent
+    }
+
+    pub(super) fn return_to(&mut self, parent: usize) {
+        self.path.truncate(parent);
+    }
+
+    pub(super) fn record_ignored(&mut self) {
+        if self.field.is_empty() || self.ignored.len() == MAX_IGNORED_FIELDS {
+            return;
+        }
+
+        let path = self.path();
+        if !self.ignored.contains(&path) {
+            self.ignored.push(path);
+        }
+    }
+}
