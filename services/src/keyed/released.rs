@@ -8,14 +8,15 @@ use actix_memberlist::{Json, MessageType, NodeId, PeerMessage};
 use memberlist_catalog::{Catalog, message};
 use serde::{Deserialize, Serialize};
 
-use super::backups::messages::{Backup, Claim};
+use super::backups::messages::{Backup, Claim, DatedBackup, DatedClaim};
 use super::fencing::row::FORMAT;
 use super::handoff::busy_keys::late_state::Collect;
 use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease};
 use super::routing::messages::{Answer, Deliver, Value};
 use super::state_types::{KeptState, KeyOnly};
 use crate::placement::hashing::{HostId, hash, slot_of, weight};
-use crate::placement::offers::{Hosting, offer_record, store_record};
+use crate::placement::offers::{Hosting, offer_record};
+use crate::placement::stores::{Profile, store_record};
 use crate::placement::versions::Placement;
 use crate::registry::entry::{HOST, OFFER};
 
@@ -42,6 +43,8 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, Backup);
     message!(catalog, Claim);
     message!(catalog, Collect);
+    message!(catalog, DatedBackup);
+    message!(catalog, DatedClaim);
     message!(catalog, EarlyRelease);
     message!(catalog, HostUpdate);
     message!(catalog, KeyOnly);
@@ -77,13 +80,15 @@ fn add_placement(catalog: &mut Catalog) {
         .value::<Placement>("value");
 
     let name = "cart".into();
+    let profile = Profile { lifetime: Duration::from_secs(60), machine: Some(7) };
     catalog
         .entry(HOST)
         .constant("label of a best-effort host", Hosting::ByView.record(&name).label)
         .constant("label of a fenced host", Hosting::Fenced.record(&name).label)
         .constant("label of a fenced job", Hosting::Job.record(&name).label)
         .constant("label of a store", store_record(&name, false).label)
-        .constant("label of a closing store", store_record(&name, true).label);
+        .constant("label of a closing store", store_record(&name, true).label)
+        .constant("label of a profile", profile.record(&name).label);
 
     let host = HostId::new(&NodeId::new("node-a", 1), 2);
     let offer = offer_record(&name, &host, Duration::from_secs(3));

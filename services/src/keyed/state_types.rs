@@ -27,6 +27,11 @@ pub(crate) struct KeptState;
 
 type AnyState = Box<dyn Any>;
 
+pub(crate) struct ReadState {
+    pub(crate) value: AnyState,
+    pub(crate) is_migrated: bool,
+}
+
 struct StateType {
     id: TypeId,
     kind: &'static str,
@@ -110,12 +115,13 @@ impl StateTypes {
 
     /// Decodes a handed-off actor state, and converts it to the current state type. Returns `None` for a
     /// placeholder.
-    pub(crate) fn read(&self, state: &HandedState) -> Result<Option<AnyState>, String> {
+    pub(crate) fn read(&self, state: &HandedState) -> Result<Option<ReadState>, String> {
         if *state.kind == *KeyOnly::KIND {
             return Ok(None);
         }
         let (id, value) = self.decode(state)?;
-        Ok(self.chain(id).try_fold(value, |value, step| (step.convert)(value)))
+        let value = self.chain(id).try_fold(value, |value, step| (step.convert)(value));
+        Ok(value.map(|value| ReadState { value, is_migrated: !self.is_current(id) }))
     }
 
     fn decode(&self, state: &HandedState) -> Result<(TypeId, AnyState), String> {

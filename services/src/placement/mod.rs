@@ -2,4 +2,5 @@
 
 pub(crate) mod hashing;
 pub(crate) mod offers;
+pub(crate) mod stores;
 pub(crate) mod versions;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use actix_memberlist::{Cluster, NodeId, Peer};
 
 use super::hashing::HostId;
+use super::stores::ListedStore;
 use super::versions::{MAX_LEASE, Offer, Rule};
 use crate::registry::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::registry::state::State;
@@ -72,16 +73,6 @@ pub(crate) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> R
     Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
 }
 
-/// The labels of a store's entry, and of the second entry that it has while its node is leaving. Versions up to
-/// 0.1.3 ignore both.
-const STORE: &str = "store";
-const CLOSING_STORE: &str = "closing store";
-
-pub(crate) fn store_record(name: &Arc<str>, is_closing: bool) -> Record {
-    let label = if is_closing { CLOSING_STORE } else { STORE };
-    Record { name: name.clone(), kind: HOST.into(), label: Some(label.into()), role: Role::Hub }
-}
-
 /// Returns a peer handle that addresses a host, which may be on this node.
 pub(crate) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     let id = host.node();
@@ -95,8 +86,7 @@ pub(crate) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
 pub(crate) struct Hosts {
     pub(crate) all: Vec<HostId>,
     pub(crate) offers: Vec<Offer>,
-    /// The stores of kept states, and whether each is about to close.
-    pub(crate) stores: Vec<(HostId, bool)>,
+    pub(crate) stores: Vec<ListedStore>,
     pub(crate) without_store: Vec<HostId>,
 }
 
@@ -116,18 +106,20 @@ impl Hosts {
             state.registry.of_name(name).filter(|entry| entry.kind() == OFFER).filter_map(offer).collect();
         offers.sort();
         offers.dedup_by(|a, b| a.host == b.host);
-        let labelled = |label| {
-            let entries = state.registry.of_name(name);
-            entries.filter(move |entry| entry.kind() == HOST && entry.label() == label)
-        };
-        let closing: Vec<_> = labelled(CLOSING_STORE).map(|entry| &entry.node).collect();
-        let store =
-            |entry: &Arc<Entry>| (HostId::new(&entry.node, entry.number), closing.contains(&&entry.node));
-        let mut stores: Vec<_> = labelled(STORE).map(store).collect();
-        stores.sort();
-        let lacks_store = |host: &&HostId| !stores.iter().any(|(store, _)| store.is_beside(host));
+
+        let stores = ListedStore::read_all(state, name);
+        let lacks_store = |host: &&HostId| !stores.iter().any(|store| store.id.is_beside(host));
         let without_store = all.iter().filter(lacks_store).cloned().collect();
         Self { all, offers, stores, without_store }
+    }
+
+    /// Returns the stores on other nodes than that of `me`.
+    pub(crate) fn other_stores(&self, me: &HostId) -> impl Iterator<Item = &ListedStore> {
+        self.stores.iter().filter(|store| !store.id.is_beside(me))
+    }
+
+    pub(crate) fn has_offer_beside(&self, store: &HostId) -> bool {
+        self.offers.iter().any(|offer| offer.host.is_beside(store))
     }
 
     pub(crate) fn has_offer(&self, host: &HostId) -> bool {

@@ -58,15 +58,24 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
         let started = (self.start)(activation.key.clone(), activation.token);
         let mut actor = started.await.map_err(|error| error.to_string())?;
         *lock(&activation.state) = None;
+
+        let mut baseline = None;
         if let Some((restore, saved)) = self.restore.as_ref().zip(saved.flatten()) {
-            restore(&mut actor, saved);
+            restore(&mut actor, saved.value);
+            // A migration is a change, so that a later release can drop it.
+            if let Saving::Always(keeping) = &self.handlers.saving
+                && !saved.is_migrated
+            {
+                baseline = keeping.baseline(&actor, state.as_deref());
+            }
         }
+
         activation.set_has_state(matches!(self.handlers.saving, Saving::AtMove(_)));
         activation.is_started.store(true);
         // A move is no activity, or daily deploys would keep abandoned keys forever.
         let inherited = state.and_then(|state| state.last_request).filter(|_| activation.is_resumed.load());
         activation.last_active.store(inherited.unwrap_or_else(clock::now));
-        let requests = Rc::new(Requests::new(activation, &self.handlers.saving));
+        let requests = Rc::new(Requests::new(activation, &self.handlers.saving, baseline));
         let (mut ctx, handlers) = (Context::new(), self.handlers.clone());
         ctx.spawn(Pump { handlers: handlers.clone(), requests: requests.clone() });
         Ok(Box::new(Life { actor: Running::new(ctx, actor), handlers, requests, next_save: None }))

@@ -190,4 +190,14 @@ impl Keys {
         self.sweep_at = next.map(|next| now + (next - time).clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1));
         self.sweep_at
     }
+
+    /// Stops the actor of a key, if it has one. Returns `false` instead if the key has requests.
+    pub(crate) fn unload_if_quiet(&self, slot: Slot, key: &str) -> bool {
+        let Some(actor) = self.activation(slot, key) else { return true };
+        let is_quiet = actor.queue.is_empty() && actor.unanswered.load() == 0;
+        if is_quiet {
+            actor.stop(StopReason::Unloaded);
+        }
+        is_quiet
+    }
 }

@@ -24,11 +24,11 @@ use tokio::time::timeout_at;
 use tracing::Span;
 
 use super::Activation;
-use super::saving::{Keeping, discard};
+use super::saving::{Baseline, Keeping, discard};
 use super::unloading::Unloading;
 use crate::keyed::backups::store::Responses;
 use crate::keyed::clock;
-use crate::keyed::key::StopReason;
+use crate::keyed::key::{StateOrigin, StopReason};
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::routing::messages::{Outcome, Refusal, encode};
 use crate::keyed::routing::queue::{Caller, Envelope};
@@ -142,6 +142,9 @@ pub(crate) struct Requests {
     unsaved: RefCell<Responses>,
     /// Whether the store has a state that must be removed if the actor stops for good.
     must_discard: Cell<bool>,
+    baseline: RefCell<Option<Box<Baseline>>>,
+    /// Whether the actor has no earlier state, and is still in `started`.
+    is_new: Cell<bool>,
     holds_responses: bool,
     /// Whether the actor has ever suspended its context.
     has_waited: Cell<bool>,
@@ -151,8 +154,14 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(crate) fn new<A>(activation: Arc<Activation>, saving: &Saving<A>) -> Self {
+    pub(super) fn new<A>(
+        activation: Arc<Activation>,
+        saving: &Saving<A>,
+        baseline: Option<Box<Baseline>>,
+    ) -> Self {
         Self {
+            baseline: RefCell::new(baseline),
+            is_new: Cell::new(activation.key.state_origin() != StateOrigin::Restored),
             activation,
             unanswered: RefCell::default(),
             unsaved: RefCell::default(),
@@ -234,6 +243,11 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
         if activation.has_failed_to_save.load() {
             return Poll::Pending;
         }
+        if self.requests.is_new.take()
+            && let Saving::Always(keeping) = &self.handlers.saving
+        {
+            self.requests.baseline.replace(keeping.baseline(actor, None));
+        }
         if self.requests.wants_save.take() {
             self.save(actor, cx);
             if activation.has_failed_to_save.load() {
@@ -260,11 +274,15 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 impl<A: Actor<Context = Context<A>>> Pump<A> {
     fn save(&self, actor: &A, cx: &mut Task<'_>) {
         let Saving::Always(keeping) = &self.handlers.saving else { return };
-        let Requests { activation, unsaved, failure, .. } = &*self.requests;
+        let Requests { activation, unsaved, baseline, failure, .. } = &*self.requests;
         self.requests.collect_results(cx);
-        if let Err(why) =
-            keeping.save(actor, activation, &self.handlers.state_types, &mut unsaved.borrow_mut())
-        {
+        if let Err(why) = keeping.save(
+            actor,
+            activation,
+            &self.handlers.state_types,
+            &mut baseline.borrow_mut(),
+            &mut unsaved.borrow_mut(),
+        ) {
             activation.has_failed_to_save.store(true);
             failure.set(Some(why.into()));
         }

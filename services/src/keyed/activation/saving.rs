@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::Activation;
 use crate::keyed::backups::store::Responses;
-use crate::keyed::backups::store::writes::{Change, Rejection, State};
+use crate::keyed::backups::store::limits::Rejection;
+use crate::keyed::backups::store::writes::{Change, State};
 use crate::keyed::clock;
 use crate::keyed::key::StopReason;
 use crate::keyed::routing::messages::Outcome;
@@ -24,6 +25,13 @@ const FIRST_CHECKS: u32 = 16;
 /// Encodes an actor's state, and passes the bytes to a callback.
 pub(crate) type Encode<A> = Box<dyn Fn(&A, &mut dyn FnMut(&[u8])) -> Result<(), String>>;
 
+/// The text of an actor just after its start or restore. It is kept only while it differs from the stored text, and
+/// until the actor changes.
+pub(super) struct Baseline {
+    text: Box<[u8]>,
+    is_new: bool,
+}
+
 pub(crate) struct Keeping<A> {
     encode: Encode<A>,
     format: Arc<Format>,
@@ -37,20 +45,35 @@ impl<A> Keeping<A> {
         Self { encode, format: Arc::new(format), interval, saves: Cell::new(0) }
     }
 
+    /// Returns the baseline of an actor that was restored from `stored`, or that is new.
+    pub(super) fn baseline(&self, actor: &A, stored: Option<&HandedState>) -> Option<Box<Baseline>> {
+        let mut baseline = None;
+        // If the actor still cannot be encoded when it is saved, that save reports the error.
+        let _ = (self.encode)(actor, &mut |text| {
+            if stored.is_none_or(|stored| stored.bytes != text) {
+                baseline = Some(Box::new(Baseline { text: text.into(), is_new: stored.is_none() }));
+            }
+        });
+        baseline
+    }
+
     /// Saves the actor's state, and sends the `responses` as soon as it is safe. After an error, the actor has
     /// changes that will never be saved, so it must not run again.
-    pub(crate) fn save(
+    pub(super) fn save(
         &self,
         actor: &A,
         activation: &Activation,
         types: &StateTypes,
+        baseline: &mut Option<Box<Baseline>>,
         responses: &mut Responses,
     ) -> Result<(), String> {
         let count = self.saves.replace(self.saves.get().wrapping_add(1));
         let mut committed = Ok(());
+        let mut is_initial = false;
         let encoded = (self.encode)(actor, &mut |bytes| {
+            is_initial = baseline.as_ref().is_some_and(|baseline| *baseline.text == *bytes);
             let last_request = activation.has_begun.load().then(|| activation.last_active.load());
-            let state = State { format: &self.format, bytes, last_request };
+            let state = State { format: &self.format, bytes, is_initial, last_request };
             if count < FIRST_CHECKS || count.is_multiple_of(CHECK_INTERVAL) {
                 committed = types.check(&to_state(state));
             }
@@ -58,7 +81,11 @@ impl<A> Keeping<A> {
                 committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
             }
         });
-        respond(encoded.and(committed), responses)
+        respond(encoded.and(committed), responses)?;
+
+        // The store now has the text of a new state.
+        baseline.take_if(|baseline| !is_initial || baseline.is_new && activation.late.get().is_none());
+        Ok(())
     }
 }
 
@@ -69,7 +96,7 @@ pub(crate) fn discard(activation: &Activation, responses: &mut Responses) {
     let _ = respond(commit(activation, change, responses).map_err(|why| why.to_string()), responses);
 }
 
-fn to_state(State { format, bytes, last_request }: State<'_>) -> HandedState {
+fn to_state(State { format, bytes, last_request, .. }: State<'_>) -> HandedState {
     let (kind, description) = (format.kind.clone(), format.description.clone());
     HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
 }
@@ -79,8 +106,15 @@ fn commit(activation: &Activation, change: Change<'_>, responses: &mut Responses
     // The lock orders this change with the release of the slot.
     let mut store = copies.lock();
     if let Some(late) = activation.late.get() {
-        let state = if let Change::Ran(state) = change { Some(to_state(state)) } else { None };
-        late.lock().commit(state, responses);
+        let mut late = late.lock();
+        let state = match change {
+            Change::Ran(State { is_initial: true, last_request, .. }) => {
+                late.original.clone().map(|state| HandedState { last_request, ..state })
+            }
+            Change::Ran(state) => Some(to_state(state)),
+            Change::Stopped | Change::Expired => None,
+        };
+        late.commit(state, responses);
         copies.has_work.notify_one();
         return Ok(());
     }

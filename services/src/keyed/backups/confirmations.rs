@@ -2,17 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{AskError, Cluster, SendError};
+use actix_memberlist::{AskError, Cluster};
 
+use super::client::StoreClient;
 use super::messages::Verdict;
 use super::store::outbox::{Batch, Sent};
 use crate::placement::hashing::{HostId, Slot, name_hash, weight};
-use crate::placement::offers::peer_of;
+use crate::placement::stores::ListedStore;
 
 /// A store that needs longer for a batch is slow. Its backups move to other stores, if there are any.
 const SLOW_BATCH: Duration = Duration::from_millis(500);
-
-const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay after a failed batch.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -22,10 +21,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The store on another node.
 pub(super) struct RemoteStore {
-    pub(super) id: HostId,
+    pub(super) listed: ListedStore,
     name_hash: u64,
     pub(super) has_offer: bool,
-    pub(super) is_closing: bool,
     /// The updates for the next batch.
     pub(super) batch: Batch,
     in_flight_since: Option<Instant>,
@@ -45,12 +43,11 @@ pub(crate) struct Confirmation {
 }
 
 impl RemoteStore {
-    pub(super) fn new(id: HostId, now: Instant) -> Self {
+    pub(super) fn new(listed: ListedStore, now: Instant) -> Self {
         Self {
-            name_hash: name_hash(&id),
-            id,
+            name_hash: name_hash(&listed.id),
+            listed,
             has_offer: false,
-            is_closing: false,
             batch: Batch::default(),
             in_flight_since: None,
             is_silent: false,
@@ -83,21 +80,18 @@ impl RemoteStore {
         }
 
         let Batch { message, sent, .. } = std::mem::take(&mut self.batch);
-        let store = self.id.clone();
-        let peer = peer_of(node, &store);
+        let store = self.listed.id.clone();
+        let client = StoreClient::new(node, &self.listed);
         self.in_flight_since = Some(now);
         Some(async move {
-            let verdicts = match peer {
-                Some(peer) => peer.ask(&message, BATCH_TIMEOUT).await,
-                None => Err(AskError::Send(SendError::Gone)),
-            };
+            let verdicts = client.back_up(message).await;
             Confirmation { store, began: now, sent, verdicts }
         })
     }
 
     /// Returns `false` also if the store has been gone since the batch was sent, because it has then started over.
     pub(super) fn awaits(&self, confirmation: &Confirmation) -> bool {
-        self.id == confirmation.store && self.in_flight_since == Some(confirmation.began)
+        self.listed.id == confirmation.store && self.in_flight_since == Some(confirmation.began)
     }
 
     pub(super) fn record(&mut self, confirmation: &Confirmation, now: Instant) {
@@ -114,6 +108,12 @@ impl RemoteStore {
 
     /// Returns how suitable the store is for a slot. Among healthy stores, the slot's next owner is the best.
     pub(super) fn rank(&self, slot: Slot) -> impl Ord {
-        (!self.is_silent, !self.is_slow, !self.is_closing, self.has_offer, weight(self.name_hash, slot))
+        (
+            !self.is_silent,
+            !self.is_slow,
+            !self.listed.is_closing,
+            self.has_offer,
+            weight(self.name_hash, slot),
+        )
     }
 }

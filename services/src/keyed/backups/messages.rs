@@ -8,7 +8,7 @@ use actix_memberlist::PeerMessage;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::copy::{Entry, SlotCopy};
+use super::copy::{Activity, Entry, SlotCopy};
 use super::history::{Epoch, History, Version};
 use crate::keyed::clock::before;
 use crate::keyed::saved_state::Format;
@@ -105,6 +105,90 @@ pub(super) struct PackedEntry {
     written: Version,
     idle_millis: u64,
     is_from_minority: bool,
+    /// Version 0.1.4 does not know this field, so it travels in a separate list.
+    #[serde(skip)]
+    last_change: LastChange,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+enum LastChange {
+    /// The sender runs version 0.1.4, for which every request counts as a change.
+    #[default]
+    Unknown,
+    Never,
+    MillisAgo(u64),
+}
+
+/// A variant of [`Backup`] with the time of each state's last change. Version 0.1.4 does not support it.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Vec<Verdict>")]
+#[peer_message(kind = "services.backup/2")]
+pub(crate) struct DatedBackup {
+    backup: Backup,
+    changes: Vec<LastChange>,
+}
+
+/// The same variant of [`Claim`].
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "DatedClaimed")]
+#[peer_message(kind = "services.claim-slots/2")]
+pub(crate) struct DatedClaim(pub(super) Claim);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DatedClaimed {
+    claimed: Claimed,
+    changes: Vec<LastChange>,
+}
+
+impl Backup {
+    fn for_each_entry(&mut self, mut visit: impl FnMut(&mut PackedEntry)) {
+        for (_, update) in &mut self.updates {
+            match update {
+                Update::Replace(copy) => copy.entries.iter_mut().for_each(|(_, entry)| visit(entry)),
+                Update::Apply { changes, .. } => {
+                    changes.iter_mut().flat_map(|(_, entry)| entry).for_each(&mut visit)
+                }
+                Update::Retire(_) => {}
+            }
+        }
+    }
+}
+
+impl From<Backup> for DatedBackup {
+    fn from(mut backup: Backup) -> Self {
+        let mut changes = Vec::with_capacity(backup.updates.len());
+        backup.for_each_entry(|entry| changes.push(entry.last_change));
+        Self { backup, changes }
+    }
+}
+
+impl From<DatedBackup> for Backup {
+    fn from(DatedBackup { mut backup, changes }: DatedBackup) -> Self {
+        let mut changes = changes.into_iter();
+        backup.for_each_entry(|entry| entry.last_change = changes.next().unwrap_or_default());
+        backup
+    }
+}
+
+impl Claimed {
+    fn entries(&mut self) -> impl Iterator<Item = &mut PackedEntry> {
+        let copies = self.slots.iter_mut().flat_map(|(_, _, copy)| copy);
+        copies.flat_map(|copy| &mut copy.entries).map(|(_, entry)| entry)
+    }
+}
+
+impl From<Claimed> for DatedClaimed {
+    fn from(mut claimed: Claimed) -> Self {
+        let changes = claimed.entries().map(|entry| entry.last_change).collect();
+        Self { claimed, changes }
+    }
+}
+
+impl From<DatedClaimed> for Claimed {
+    fn from(DatedClaimed { mut claimed, changes }: DatedClaimed) -> Self {
+        claimed.entries().zip(changes).for_each(|(entry, change)| entry.last_change = change);
+        claimed
+    }
 }
 
 /// The types of the states in one message.
@@ -117,25 +201,36 @@ impl Formats {
             self.0.push(entry.format.clone());
             self.0.len() - 1
         });
+        let age = |at| now.saturating_duration_since(at).as_millis() as u64;
         PackedEntry {
             format: index as u32,
             bytes: Bytes::copy_from_slice(&entry.bytes),
             created: entry.created,
             written: entry.written,
-            idle_millis: now.saturating_duration_since(entry.last_request).as_millis() as u64,
+            idle_millis: age(entry.last_request),
+            last_change: entry.last_change.map_or(LastChange::Never, |at| LastChange::MillisAgo(age(at))),
             is_from_minority: entry.is_from_minority,
         }
     }
 
     pub(super) fn unpack(&self, entry: PackedEntry, now: Instant) -> Entry {
+        let last_request = before(now, Duration::from_millis(entry.idle_millis));
+        let last_change = match entry.last_change {
+            LastChange::Never => None,
+            LastChange::MillisAgo(age) if age != entry.idle_millis => {
+                Some(before(now, Duration::from_millis(age)))
+            }
+            LastChange::MillisAgo(_) | LastChange::Unknown => Some(last_request),
+        };
         Entry {
             format: self.0.get(entry.format as usize).cloned().unwrap_or_default(),
             bytes: Vec::from(entry.bytes).into(),
             created: entry.created,
             written: entry.written,
-            last_request: before(now, Duration::from_millis(entry.idle_millis)),
+            last_request,
+            last_change,
             is_from_minority: entry.is_from_minority,
-            has_actor: false,
+            activity: Activity::Dormant,
         }
     }
 

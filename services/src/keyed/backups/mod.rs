@@ -27,14 +27,15 @@ use std::sync::Arc;
 use self::replication::Replication;
 use self::server::StoreServer;
 use self::takeovers::Takeovers;
-use crate::placement::offers::store_record;
+use crate::placement::stores::store_record;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 
+mod client;
 pub(super) mod confirmations;
-mod copy;
-mod expiry;
+pub(super) mod copy;
 pub(super) mod history;
+mod merge;
 pub(super) mod messages;
 pub(super) mod recovery;
 pub(super) mod replication;

@@ -44,7 +44,7 @@ pub(crate) struct Replication {
 
 impl Replication {
     fn is_alone(&self) -> bool {
-        self.may_be_alone && self.stores.iter().all(|store| store.is_closing)
+        self.may_be_alone && self.stores.iter().all(|store| store.listed.is_closing)
     }
 
     /// Returns whether no response could leave now. Requests should then wait where they can still be retried.
@@ -69,16 +69,18 @@ impl Replication {
     /// Updates the list of other stores.
     pub(crate) fn follow_hosts(&mut self, store: &mut Store, hosts: &Hosts, me: &HostId, now: Instant) {
         let mut before = std::mem::take(&mut self.stores);
-        for (id, is_closing) in hosts.stores.iter().filter(|(id, _)| !id.is_beside(me)) {
-            let known =
-                before.iter().position(|remote| remote.id == *id).map(|index| before.swap_remove(index));
-            let mut remote = known.unwrap_or_else(|| RemoteStore::new(id.clone(), now));
-            remote.has_offer = hosts.offers.iter().any(|offer| offer.host.is_beside(id));
-            remote.is_closing = *is_closing;
+        for listed in hosts.other_stores(me) {
+            let known = before
+                .iter()
+                .position(|remote| remote.listed.id == listed.id)
+                .map(|index| before.swap_remove(index));
+            let mut remote = known.unwrap_or_else(|| RemoteStore::new(listed.clone(), now));
+            remote.listed = listed.clone();
+            remote.has_offer = hosts.has_offer_beside(&listed.id);
             self.stores.push(remote);
         }
 
-        before.iter().for_each(|gone| store.forget_store(&gone.id));
+        before.iter().for_each(|gone| store.forget_store(&gone.listed.id));
         // The host's next tick decides whether it has been cut off.
         self.may_be_alone &= before.is_empty();
         self.last_inputs = None;
@@ -111,7 +113,7 @@ impl Replication {
         for (index, update) in confirmation.sent.iter().enumerate() {
             let verdict = verdicts.get(index).copied().unwrap_or(Verdict::Missing);
             self.needs_review |= verdict == Verdict::Missing;
-            store.on_verdict(&remote.id, update, verdict);
+            store.on_verdict(&remote.listed.id, update, verdict);
         }
         let released = std::mem::take(&mut store.released);
         drop(store);
@@ -121,7 +123,7 @@ impl Replication {
         if let Err(error) = &confirmation.verdicts
             && was_slow
         {
-            let cause = format_args!("{}: {error}", remote.id.node());
+            let cause = format_args!("{}: {error}", remote.listed.id.node());
             reporter.warn("a host does not store the backups of keyed actors", &cause);
         }
     }
@@ -139,7 +141,7 @@ impl Replication {
         let current = match store.target(slot) {
             Target::NotNeeded => return true,
             Target::None => None,
-            Target::Store(id) => self.stores.iter().position(|store| store.id == *id),
+            Target::Store(id) => self.stores.iter().position(|store| store.listed.id == *id),
         };
         let best = || (0..self.stores.len()).max_by_key(|index| self.stores[*index].rank(slot));
         let chosen = current.filter(|index| keeps_backup && !self.stores[*index].is_slow).or_else(best);
@@ -155,7 +157,7 @@ impl Replication {
         } else if current == Some(index) {
             store.send_changes(slot, &mut remote.batch, now);
         } else {
-            store.replace_backup(slot, &remote.id, &mut remote.batch, now);
+            store.replace_backup(slot, &remote.listed.id, &mut remote.batch, now);
         }
         true
     }
@@ -197,7 +199,7 @@ impl Replication {
                 self.needs_review = true;
             }
             for remote in &mut self.stores {
-                if store.must_retire(slot, &remote.id) {
+                if store.must_retire(slot, &remote.listed.id) {
                     if remote.has_room(max_bytes, now) {
                         store.retire(slot, &mut remote.batch);
                     }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_memberlist::internal::{LibraryHandlers, now, panic_error};
-use actix_memberlist::{Receiver, Subscription, channel};
+use actix_memberlist::{Cluster, PeerMessage, Receiver, Stopped, Subscription, channel};
 
-use super::messages::{Backup, Claim};
+use super::messages::{Backup, Claim, DatedBackup, DatedClaim};
 use super::store::{Budget, Copies, Store};
 use crate::keyed::clock;
-use crate::placement::offers::store_record;
+use crate::placement::stores::{Profile, store_record};
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -22,28 +22,38 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 /// A running store. Dropping this value removes the store from the cluster.
 pub(crate) struct StoreServer {
     pub(crate) copies: Arc<Copies>,
+    pub(crate) profile: Profile,
     entry: Registration,
+    _profile_entry: Registration,
     _handlers: Vec<Subscription>,
 }
 
 impl StoreServer {
     /// Starts a store. Call this before the host starts, so that no peer sees the host without its store.
-    pub(crate) fn start(inner: &Arc<Inner>, name: &Arc<str>, budget: Budget) -> Result<Self, ServicesError> {
-        let (copies, mut handlers) = (Arc::new(Copies::new(budget)), Vec::new());
-        let entry = Registration::enter(
-            inner,
-            store_record(name, false),
-            Arc::new(|| true),
-            None,
-            |node, number| {
-                let ((backups, received_backups), (claims, received_claims)) = (channel(), channel());
-                let library = LibraryHandlers(node);
-                handlers = vec![library.serve_at(number, backups)?, library.serve_at(number, claims)?];
-                node.spawn(serve(copies.clone(), name.clone(), received_backups, received_claims))?;
-                Ok(None)
-            },
-        )?;
-        Ok(Self { copies, entry, _handlers: handlers })
+    pub(crate) fn start(
+        inner: &Arc<Inner>,
+        name: &Arc<str>,
+        budget: Budget,
+        profile: Profile,
+    ) -> Result<Self, ServicesError> {
+        // The profile comes first, or peers would take the store for one of version 0.1.4.
+        let profile_entry =
+            Registration::enter(inner, profile.record(name), Arc::new(|| true), None, |_, _| Ok(None))?;
+
+        let copies = Arc::new(Copies::new(budget));
+        let mut handlers = Vec::new();
+        let record = store_record(name, false);
+        let entry = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
+            let inbox = StoreInbox {
+                claims: receiver(node, number, &mut handlers)?,
+                backups: receiver(node, number, &mut handlers)?,
+                undated_claims: receiver(node, number, &mut handlers)?,
+                undated_backups: receiver(node, number, &mut handlers)?,
+            };
+            node.spawn(serve(copies.clone(), name.clone(), inbox))?;
+            Ok(None)
+        })?;
+        Ok(Self { copies, profile, entry, _profile_entry: profile_entry, _handlers: handlers })
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -51,12 +61,24 @@ impl StoreServer {
     }
 }
 
-async fn serve(
-    copies: Arc<Copies>,
-    name: Arc<str>,
-    mut backups: Receiver<Backup>,
-    mut claims: Receiver<Claim>,
-) {
+struct StoreInbox {
+    claims: Receiver<DatedClaim>,
+    backups: Receiver<DatedBackup>,
+    undated_claims: Receiver<Claim>,
+    undated_backups: Receiver<Backup>,
+}
+
+fn receiver<M: PeerMessage>(
+    node: &Cluster,
+    number: u64,
+    handlers: &mut Vec<Subscription>,
+) -> Result<Receiver<M>, Stopped> {
+    let (recipient, receiver) = channel();
+    handlers.push(LibraryHandlers(node).serve_at(number, recipient)?);
+    Ok(receiver)
+}
+
+async fn serve(copies: Arc<Copies>, name: Arc<str>, mut inbox: StoreInbox) {
     let with_store = |respond: Box<dyn FnOnce(&mut Store)>| {
         let mut store = copies.lock();
         if let Err(cause) = catch_unwind(AssertUnwindSafe(|| respond(&mut store))).map_err(panic_error) {
@@ -69,11 +91,17 @@ async fn serve(
     loop {
         tokio::select! {
             biased;
-            Some((claim, responder)) = claims.recv() => {
+            Some((DatedClaim(claim), responder)) = inbox.claims.recv() => {
+                with_store(Box::new(|store| responder.send(store.on_claim(claim, clock::now()).into())));
+            }
+            Some((claim, responder)) = inbox.undated_claims.recv() => {
                 with_store(Box::new(|store| responder.send(store.on_claim(claim, clock::now()))));
             }
-            Some((backup, responder)) = backups.recv() => {
+            Some((backup, responder)) = inbox.undated_backups.recv() => {
                 with_store(Box::new(|store| responder.send(store.on_backup(backup, clock::now()))));
+            }
+            Some((backup, responder)) = inbox.backups.recv() => {
+                with_store(Box::new(|store| responder.send(store.on_backup(backup.into(), clock::now()))));
             }
             else => return,
         }

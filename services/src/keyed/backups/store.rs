@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use self::summary::Summary;
-use super::copy::{Entry, SlotCopy};
+use super::copy::{Entry, SlotCopy, Usage};
 use super::history::{Epoch, History, Version};
 use crate::keyed::clock::before;
 use crate::keyed::routing::messages::Outcome;
@@ -19,6 +19,8 @@ use crate::keyed::saved_state::Format;
 use crate::keyed::slot_table::SlotTable;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
 
+pub(crate) mod expiry;
+pub(crate) mod limits;
 pub(crate) mod outbox;
 mod serving;
 mod summary;
@@ -42,8 +44,8 @@ impl Copies {
         let store = Store {
             slots: SlotTable::new(SLOTS),
             budget,
-            len: 0,
-            bytes: 0,
+            usage: Usage::default(),
+            evictions: 0,
             reserved: BTreeSet::new(),
             formats: Vec::new(),
             changed: Vec::new(),
@@ -84,15 +86,19 @@ pub(crate) struct Budget {
     pub(crate) max_bytes: usize,
     /// The limit for one slot, which must fit into one message.
     pub(crate) max_slot_bytes: usize,
-    pub(crate) idle: Duration,
+    /// The longest lifetime among the live hosts.
+    pub(crate) lifetime: Duration,
+    /// The time after which a request that changes nothing updates a state's age.
+    pub(crate) age_precision: Duration,
 }
 
 pub(crate) struct Store {
     slots: SlotTable<StoredSlot, Summary>,
     budget: Budget,
-    /// The number of states in all copies. `bytes` is their total size.
-    len: usize,
-    bytes: usize,
+    /// The states in all copies.
+    usage: Usage,
+    /// The number of evicted states that the host has not reported yet.
+    pub(crate) evictions: u64,
     /// The new keys whose actors have not saved a state yet.
     reserved: BTreeSet<Arc<str>>,
     formats: Vec<Arc<Format>>,
@@ -182,7 +188,7 @@ impl StoredSlot {
 impl Store {
     /// Returns the number of states in all copies.
     pub(crate) fn len(&self) -> usize {
-        self.len
+        self.usage.total().states
     }
 
     pub(crate) fn max_slot_bytes(&self) -> usize {
@@ -217,10 +223,9 @@ impl Store {
     /// Changes a copy, and keeps the totals up to date.
     fn edit<T>(&mut self, slot: Slot, edit: impl FnOnce(&mut SlotCopy) -> T) -> T {
         let copy = &mut self.slots[usize::from(slot)].copy;
-        let (len, bytes) = (copy.entries().len(), copy.bytes());
+        let before = copy.usage();
         let result = edit(copy);
-        self.len = self.len + copy.entries().len() - len;
-        self.bytes = self.bytes + copy.bytes() - bytes;
+        self.usage.replace(before, copy.usage());
         result
     }
 
@@ -260,12 +265,13 @@ impl Store {
         is_lost: bool,
         now: Instant,
     ) -> usize {
-        let (previous, idle_before) = (self.at(slot).copy.history.clone(), before(now, self.budget.idle));
+        let previous = self.at(slot).copy.history.clone();
+        let expired_before = before(now, self.budget.lifetime);
         let conflicts = self.edit(slot, |own| {
             if !keeps_own {
                 *own = SlotCopy::default();
             }
-            let conflicts = copies.into_iter().map(|copy| own.merge(copy, idle_before)).sum();
+            let conflicts = copies.into_iter().map(|copy| own.merge(copy, expired_before)).sum();
             own.history.begin(epoch);
             own.lost_at = own.lost_at.max(is_lost.then_some(now));
             conflicts
@@ -283,10 +289,10 @@ impl Store {
         }
     }
 
-    /// Drops the copy of a slot that a host without a store has taken over. Returns the number of its states.
+    /// Drops the copy of a slot that a host without a store has taken over. Returns the number of its changed states.
     pub(crate) fn discard(&mut self, slot: Slot) -> usize {
         self.depose(slot);
-        let states = self.at(slot).copy.entries().len();
+        let states = self.at(slot).copy.usage().changed.states;
         let mut history = self.take_copy(slot);
         // The higher version marks the slot's other copy as outdated.
         history.advance();
@@ -306,9 +312,9 @@ impl Store {
 
     /// Forgets the actors and the requests of a host that has stopped. The copies stay for the next owners.
     pub(crate) fn forget_host(&mut self) {
-        for stored in self.slots.iter_mut() {
-            stored.copy.detach_actors();
-            stored.held.clear();
+        for slot in 0..SLOTS {
+            self.edit(slot, SlotCopy::detach_actors);
+            self.at_mut(slot).held.clear();
         }
         self.reserved.clear();
     }

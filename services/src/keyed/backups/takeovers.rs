@@ -5,15 +5,14 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::{AskError, Cluster};
 
+use super::client::StoreClient;
 use super::messages::{Claim, Claimed};
 use super::recovery::{Progress, Recovery, Surroundings};
 use super::store::{Copies, Store};
 use crate::keyed::clock::{self, TICK_INTERVAL};
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, Slot};
-use crate::placement::offers::peer_of;
-
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::placement::stores::ListedStore;
 
 #[derive(Default)]
 pub(crate) struct Takeovers {
@@ -63,12 +62,17 @@ impl Takeovers {
     pub(crate) fn send(
         &mut self,
         node: &Cluster,
-        id: HostId,
+        store: &ListedStore,
         claim: Claim,
     ) -> Option<impl Future<Output = ClaimResponse> + use<>> {
-        let peer = peer_of(node, &id).filter(|_| !self.asked.contains_key(&id))?;
+        if self.asked.contains_key(&store.id) {
+            return None;
+        }
+
+        let client = StoreClient::new(node, store);
+        let id = store.id.clone();
         self.asked.insert(id.clone(), None);
-        Some(async move { (id, peer.ask(&claim, CLAIM_TIMEOUT).await) })
+        Some(async move { (id, client.claim(claim).await) })
     }
 
     pub(crate) fn receive(

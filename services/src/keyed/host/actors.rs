@@ -9,7 +9,7 @@ use super::{Host, Source};
 use crate::keyed::activation::runner::EndReport;
 use crate::keyed::activation::unloading::Unloading;
 use crate::keyed::activation::{Activation, Ending};
-use crate::keyed::backups::store::writes::Rejection;
+use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
 use crate::keyed::key::{ActorKey, StateOrigin, StopReason};
@@ -68,7 +68,15 @@ impl Host {
     ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
         if let Some(copies) = &self.keys.shared.copies {
             let store = &mut copies.lock();
-            let state = store.attach(slot, key, !is_resumed, clock::now())?;
+            if !store.contains(slot, key) {
+                let is_busy =
+                    |slot, key: &Arc<str>| self.busy_keys.host_of(slot, key, &self.slots.me).is_some();
+                let reserved = store.reserve(slot, key, |slot, key| {
+                    !is_busy(slot, key) && self.keys.unload_if_quiet(slot, key)
+                });
+                reserved.inspect_err(|_| copies.wake_host(store))?;
+            }
+            let state = store.attach(slot, key, !is_resumed, clock::now());
             copies.wake_host(store);
             self.slots.at(slot).started(key);
             return Ok(state);
@@ -136,6 +144,10 @@ impl Host {
     }
 
     fn refuse_key(&self, queue: &Queue, why: &Rejection) {
+        if matches!(why, Rejection::Crowded) {
+            self.reporter.borrow_mut().stats.refused += 1;
+            return queue.refuse_all(&Refusal::Busy);
+        }
         queue.refuse_all(&Refusal::Start(why.to_string()));
         self.reporter.borrow_mut().stats.refused_keys += 1;
         self.warn("a new key was refused", why);
@@ -158,7 +170,7 @@ impl Handler<ActivationEnded> for Host {
         if is_straggler {
             self.straggler_ended(&(slot, key.clone()), state);
         } else if let Some(copies) = self.copies() {
-            if copies.lock().detach(slot, &key).is_some() {
+            if copies.detach(slot, &key) {
                 self.resume_later();
             }
         } else if let Some(state) = state {

@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::BeforeLeave;
-use actix_memberlist::internal::{self};
+use actix_memberlist::{BeforeLeave, internal};
 use tokio::sync::oneshot;
 
 use super::{Host, Source};

@@ -40,7 +40,12 @@ impl Host {
         let (states, is_standing_by) = (self.held_states(), self.is_standing_by());
         let is_ready = is_standing_by || self.has_its_slots();
         let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
+        let evictions = self.copies().map_or(0, |copies| std::mem::take(&mut copies.lock().evictions));
         let mut reporter = self.reporter.borrow_mut();
+        if evictions > 0 {
+            reporter.stats.evicted_states += evictions;
+            reporter.warn("untouched states of keyed actors were evicted", &"the host has reached a limit");
+        }
         for slot in self.slots.unless_settled_mut().iter_mut().filter(|slot| !slot.losses.is_empty()) {
             let details = || {
                 slot.owner

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Context, System};
-use actix_memberlist::Stopped;
 use actix_memberlist::internal::{Backoff, can_run_actors, max_message_size, now, start_system};
+use actix_memberlist::{Cluster, Stopped};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -19,11 +19,13 @@ use super::{Host, HostSettings};
 use crate::keyed::activation::panics::{Running, catch};
 use crate::keyed::backups::server::StoreServer;
 use crate::keyed::backups::store::Budget;
+use crate::keyed::backups::store::expiry::AGE_DIVISOR;
 use crate::keyed::clock::TICK_INTERVAL;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::keyed::reporting::stats::{KeyedStats, SharedStats};
 use crate::keyed::saved_state::MAX_SLOT_STATES;
 use crate::placement::offers::Hosting;
+use crate::placement::stores::Profile;
 use crate::registry::error::ServicesError;
 use crate::registry::inner::Inner;
 
@@ -78,17 +80,9 @@ pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<H
     let reporter = Reporter::new(&node, &format!("{prefix}{}", settings.name));
     let (is_running, running) = watch::channel(());
     let handle = HostHandle { stop: watch::Sender::new(false), running, stats: reporter.published.clone() };
-    // A batch of backups may exceed this limit by one slot, which may be twice as large after a partition.
-    let max_slot_bytes = MAX_SLOT_STATES.min(max_message_size(&node) / 4);
-    let budget = |max_bytes| Budget {
-        max_keys: settings.max_keys,
-        max_bytes,
-        max_slot_bytes,
-        idle: settings.limits.idle,
-    };
     let store = settings
         .max_state_bytes
-        .map(|max| StoreServer::start(inner, &settings.name, budget(max)))
+        .map(|max_bytes| start_store(inner, &node, &settings, max_bytes))
         .transpose()?;
     let setup = HostSetup {
         store: store.map(Rc::new),
@@ -104,6 +98,24 @@ pub(crate) fn start_host(inner: &Arc<Inner>, settings: HostSettings) -> Result<H
         drop(is_running);
     });
     Ok(handle)
+}
+
+fn start_store(
+    inner: &Arc<Inner>,
+    node: &Cluster,
+    settings: &HostSettings,
+    max_bytes: usize,
+) -> Result<StoreServer, ServicesError> {
+    let lifetime = settings.limits.idle;
+    let budget = Budget {
+        max_keys: settings.max_keys,
+        max_bytes,
+        // A batch of backups may exceed this limit by one slot, which may be twice as large after a partition.
+        max_slot_bytes: MAX_SLOT_STATES.min(max_message_size(node) / 4),
+        lifetime,
+        age_precision: settings.limits.idle / AGE_DIVISOR,
+    };
+    StoreServer::start(inner, &settings.name, budget, Profile { lifetime, machine: None })
 }
 
 /// Calls `start` on the current arbiter. Outside an actix system, calls it on a new thread, which ends with the host.

@@ -20,6 +20,7 @@ use crate::keyed::handoff::slots::Slots;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
+use crate::placement::stores::ListedStore;
 
 impl Host {
     /// Advances the recoveries of the slots that no other host can still own, and opens the recovered slots.
@@ -29,8 +30,8 @@ impl Host {
         else {
             return;
         };
-        let others = self.hosts.stores.iter().filter(|(id, _)| !id.is_beside(&self.slots.me));
-        let stores: Vec<_> = others.map(|(id, _)| (id.clone(), writer_id(id))).collect();
+        let others = self.hosts.other_stores(&self.slots.me);
+        let stores: Vec<_> = others.map(|store| (store.id.clone(), writer_id(&store.id))).collect();
         let around = Surroundings {
             me: writer_id(&HostId::new(&self.slots.me.node(), server.number())),
             stores: &stores,
@@ -58,7 +59,8 @@ impl Host {
             }
         }
 
-        for request in claims.into_iter().filter_map(|(id, claims)| takeovers.send(node, id, Claim(claims))) {
+        let send = |store: &ListedStore| takeovers.send(node, store, Claim(claims.remove(&store.id)?));
+        for request in self.hosts.stores.iter().filter_map(send) {
             ctx.spawn(
                 fut::wrap_future(request).map(|response, host: &mut Self, _| host.handle_claimed(response)),
             );

@@ -179,6 +179,7 @@ impl Reporter {
         event("refused_key", |stats| stats.refused_keys);
         event("failed_save", |stats| stats.failed_saves);
         event("lost_slot", |stats| stats.lost_slots);
+        event("evicted_state", |stats| stats.evicted_states);
         event("restarted", |stats| stats.restarts);
     }
 }

@@ -66,6 +66,8 @@ pub struct KeyedStats {
     pub failed_saves: u64,
     /// The number of slots that this node has opened without their states, because both copies were gone.
     pub lost_slots: u64,
+    /// The number of untouched states and backups that were dropped to make room for new keys.
+    pub evicted_states: u64,
 }
 
 /// The statistics that a host last published, which handles on any thread can read.

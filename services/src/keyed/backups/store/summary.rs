@@ -8,7 +8,7 @@ use super::{Protection, Store, StoredSlot};
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Census {
     pub(crate) owned: usize,
-    /// The owned states without a complete backup. Of those, `alone` certainly have no other copy.
+    /// The owned states without a complete backup. Of those, `alone` have changed and certainly have no other copy.
     pub(crate) unprotected: usize,
     pub(crate) alone: usize,
     pub(crate) backups: usize,
@@ -48,7 +48,7 @@ impl Summary {
             Protection::Backup { .. } | Protection::Wanted => census.unprotected += states,
             Protection::Alone | Protection::Exported => {
                 census.unprotected += states;
-                census.alone += states;
+                census.alone += slot.copy.usage().changed.states;
             }
         }
 

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::expiry::AGE_DIVISOR;
+use super::limits::Rejection;
 use super::{Copies, Protection, Responses, Store, StoredSlot};
-use crate::keyed::backups::copy::Entry;
+use crate::keyed::backups::copy::{Activity, Entry};
 use crate::keyed::backups::history::Version;
 use crate::keyed::key::StateOrigin;
-use crate::keyed::saved_state::{Format, HandedState, MIN_EXPIRY_INTERVAL};
+use crate::keyed::saved_state::{Format, HandedState};
 use crate::placement::hashing::Slot;
-
-/// Requests that change nothing update a state's idle age only after this fraction of the idle timeout, so that
-/// they cause almost no traffic. States expire later by the same fraction, and therefore never too early.
-const AGE_DIVISOR: u32 = 16;
 
 /// The result of an actor's latest run.
 #[derive(Clone, Copy)]
@@ -27,25 +25,22 @@ pub(crate) enum Change<'s> {
 pub(crate) struct State<'s> {
     pub(crate) format: &'s Arc<Format>,
     pub(crate) bytes: &'s [u8],
+    /// Whether the actor is still as it was after its start or restore. The `bytes` may differ from the stored ones
+    /// nevertheless, for example in the order of a hash map.
+    pub(crate) is_initial: bool,
     /// `None` if the actor has had no request.
     pub(crate) last_request: Option<Instant>,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Rejection {
-    #[error("another host has taken over the key")]
-    Replaced,
-    #[error("state too large: its slot would have {bytes} bytes (max {max})")]
-    TooLarge { bytes: usize, max: usize },
-    #[error("too many keys on this host (max {0}); raise `max_keys`, lower `idle` or add hosts")]
-    TooManyKeys(usize),
-    #[error("the states on this host are too large (max {0} bytes); raise `max_state_bytes` or add hosts")]
-    TooManyBytes(usize),
-    #[error("the states in the key's slot are too large for a new key (max {0} bytes)")]
-    FullSlot(usize),
-}
-
 impl Copies {
+    /// Records the end of a key's actor. Returns whether the key has a state.
+    pub(crate) fn detach(&self, slot: Slot, key: &Arc<str>) -> bool {
+        let mut store = self.lock();
+        let version = store.detach(slot, key);
+        self.wake_host(&store);
+        version.is_some()
+    }
+
     /// Wakes the host if the store has changes to send.
     pub(crate) fn wake_host(&self, store: &Store) {
         if !(store.changed.is_empty() && store.deposed.is_empty() && store.released.is_empty()) {
@@ -55,67 +50,63 @@ impl Copies {
 }
 
 impl Store {
-    /// Gives the state of a key to a starting actor, or reserves room for a new key.
+    /// Gives the state of a key to a starting actor. A new key must have been [reserved](Self::reserve).
     pub(crate) fn attach(
         &mut self,
         slot: Slot,
         key: &Arc<str>,
         has_request: bool,
         now: Instant,
-    ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
+    ) -> (Option<HandedState>, StateOrigin) {
         // A request counts as activity even if the actor fails to start, or a bad release would let the state expire.
         if has_request {
             self.touch(slot, key, now);
         }
-        let (budget, copy) = (self.budget, &mut self.slots[usize::from(slot)].copy);
+
+        let lifetime = self.budget.lifetime;
+        let copy = &mut self.at_mut(slot).copy;
         if let Some(entry) = copy.get_mut(key) {
-            entry.has_actor = true;
-            let last_request = Some(now.min(entry.last_request + budget.idle / AGE_DIVISOR));
-            return Ok((Some(HandedState { last_request, ..entry.to_state() }), StateOrigin::Restored));
+            entry.activity = Activity::Running;
+            let last_request = Some(now.min(entry.last_request + lifetime / AGE_DIVISOR));
+            return (Some(HandedState { last_request, ..entry.to_state() }), StateOrigin::Restored);
         }
-        // The rest of the slot is left for existing keys that grow.
-        let max_slot_bytes = budget.max_slot_bytes / 4 * 3;
-        if self.len + self.reserved.len() >= budget.max_keys {
-            return Err(Rejection::TooManyKeys(budget.max_keys));
-        } else if self.bytes >= budget.max_bytes {
-            return Err(Rejection::TooManyBytes(budget.max_bytes));
-        } else if copy.bytes() >= max_slot_bytes {
-            return Err(Rejection::FullSlot(max_slot_bytes));
-        }
-        self.reserved.insert(key.clone());
-        let may_be_lost = copy.lost_at.is_some_and(|at| now.saturating_duration_since(at) < budget.idle);
-        Ok((None, if may_be_lost { StateOrigin::MaybeLost } else { StateOrigin::New }))
+        let may_be_lost = copy.lost_at.is_some_and(|at| now.saturating_duration_since(at) < lifetime);
+        (None, if may_be_lost { StateOrigin::MaybeLost } else { StateOrigin::New })
+    }
+
+    pub(crate) fn state(&self, slot: Slot, key: &str) -> Option<HandedState> {
+        self.entry(slot, key).map(Entry::to_state)
     }
 
     /// Records that the actor of a key makes no further changes here. Returns the version of its state.
-    pub(crate) fn detach(&mut self, slot: Slot, key: &str) -> Option<Version> {
+    pub(crate) fn detach(&mut self, slot: Slot, key: &Arc<str>) -> Option<Version> {
         self.reserved.remove(key);
         let entry = self.at_mut(slot).copy.get_mut(key)?;
-        entry.has_actor = false;
+        if entry.activity == Activity::Evicted {
+            self.remove_untouched(slot, key);
+            return None;
+        }
+        entry.activity = Activity::Dormant;
         Some(entry.written)
     }
 
     /// Returns whether the actor of a key still has the key's latest state.
     pub(crate) fn is_attached(&self, slot: Slot, key: &str) -> bool {
-        self.entry(slot, key).map_or_else(|| self.reserved.contains(key), |entry| entry.has_actor)
+        self.entry(slot, key).map_or_else(|| self.reserved.contains(key), Entry::has_actor)
     }
 
     /// Returns the keys that have a state but no actor.
     pub(crate) fn dormant_keys(&self, slot: Slot) -> impl Iterator<Item = &Arc<str>> {
-        self.at(slot).copy.entries().iter().filter(|(_, entry)| !entry.has_actor).map(|(key, _)| key)
+        self.at(slot)
+            .copy
+            .entries()
+            .iter()
+            .filter(|(_, entry)| entry.activity == Activity::Dormant)
+            .map(|(key, _)| key)
     }
 
     pub(crate) fn contains(&self, slot: Slot, key: &str) -> bool {
         self.entry(slot, key).is_some()
-    }
-
-    /// Updates the idle age of a state, unless it is precise enough.
-    fn touch(&mut self, slot: Slot, key: &Arc<str>, last_request: Instant) {
-        let precision = self.budget.idle / AGE_DIVISOR;
-        if let Some(old) = self.entry(slot, key).filter(|old| last_request > old.last_request + precision) {
-            let entry = Entry { last_request, ..old.clone() };
-            self.record(slot, key, |_| Some(entry));
-        }
     }
 
     fn stop(&mut self, slot: Slot, key: &Arc<str>, now: Instant) {
@@ -133,7 +124,7 @@ impl Store {
     ) -> Result<(), Rejection> {
         let (stored, has_ended) = (self.at(slot), !matches!(change, Change::Ran(_)));
         let old = stored.copy.entries().get(key);
-        let may_write = old.map_or_else(|| has_ended || self.reserved.contains(key), |old| old.has_actor);
+        let may_write = old.map_or_else(|| has_ended || self.reserved.contains(key), Entry::has_actor);
         if stored.tenure.is_none() || !may_write {
             return Err(Rejection::Replaced);
         }
@@ -141,56 +132,55 @@ impl Store {
             (None, Change::Stopped | Change::Expired) => {}
             (Some(_), Change::Stopped) => self.stop(slot, key, now),
             (Some(_), Change::Expired) => self.record(slot, key, |_| None),
-            (Some(old), Change::Ran(new)) if *old.bytes == *new.bytes && old.format == *new.format => {
+            (Some(old), Change::Ran(new))
+                if new.is_initial || *old.bytes == *new.bytes && old.format == *new.format =>
+            {
                 new.last_request.into_iter().for_each(|at| self.touch(slot, key, at));
             }
             (old, Change::Ran(new)) => {
                 self.check_size(slot, key, old, new.bytes)?;
-                let created = old.map(|old| old.created);
+                // A merge must not take the eviction of an untouched state for the deletion of its first change.
+                let created = old.filter(|old| !old.is_untouched()).map(|old| old.created);
                 let last_request = new.last_request.or(old.map(|old| old.last_request)).unwrap_or(now);
-                let (format, bytes, is_from_minority) =
-                    (new.format.clone(), new.bytes.into(), self.is_in_minority);
-                if created.is_none() {
+                let is_from_minority = self.is_in_minority;
+                if old.is_none() {
                     self.reserved.remove(key);
                 }
                 self.record(slot, key, |written| {
-                    let created = created.unwrap_or(written);
                     Some(Entry {
-                        format,
-                        bytes,
-                        created,
+                        format: new.format.clone(),
+                        bytes: new.bytes.into(),
+                        created: created.unwrap_or(written),
                         written,
                         last_request,
+                        last_change: (!new.is_initial).then_some(now),
                         is_from_minority,
-                        has_actor: true,
+                        activity: Activity::Running,
                     })
                 });
             }
         }
+        self.hold(slot, responses);
+        Ok(())
+    }
+
+    /// Takes the `responses` if the slot has changes without a backup.
+    fn hold(&mut self, slot: Slot, responses: &mut Responses) {
         let stored = self.at_mut(slot);
         let version = stored.copy.history.last();
         if !stored.is_acknowledged(version) && !responses.is_empty() {
             stored.held.extend(responses.drain(..).map(|(caller, outcome)| (version, caller, outcome)));
             self.mark(slot);
         }
-        Ok(())
-    }
-
-    fn check_size(&self, slot: Slot, key: &str, old: Option<&Entry>, new: &[u8]) -> Result<(), Rejection> {
-        let (before, max) = (self.at(slot).copy.bytes(), self.budget.max_slot_bytes);
-        let bytes = before + Entry::size(key, new) - old.map_or(0, |old| Entry::size(key, &old.bytes));
-        if bytes > max.max(before) {
-            return Err(Rejection::TooLarge { bytes, max });
-        }
-        // Existing states may grow beyond the limit for new keys, but not without bound.
-        if bytes > before && self.bytes / 2 >= self.budget.max_bytes {
-            return Err(Rejection::TooManyBytes(self.budget.max_bytes));
-        }
-        Ok(())
     }
 
     /// Makes one change to an owned slot. `entry` receives the version of the change.
-    fn record(&mut self, slot: Slot, key: &Arc<str>, entry: impl FnOnce(Version) -> Option<Entry>) {
+    pub(super) fn record(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+        entry: impl FnOnce(Version) -> Option<Entry>,
+    ) {
         let version = self.edit(slot, |copy| {
             let version = copy.history.advance();
             copy.set(key, entry(version));
@@ -222,8 +212,17 @@ impl Store {
             (self.intern(Arc::new(Format { kind, description })), self.is_in_minority);
         self.record(slot, key, |version| {
             let (created, written) = old.map_or((version, version), |old| (old.created, old.written));
-            let (bytes, last_request) = (bytes[..].into(), last_request.unwrap_or(now));
-            Some(Entry { format, bytes, created, written, last_request, is_from_minority, has_actor: false })
+            let last_request = last_request.unwrap_or(now);
+            Some(Entry {
+                format,
+                bytes: bytes[..].into(),
+                created,
+                written,
+                last_request,
+                last_change: Some(last_request),
+                is_from_minority,
+                activity: Activity::Dormant,
+            })
         });
     }
 
@@ -244,7 +243,7 @@ impl Store {
                     .into_iter()
                     .for_each(|at| self.touch(slot, key, at));
             }
-            _ if old.as_ref().is_some_and(|old| old.has_actor)
+            _ if old.as_ref().is_some_and(Entry::has_actor)
                 || old.as_ref().map(|old| old.written) != base =>
             {
                 return Err(Rejection::Replaced);
@@ -267,7 +266,9 @@ impl Store {
     ) -> usize {
         let mut conflicts = 0;
         for (key, state) in states {
-            conflicts += usize::from(self.entry(slot, &key).is_some_and(|old| *old.bytes != *state.bytes));
+            conflicts += usize::from(
+                self.entry(slot, &key).is_some_and(|old| !old.is_untouched() && *old.bytes != *state.bytes),
+            );
             self.put(slot, &key, state, None, now);
         }
         conflicts
@@ -283,27 +284,5 @@ impl Store {
         let version = self.at_mut(slot).copy.history.advance();
         self.acknowledge(slot, version.sequence);
         states
-    }
-
-    /// Removes the states without an actor that have had no request within the idle timeout. Returns the
-    /// number of states that were checked.
-    pub(crate) fn expire(&mut self, slot: Slot, now: Instant) -> usize {
-        let idle = self.budget.idle + self.budget.idle / AGE_DIVISOR;
-        let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return 0 };
-        if tenure.is_deposed || tenure.next_expiry.is_some_and(|at| now < at) || copy.bytes() == 0 {
-            return 0;
-        }
-        let (mut expired, mut next) = (Vec::new(), now + idle);
-        for (key, entry) in copy.entries() {
-            if entry.last_request + idle <= now && !entry.has_actor {
-                expired.push(key.clone());
-            } else {
-                next = next.min(entry.last_request + idle);
-            }
-        }
-        tenure.next_expiry = Some(next.max(now + MIN_EXPIRY_INTERVAL.max(idle / 256)));
-        let checked = copy.entries().len();
-        expired.iter().for_each(|key| self.record(slot, key, |_| None));
-        checked
     }
 }

@@ -71,13 +71,15 @@ pub(crate) struct Changes {
     stored: u64,
     /// `None` before the first change. `Some(None)` if the actor has discarded its state.
     state: Option<Option<HandedState>>,
+    /// The state that the store had when the slot was released.
+    pub(crate) original: Option<HandedState>,
     held: Vec<(u64, Caller, Outcome)>,
 }
 
 impl LateState {
     /// `first` must be higher than the numbers of all earlier changes to the same key.
-    pub(crate) fn new(first: u64) -> Self {
-        Self(Mutex::new(Changes { latest: first, stored: first, state: None, held: Vec::new() }))
+    pub(crate) fn new(first: u64, original: Option<HandedState>) -> Self {
+        Self(Mutex::new(Changes { latest: first, stored: first, state: None, original, held: Vec::new() }))
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Changes> {

@@ -55,10 +55,11 @@ impl Stragglers {
     }
 
     /// Adds a straggler, and returns the place where it saves its state from now on.
-    pub(crate) fn add(&mut self, key: SlotKey, store: Option<&mut Store>) -> Arc<LateState> {
+    pub(crate) fn add(&mut self, key: SlotKey, mut store: Option<&mut Store>) -> Arc<LateState> {
         self.count += 1;
-        let late = Arc::new(LateState::new(self.count << 32));
-        let base = store.and_then(|store| store.detach(key.0, &key.1));
+        let base = store.as_mut().and_then(|store| store.detach(key.0, &key.1));
+        let original = store.and_then(|store| store.state(key.0, &key.1));
+        let late = Arc::new(LateState::new(self.count << 32, original));
         self.all.insert(key, Straggler { late: late.clone(), base, ended: None });
         late
     }

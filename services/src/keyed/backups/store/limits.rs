@@ -1,0 +1,129 @@
+//! The limits on the number and the size of states, and the eviction of untouched states.
+
+use std::sync::Arc;
+
+use super::{Budget, Store};
+use crate::keyed::backups::copy::{Activity, Amount, Entry};
+use crate::placement::hashing::{SLOTS, Slot};
+
+/// The number of states that one new key may evict. A store that is far above its limit shrinks in such steps.
+const MAX_EVICTIONS: usize = 64;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Rejection {
+    #[error("another host has taken over the key")]
+    Replaced,
+    #[error("state too large: {bytes} bytes (max {max} in its slot); keep large data outside the actor")]
+    TooLarge { bytes: usize, max: usize },
+    #[error(
+        "too many keys on this host (max {0}); raise `max_keys`, lower `keep_for` or `idle`, or add hosts"
+    )]
+    TooManyKeys(usize),
+    #[error("the states on this host are too large (max {0} bytes); raise `max_state_bytes` or add hosts")]
+    TooManyBytes(usize),
+    #[error("the states in the key's slot are too large for a new key (max {0} bytes)")]
+    FullSlot(usize),
+    #[error("the untouched states that could make room are all in use")]
+    Crowded,
+}
+
+impl Store {
+    /// Reserves room for a new key, if necessary by evicting untouched states. `evict` must stop the actor of such a
+    /// state, or return `false` if the state is in use.
+    pub(crate) fn reserve(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+        mut evict: impl FnMut(Slot, &Arc<str>) -> bool,
+    ) -> Result<(), Rejection> {
+        self.check_room(self.usage.changed, self.at(slot).copy.usage().changed.bytes)?;
+
+        for _ in 0..MAX_EVICTIONS {
+            let used = self.usage.total().plus(Amount { states: self.reserved.len(), bytes: 0 });
+            let slots = match self.check_room(used, self.at(slot).copy.bytes()) {
+                Ok(()) => break,
+                Err(Rejection::FullSlot(_)) => 1,
+                Err(_) => SLOTS,
+            };
+            if !(0..slots).any(|offset| self.evict_one((slot + offset) % SLOTS, &mut evict)) {
+                return Err(Rejection::Crowded);
+            }
+        }
+        self.reserved.insert(key.clone());
+        Ok(())
+    }
+
+    fn check_room(&self, used: Amount, slot_bytes: usize) -> Result<(), Rejection> {
+        let Budget { max_keys, max_bytes, .. } = self.budget;
+        // The rest of the slot is left for existing keys that grow.
+        let max_slot_bytes = self.budget.max_slot_bytes / 8 * 7;
+        if used.states >= max_keys {
+            Err(Rejection::TooManyKeys(max_keys))
+        } else if used.bytes >= max_bytes {
+            Err(Rejection::TooManyBytes(max_bytes))
+        } else if slot_bytes >= max_slot_bytes {
+            Err(Rejection::FullSlot(max_slot_bytes))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns `false` if the slot has no state that can be evicted.
+    fn evict_one(&mut self, slot: Slot, evict: &mut impl FnMut(Slot, &Arc<str>) -> bool) -> bool {
+        let copy = &self.at(slot).copy;
+        if copy.usage().untouched.states == 0 {
+            return false;
+        }
+        let mut untouched = copy
+            .entries()
+            .iter()
+            .filter(|(_, entry)| entry.is_untouched() && entry.activity != Activity::Evicted);
+        let Some((key, entry)) = untouched.find(|(key, _)| evict(slot, key)) else { return false };
+
+        let key = key.clone();
+        if entry.has_actor() {
+            let entry = Entry { activity: Activity::Evicted, ..entry.clone() };
+            self.edit(slot, |copy| copy.set(&key, Some(entry)));
+        } else {
+            self.remove_untouched(slot, &key);
+        }
+        true
+    }
+
+    pub(super) fn remove_untouched(&mut self, slot: Slot, key: &Arc<str>) {
+        self.evictions += 1;
+        if self.owns(slot) {
+            self.record(slot, key, |_| None);
+        } else {
+            // A backup need not ask the owner, because each change carries the whole state.
+            self.edit(slot, |copy| copy.set(key, None));
+        }
+    }
+
+    /// Checks that the state of `key` may become `new`.
+    pub(super) fn check_size(
+        &self,
+        slot: Slot,
+        key: &str,
+        old: Option<&Entry>,
+        new: &[u8],
+    ) -> Result<(), Rejection> {
+        let bytes = Entry::size(key, new);
+        let old_bytes = old.map_or(0, |old| Entry::size(key, &old.bytes));
+        if bytes <= old_bytes {
+            return Ok(());
+        }
+
+        // A state must leave a quarter of its room unused, so the largest state of a slot is always refused first.
+        let other_bytes = self.at(slot).copy.bytes().saturating_sub(old_bytes);
+        let max = self.budget.max_slot_bytes.saturating_sub(other_bytes) / 4 * 3;
+        if bytes > max {
+            return Err(Rejection::TooLarge { bytes, max });
+        }
+        // Existing states may grow beyond the limit for new keys, but not without bound.
+        if self.usage.total().bytes / 2 >= self.budget.max_bytes {
+            return Err(Rejection::TooManyBytes(self.budget.max_bytes));
+        }
+        Ok(())
+    }
+}
