@@ -18,6 +18,7 @@ pub use crate::session::ClusterSessionMiddleware;
 pub use crate::session::{ClusterSessionStore, SessionOptions};
 #[doc(no_inline)]
 pub use crate::{
-    ActorKey, Fenced, FencingToken, JobError, Keyed, KeyedError, LeaseStore, MemoryLeaseStore, Registration,
-    Run, Schedule, ScheduledJob, ServiceEvent, Services, ServicesError, StopReason, Topic, TopicEvent,
+    ActorKey, Fenced, FencingToken, JobError, Keyed, KeyedContext, KeyedError, LeaseStore, MemoryLeaseStore,
+    Registration, Run, Schedule, ScheduledJob, ServiceEvent, Services, ServicesError, StopReason, Topic,
+    TopicEvent,
 };

@@ -14,7 +14,7 @@ use super::host::supervisor::HostHandle;
 use super::key::MAX_KEY;
 use super::reporting::stats::KeyedStats;
 use super::routing::error::{KeyedError, NotHandled};
-use super::routing::messages::{Deliver, IS_NESTED, decode};
+use super::routing::messages::{DeleteState, Deliver, IS_NESTED, decode};
 use super::routing::redirects::Route;
 use crate::placement::hashing::slot_of;
 use crate::registry::inner::Inner;
@@ -153,5 +153,21 @@ impl KeyedActor {
             let result = route.ask::<M, _>(slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
             decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
+    }
+
+    /// Deletes the key's [kept state](crate::KeyedBuilder::keep_state) and its backup, and returns whether the key had a
+    /// state. The next request starts a new actor.
+    ///
+    /// A running actor first finishes its requests, and stops with [`StopReason::Deleted`](crate::StopReason::Deleted).
+    /// No actor is started, so this also deletes a state that the host cannot read.
+    ///
+    /// # Errors
+    /// Fails like [`ask`](Self::ask). The reason is [`NotHandled::NoHandler`] if the key's host does not use
+    /// `keep_state`, or runs version 0.1.4 or earlier.
+    pub fn delete_state(
+        &self,
+        within: Duration,
+    ) -> impl Future<Output = Result<bool, KeyedError>> + Send + use<> {
+        self.ask(&DeleteState, within)
     }
 }

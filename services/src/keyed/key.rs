@@ -88,7 +88,7 @@ pub enum StateOrigin {
     /// The state of the key's previous actor is restored after the start function.
     Restored,
     /// The host has no state for the key, but the key may have had one. Both copies of the key's slot (its shard
-    /// of keys) were lost within the idle timeout.
+    /// of keys) were lost within the lifetime of a state.
     MaybeLost,
 }
 
@@ -96,7 +96,8 @@ pub enum StateOrigin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// The actor received no message within the [idle timeout](crate::KeyedBuilder::idle).
+    /// The actor received no message within the [idle timeout](crate::KeyedBuilder::idle), or its state has
+    /// [expired](crate::KeyedBuilder::keep_for).
     Idle,
     /// The key is moving to another node, which waits until the actor has stopped. After a partition, an actor
     /// also stops for this reason so that it can be restarted with its state on the same node.
@@ -110,4 +111,6 @@ pub enum StopReason {
     /// The host has many actors, and keeps only this quiet actor's [saved state](crate::KeyedBuilder::keep_state).
     /// The next request restores it.
     Unloaded,
+    /// [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) is about to delete the actor's state.
+    Deleted,
 }

@@ -34,6 +34,7 @@ mod slot_table;
 mod state_types;
 mod turns;
 
+pub use self::activation::context::KeyedContext;
 pub use self::address::{Keyed, KeyedActor};
 pub use self::builder::KeyedBuilder;
 pub use self::builder::fenced::Fenced;

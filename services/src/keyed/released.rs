@@ -12,7 +12,7 @@ use super::backups::messages::{Backup, Claim, DatedBackup, DatedClaim};
 use super::fencing::row::FORMAT;
 use super::handoff::busy_keys::late_state::Collect;
 use super::handoff::messages::{EarlyRelease, HostUpdate, Release, StatesRefused, TypedRelease};
-use super::routing::messages::{Answer, Deliver, Value};
+use super::routing::messages::{Answer, DeleteState, Deliver, Value};
 use super::state_types::{KeptState, KeyOnly};
 use crate::placement::hashing::{HostId, hash, slot_of, weight};
 use crate::placement::offers::{Hosting, offer_record};
@@ -45,6 +45,7 @@ pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, Collect);
     message!(catalog, DatedBackup);
     message!(catalog, DatedClaim);
+    message!(catalog, DeleteState);
     message!(catalog, EarlyRelease);
     message!(catalog, HostUpdate);
     message!(catalog, KeyOnly);

@@ -101,6 +101,9 @@ pub enum ServicesError {
     /// A thread could not be started. Contains the error of the operating system.
     #[error("cannot start a thread: {0}")]
     Thread(String),
+    /// [`KeyedBuilder::keep_for`](crate::KeyedBuilder::keep_for) was called for actors without a kept state.
+    #[error("`keep_for` requires `keep_state` or `keep_state_with`")]
+    NoKeptState,
 }
 
 actix_memberlist::debug_as_display!(ServicesError);

@@ -17,11 +17,14 @@ use tokio::time::{Sleep, sleep};
 
 use super::Activation;
 use super::panics::{Running, catch};
-use super::pump::{Handlers, Pump, Requests, Saving};
+use super::pump::{Handlers, Pump};
+use super::requests::{FinalSave, Requests};
 use super::runner::NewBody;
+use super::saving::Saving;
 use crate::keyed::clock;
 use crate::keyed::fencing::token::FencingToken;
 use crate::keyed::key::ActorKey;
+use crate::keyed::saved_state::HandedState;
 
 /// Creates the actor for a key.
 pub(crate) type Start<A> =
@@ -73,12 +76,23 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
         activation.set_has_state(matches!(self.handlers.saving, Saving::AtMove(_)));
         activation.is_started.store(true);
         // A move is no activity, or daily deploys would keep abandoned keys forever.
-        let inherited = state.and_then(|state| state.last_request).filter(|_| activation.is_resumed.load());
+        let inherited =
+            state.as_ref().and_then(|state| state.last_request).filter(|_| activation.is_resumed.load());
         activation.last_active.store(inherited.unwrap_or_else(clock::now));
+
+        let handed_state = state.filter(|_| activation.has_state());
         let requests = Rc::new(Requests::new(activation, &self.handlers.saving, baseline));
-        let (mut ctx, handlers) = (Context::new(), self.handlers.clone());
+        let handlers = self.handlers.clone();
+        let mut ctx = Context::new();
         ctx.spawn(Pump { handlers: handlers.clone(), requests: requests.clone() });
-        Ok(Box::new(Life { actor: Running::new(ctx, actor), handlers, requests, next_save: None }))
+        requests.own_futures.exclude_one();
+        Ok(Box::new(Life {
+            actor: Running::new(ctx, actor),
+            handlers,
+            requests,
+            handed_state,
+            next_save: None,
+        }))
     }
 }
 
@@ -87,6 +101,8 @@ struct Life<A: Actor<Context = Context<A>>> {
     actor: Running<A>,
     handlers: Rc<Handlers<A>>,
     requests: Rc<Requests>,
+    /// The state of `hand_over`, which goes back to the host if the start fails.
+    handed_state: Option<Box<HandedState>>,
     /// The timer of `back_up_every`, which runs if the actor has been polled since it was last saved.
     next_save: Option<Pin<Box<Sleep>>>,
 }
@@ -100,6 +116,7 @@ impl<A: Actor<Context = Context<A>>> Life<A> {
             } else {
                 self.poll_actor(cx)
             };
+            self.handed_state.take_if(|_| self.requests.activation.has_run.load());
             if let Poll::Ready(ended) = polled {
                 let _ = catch(|| self.actor = Running(None));
                 self.record_end(ended);
@@ -117,15 +134,33 @@ impl<A: Actor<Context = Context<A>>> Life<A> {
     }
 
     fn poll_actor(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
-        let mut polled = self.actor.poll(cx);
+        let mut polled = self.poll_own_futures(cx);
+        if polled.is_pending() {
+            polled = self.actor.poll(cx);
+        }
         if let (Poll::Pending, Saving::Always(keeping)) = (&polled, &self.handlers.saving) {
             // Only the pump has access to the actor, and timers may have run after it. So it is polled again.
-            if keeping.interval.is_none_or(|interval| self.is_save_due(interval, cx)) {
+            if self.requests.holds_responses()
+                || keeping.interval.is_some_and(|interval| self.is_save_due(interval, cx))
+            {
                 self.requests.wants_save.set(true);
                 polled = self.actor.poll(cx);
             }
         }
         self.requests.failure.take().map_or(polled, |why| Poll::Ready(Err(why.into())))
+    }
+
+    /// Lets timers and streams run before any request begins. If they stop the actor, its successor gets the requests.
+    fn poll_own_futures(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+        let Requests { activation, own_futures, is_paused, .. } = &*self.requests;
+        if !own_futures.has_any() || activation.queue.is_empty() {
+            return Poll::Pending;
+        }
+
+        is_paused.set(true);
+        let polled = self.actor.poll(cx);
+        is_paused.set(false);
+        polled
     }
 
     fn is_save_due(&mut self, interval: Duration, cx: &mut Task<'_>) -> bool {
@@ -134,10 +169,15 @@ impl<A: Actor<Context = Context<A>>> Life<A> {
         self.next_save.take_if(|_| is_due).is_some()
     }
 
-    fn record_end(&self, ended: Result<(), String>) {
+    fn record_end(&mut self, ended: Result<(), String>) {
         let activation = &self.requests.activation;
-        // An actor that stops itself discards its state on purpose, so the state is not reported as lost.
-        if ended.is_ok() && !activation.has_lost_state() {
+        if ended.is_ok() && activation.host.copies.is_some() {
+            self.requests.record_stop();
+        } else if ended.is_ok() && !activation.has_lost_state() {
+            if self.requests.final_save.get() == FinalSave::None {
+                *lock(&activation.state) = self.handed_state.take();
+            }
+            // An actor that stops itself discards its state on purpose, so the state is not reported as lost.
             activation.set_has_state(lock(&activation.state).is_some());
         }
         *lock(&activation.panic) = ended.err();

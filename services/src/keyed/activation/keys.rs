@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::internal;
 
+use super::Activation;
 use super::runner::LocalTask;
-use super::{Activation, HostShared};
+use super::shared::HostShared;
 use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
@@ -125,6 +126,7 @@ impl Keys {
     /// Drops all actors that still have state to hand off. Their states are reported as lost immediately,
     /// without waiting for the actors to end.
     pub(crate) fn abandon_states(&self, loss: Loss, reporter: &mut Reporter) {
+        let loss = if self.shared.copies.is_some() { Loss::Unsaved } else { loss };
         reporter.count_lost(loss, self.with_state(), String::new);
         for activation in self.activations().filter(|activation| activation.has_state()) {
             activation.set_has_state(false);
@@ -139,6 +141,11 @@ impl Keys {
     /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it can.
     pub(crate) fn push(&mut self, slot: Slot, key: &Arc<str>, envelope: Envelope) -> &KeyState {
         let entry = self.get_or_add(slot, key);
+        if envelope.is_deletion()
+            && let Some(activation) = &entry.activation
+        {
+            activation.stop(StopReason::Deleted);
+        }
         entry.queue.push(envelope);
         match (&entry.task, &entry.activation) {
             (Some(task), _) if turns::are_handlers_quick() => task.poll_now(),

@@ -17,10 +17,11 @@ use futures_util::future::LocalBoxFuture;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
 
+use self::context::OwnStop;
 use self::nested::CURRENT;
 use self::panics::catch;
+use self::shared::HostShared;
 use self::unloading::Unloading;
-use super::backups::store::Copies;
 use super::fencing::permit::Permit;
 use super::fencing::token::FencingToken;
 use super::handoff::busy_keys::late_state::LateState;
@@ -32,13 +33,17 @@ use super::{clock, turns};
 use crate::placement::hashing::Slot;
 
 pub(super) mod actor;
+pub(super) mod context;
 pub(super) mod keys;
 pub(super) mod nested;
+mod own_futures;
 pub(super) mod panics;
 pub(super) mod pump;
+mod requests;
 pub(super) mod resuming;
 pub(super) mod runner;
 pub(super) mod saving;
+pub(super) mod shared;
 pub(super) mod unloading;
 pub(super) mod workers;
 
@@ -58,25 +63,6 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 /// was too busy to poll the actor in time. Three polls are needed: one to run the handlers, one to collect
 /// their results, and one to save the state.
 const FINAL_POLLS: u8 = 3;
-
-/// The limits, counters and store that all activations of a host share.
-pub(crate) struct HostShared {
-    pub(crate) limits: Limits,
-    /// The number of activations. `with_state` counts those whose state would be lost if they were dropped.
-    pub(crate) running: AtomicCell<usize>,
-    pub(crate) with_state: AtomicCell<usize>,
-    /// The store, if the actors use `keep_state`.
-    pub(crate) copies: Option<Arc<Copies>>,
-}
-
-/// The timeouts of an actor.
-#[derive(Clone, Copy)]
-pub(crate) struct Limits {
-    pub(crate) idle: Duration,
-    /// How long the actor may take to stop. If `None`, the timeout is derived from the deadlines of the
-    /// requests in flight.
-    pub(crate) stop_within: Option<Duration>,
-}
 
 /// The future that starts and runs an actor or job. An error describes a failed start or a panic.
 pub(crate) type Body = LocalBoxFuture<'static, Result<(), String>>;
@@ -107,7 +93,7 @@ pub(crate) struct Activation {
     /// Set if the slot was released while this actor was still busy.
     pub(crate) late: OnceLock<Arc<LateState>>,
     /// Whether this activation has actor state, either in the `state` field or inside the running actor. If
-    /// so, dropping that state is reported as a loss.
+    /// so, dropping that state is reported as a loss. With a store, only the unsaved changes of `back_up_every` count.
     has_state: AtomicCell<bool>,
     pub(crate) host: Arc<HostShared>,
     /// The reason why the actor's state cannot be handed off. Set only if the reason is known before the
@@ -121,6 +107,11 @@ pub(crate) struct Activation {
     /// request.
     pub(crate) is_started: AtomicCell<bool>,
     pub(crate) has_begun: AtomicCell<bool>,
+    /// Whether the start is complete. An actor that stops itself before that has failed to start.
+    has_run: AtomicCell<bool>,
+    own_stop: AtomicCell<OwnStop>,
+    /// Whether the actor has passed its idle timeout, and is to stop unless it has work of its own.
+    is_idle: AtomicCell<bool>,
     /// The number of requests that the actor has started handling but has not answered yet.
     pub(crate) unanswered: AtomicCell<usize>,
     /// The number of unanswered requests that were begun after the actor was asked to stop.
@@ -177,6 +168,9 @@ impl Activation {
             is_open: AtomicCell::new(true),
             is_started: AtomicCell::new(false),
             has_begun: AtomicCell::new(false),
+            has_run: AtomicCell::new(false),
+            own_stop: AtomicCell::new(OwnStop::Plain),
+            is_idle: AtomicCell::new(false),
             unanswered: AtomicCell::new(0),
             last_active: AtomicCell::new(clock::now()),
             unanswered_bytes: AtomicCell::new(0),
@@ -199,8 +193,8 @@ impl Activation {
         self.key.set_stop_reason(reason);
         match reason {
             // The state of an idle actor is dropped by design, and does not count as lost.
-            StopReason::Idle => self.set_has_state(false),
-            StopReason::Moved | StopReason::Unloaded => {}
+            StopReason::Idle if self.host.copies.is_none() => self.set_has_state(false),
+            StopReason::Idle | StopReason::Moved | StopReason::Unloaded | StopReason::Deleted => {}
             StopReason::Replaced => self.invalidate_state(Loss::Conflict, String::new()),
             StopReason::Lost if self.permit.presence.is_revoked() => {
                 self.invalidate_state(Loss::HostStopped, String::new())
@@ -259,6 +253,7 @@ impl Activation {
         self.set_has_state(false);
         match (lock(&self.loss).take(), lock(&self.state).take(), ending) {
             _ if !had_state => Ok(None),
+            _ if self.host.copies.is_some() => Err((Loss::Unsaved, String::new())),
             (Some(loss), ..) => Err(loss),
             (None, Some(state), _) => Ok(Some(*state)),
             (None, None, Ending::Panicked(why) | Ending::Failed(why) | Ending::Unsaved(why)) => {
@@ -303,10 +298,7 @@ impl Activation {
                 Ok(self.check_unloading(now, self.last_active.load() + self.host.limits.idle))
             }
             None if has_work() => Ok(now + self.host.limits.idle),
-            None => {
-                self.stop(StopReason::Idle);
-                Ok(self.stop_by.load().unwrap_or(now))
-            }
+            None => Ok(self.check_idle(now)),
         }
     }
 
@@ -370,7 +362,9 @@ impl Activation {
             self.key.stop_reason().is_some() || self.is_resumed.load() && self.is_started.load();
         let is_unsaved = self.has_failed_to_save.load();
         match result {
-            Ok(()) if self.has_begun.load() || was_expected => Ending::Stopped,
+            Ok(()) if self.has_begun.load() || self.has_run.load() || self.key.stop_reason().is_some() => {
+                Ending::Stopped
+            }
             Ok(()) => Ending::Failed("the actor stopped before its first message".into()),
             Err(_) if is_unsaved && self.key.stop_reason() == Some(StopReason::Replaced) => Ending::Stopped,
             Err(why) if is_unsaved && (self.has_begun.load() || was_expected) => Ending::Unsaved(why),

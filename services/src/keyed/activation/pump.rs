@@ -3,35 +3,32 @@
 //! Requests bypass the actor's mailbox and wait in the key's queue until the actor can begin them. The host
 //! therefore always knows which requests have not begun, and those requests can go to the next actor.
 
-use std::cell::{Cell, RefCell};
+use std::any::Any;
+use std::cell::Cell;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::task::{Context as Task, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::task::{Context as Task, Poll};
+use std::time::Instant;
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
 use actix_memberlist::internal::{lock, now};
 use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
-use futures_util::future::LocalBoxFuture;
-use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::task::{LocalSet, unconstrained};
-use tokio::time::timeout_at;
+use tokio::task::LocalSet;
 use tracing::Span;
 
-use super::Activation;
-use super::saving::{Baseline, Keeping, discard};
+use super::context::OwnStop;
+use super::requests::{Begun, FinalSave, Requests};
+use super::saving::Saving;
 use super::unloading::Unloading;
-use crate::keyed::backups::store::Responses;
 use crate::keyed::clock;
-use crate::keyed::key::{StateOrigin, StopReason};
+use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::routing::messages::{Outcome, Refusal, encode};
-use crate::keyed::routing::queue::{Caller, Envelope};
+use crate::keyed::routing::queue::Envelope;
 use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::StateTypes;
 use crate::keyed::turns::TIME_SLICE;
@@ -39,28 +36,9 @@ use crate::keyed::turns::TIME_SLICE;
 /// The maximum number of requests that are passed to an actor before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;
 
-/// Extra time to wait for a handler after its request's deadline, because network latency makes the deadline
-/// inexact. After this time the caller has certainly timed out.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
-
 /// Passes a message of one type to an actor.
-pub(crate) type Begin<A> = fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> Begun;
-
-/// A request whose handler has been called.
-pub(crate) enum Begun {
-    Answered(Outcome),
-    Pending(LocalBoxFuture<'static, Outcome>),
-}
-
-/// A callback that extracts an actor's state, so that it can be handed to the key's next actor.
-pub(crate) type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
-
-/// When an actor's state is saved.
-pub(crate) enum Saving<A> {
-    Never,
-    AtMove(Save<A>),
-    Always(Keeping<A>),
-}
+pub(crate) type Begin<A> =
+    fn(&Pump<A>, &mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> Begun;
 
 /// What the pumps of one thread share.
 pub(crate) struct Handlers<A: Actor<Context = Context<A>>> {
@@ -80,6 +58,7 @@ impl<A: Actor<Context = Context<A>>> Handlers<A> {
 /// Decodes a message of type `M`, and passes it to the actor's handler. This is the [`Begin`] function for
 /// `M`.
 pub(crate) fn begin<A, M>(
+    pump: &Pump<A>,
     actor: &mut A,
     ctx: &mut Context<A>,
     tasks: &LocalSet,
@@ -99,6 +78,16 @@ where
     if let Some(span) = &span {
         instrument_response::<A, M>(&mut response, span);
     }
+    let untyped: &mut dyn Any = &mut response;
+    let runs_in_context =
+        untyped.is::<ResponseActFuture<A, M::Result>>() || untyped.is::<ActorResponse<A, M::Result>>();
+    if let Some(response) = untyped.downcast_mut::<ResponseActFuture<A, M::Result>>()
+        && pump.outlives_actor()
+    {
+        let future = std::mem::replace(response, Box::pin(fut::wrap_future(std::future::pending())));
+        *response = Box::pin(SaveAtStop { future, pump: pump.clone() });
+    }
+
     // actix spawns a `ResponseFuture` as a task. Outside this `LocalSet`, the task would outlive the actor
     // and its lease.
     let entered = tasks.enter();
@@ -114,125 +103,42 @@ where
         }
     };
     match result.try_recv() {
-        Err(TryRecvError::Empty) => Begun::Pending(Box::pin(result.map(|result| outcome(result.ok())))),
+        Err(TryRecvError::Empty) => {
+            if runs_in_context {
+                pump.requests.own_futures.exclude_one();
+            }
+            Begun::Pending(Box::pin(result.map(|result| outcome(result.ok()))))
+        }
         result => Begun::Answered(outcome(result.ok())),
     }
 }
 
-/// A request whose handler has ended.
-struct Finished {
-    /// `None` if the caller has timed out.
-    caller: Option<Caller>,
-    outcome: Outcome,
-    bytes: usize,
-    was_late: bool,
+/// A handler's response that saves the actor if it stops the actor, because actix then polls no other future.
+struct SaveAtStop<A: Actor<Context = Context<A>>, T> {
+    future: ResponseActFuture<A, T>,
+    pump: Pump<A>,
 }
 
-/// The handlers that have not answered yet, and the tasks that they have spawned.
-struct Unanswered {
-    outcomes: FuturesUnordered<LocalBoxFuture<'static, Finished>>,
-    tasks: LocalSet,
-}
+impl<A: Actor<Context = Context<A>>, T> ActorFuture<A> for SaveAtStop<A, T> {
+    type Output = T;
 
-/// The requests that an actor has begun.
-pub(crate) struct Requests {
-    pub(crate) activation: Arc<Activation>,
-    unanswered: RefCell<Option<Box<Unanswered>>>,
-    /// The outcomes that wait for the actor's state to be saved.
-    unsaved: RefCell<Responses>,
-    /// Whether the store has a state that must be removed if the actor stops for good.
-    must_discard: Cell<bool>,
-    baseline: RefCell<Option<Box<Baseline>>>,
-    /// Whether the actor has no earlier state, and is still in `started`.
-    is_new: Cell<bool>,
-    holds_responses: bool,
-    /// Whether the actor has ever suspended its context.
-    has_waited: Cell<bool>,
-    pub(crate) wants_save: Cell<bool>,
-    /// The reason why the state could not be saved.
-    pub(crate) failure: Cell<Option<Box<str>>>,
-}
-
-impl Requests {
-    pub(super) fn new<A>(
-        activation: Arc<Activation>,
-        saving: &Saving<A>,
-        baseline: Option<Box<Baseline>>,
-    ) -> Self {
-        Self {
-            baseline: RefCell::new(baseline),
-            is_new: Cell::new(activation.key.state_origin() != StateOrigin::Restored),
-            activation,
-            unanswered: RefCell::default(),
-            unsaved: RefCell::default(),
-            must_discard: Cell::new(matches!(saving, Saving::Always(_))),
-            holds_responses: matches!(saving, Saving::Always(keeping) if keeping.interval.is_none()),
-            has_waited: Cell::new(false),
-            // A new key must not be without a state for a whole interval.
-            wants_save: Cell::new(matches!(saving, Saving::Always(keeping) if keeping.interval.is_some())),
-            failure: Cell::new(None),
-        }
-    }
-
-    /// Polls the handlers' tasks, and collects the results that are ready. Returns whether a task has panicked.
-    pub(crate) fn poll_tasks(&self, cx: &mut Task<'_>) -> bool {
-        self.collect_results(cx);
-        if let Some(unanswered) = &mut *self.unanswered.borrow_mut() {
-            let _ = unanswered.tasks.poll_unpin(cx);
-        }
-        // tokio catches a task's panic. The only sign of the panic is a result channel that closes while the
-        // tasks run.
-        self.collect_results(cx)
-    }
-
-    /// Returns whether a handler has ended without a result.
-    fn collect_results(&self, cx: &mut Task<'_>) -> bool {
-        let (activation, mut is_interrupted) = (&self.activation, false);
-        let mut unanswered = self.unanswered.borrow_mut();
-        let Some(unanswered) = unanswered.as_mut().filter(|_| activation.unanswered.load() > 0) else {
-            return false;
-        };
-        while let Poll::Ready(Some(finished)) = unanswered.outcomes.poll_next_unpin(cx) {
-            activation.unanswered.fetch_sub(1);
-            activation.unanswered_late.fetch_sub(finished.was_late.into());
-            activation.unanswered_bytes.fetch_sub(finished.bytes);
-            activation.last_active.store(clock::now());
-            is_interrupted |= matches!(finished.outcome, Outcome::Interrupted);
-            finished
-                .caller
-                .into_iter()
-                .zip([finished.outcome])
-                .for_each(|(caller, outcome)| self.respond(caller, outcome));
-        }
-        if activation.unanswered.load() == 0 {
-            activation.latest_deadline.store(None);
-        }
-        is_interrupted
-    }
-
-    fn respond(&self, caller: Caller, outcome: Outcome) {
-        if self.holds_responses && !matches!(outcome, Outcome::Refused(_)) {
-            self.unsaved.borrow_mut().push((caller, outcome));
-        } else {
-            caller.send(outcome);
-        }
-    }
-
-    /// Completes the requests of an actor that has ended. The changes of an actor that has not stopped in an
-    /// orderly way are not saved, so its callers learn that their outcomes are unknown.
-    pub(crate) fn respond_after_end(&self, is_orderly: bool) {
-        let unsaved = &mut *self.unsaved.borrow_mut();
-        if is_orderly && self.must_discard.get() {
-            discard(&self.activation, unsaved);
-        }
-        unsaved.clear();
+    fn poll(mut self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> Poll<T> {
+        let polled = self.future.as_mut().poll(actor, ctx, cx);
+        self.pump.save_if_stopped(actor, ctx, cx);
+        polled
     }
 }
 
 /// The future that runs in an actor's context and feeds it requests from the key's queue.
 pub(crate) struct Pump<A: Actor<Context = Context<A>>> {
     pub(crate) handlers: Rc<Handlers<A>>,
-    pub(crate) requests: Rc<Requests>,
+    pub(super) requests: Rc<Requests>,
+}
+
+impl<A: Actor<Context = Context<A>>> Clone for Pump<A> {
+    fn clone(&self) -> Self {
+        Self { handlers: self.handlers.clone(), requests: self.requests.clone() }
+    }
 }
 
 impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
@@ -240,38 +146,77 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 
     fn poll(self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> Poll<()> {
         let activation = &self.requests.activation;
-        if activation.has_failed_to_save.load() {
+        if activation.has_failed_to_save.load() || self.requests.is_paused.get() {
             return Poll::Pending;
         }
-        if self.requests.is_new.take()
-            && let Saving::Always(keeping) = &self.handlers.saving
-        {
-            self.requests.baseline.replace(keeping.baseline(actor, None));
-        }
+        self.record_running(actor);
         if self.requests.wants_save.take() {
             self.save(actor, cx);
             if activation.has_failed_to_save.load() {
                 return Poll::Pending;
             }
         }
-        if activation.unloading.load() == Unloading::Due {
-            self.try_unload(ctx);
+
+        self.stop_if_quiet(ctx);
+        let must_stop = activation.key.stop_reason().is_some() || activation.own_stop.load() == OwnStop::Save;
+        if must_stop && activation.unanswered.load() == 0 {
+            self.save_finally(actor, cx);
+            ctx.stop();
+            return Poll::Ready(());
         }
-        match activation.key.stop_reason() {
-            Some(reason) if activation.unanswered.load() == 0 => {
-                self.save_finally(actor, reason, cx);
-                ctx.stop();
-                Poll::Ready(())
-            }
-            _ => {
-                self.begin_queued(actor, ctx, cx);
-                Poll::Pending
-            }
+
+        if self.begin_queued(actor, ctx, cx) && self.outlives_actor() {
+            self.save_before_possible_stop(actor, ctx, cx);
         }
+        Poll::Pending
     }
 }
 
 impl<A: Actor<Context = Context<A>>> Pump<A> {
+    /// Returns whether the state stays when the actor calls `ctx.stop()`.
+    fn outlives_actor(&self) -> bool {
+        self.requests.activation.host.limits.keep_for.is_some()
+    }
+
+    /// Records what a poll of the pump proves: `started` has finished, and any `ctx.stop()` was cancelled by `stopping`.
+    fn record_running(&self, actor: &A) {
+        let Requests { activation, is_new, baseline, final_save, .. } = &*self.requests;
+        if is_new.take()
+            && let Saving::Always(keeping) = &self.handlers.saving
+        {
+            baseline.replace(keeping.baseline(actor, None));
+        }
+        if activation.is_resumed.load() {
+            activation.has_run.store(true);
+        }
+
+        final_save.set(FinalSave::None);
+        if activation.own_stop.load() == OwnStop::Delete {
+            activation.own_stop.store(OwnStop::Plain);
+        }
+    }
+
+    /// Saves the changes of the handlers now, if a stop could prevent the save at the end of this poll.
+    fn save_before_possible_stop(&self, actor: &A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
+        if ctx.waiting() {
+            return self.save_if_stopped(actor, ctx, cx);
+        }
+        if self.requests.own_futures.check(ctx) && !self.requests.unsaved.borrow().is_empty() {
+            self.save(actor, cx);
+        }
+    }
+
+    fn save_if_stopped(&self, actor: &A, ctx: &Context<A>, cx: &mut Task<'_>) {
+        let activation = &self.requests.activation;
+        if ctx.state().stopping()
+            && activation.own_stop.load() != OwnStop::Delete
+            && !activation.has_failed_to_save.load()
+        {
+            self.save(actor, cx);
+            self.requests.final_save.set(FinalSave::AfterOwnStop);
+        }
+    }
+
     fn save(&self, actor: &A, cx: &mut Task<'_>) {
         let Saving::Always(keeping) = &self.handlers.saving else { return };
         let Requests { activation, unsaved, baseline, failure, .. } = &*self.requests;
@@ -288,73 +233,95 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         }
     }
 
-    fn save_finally(&self, actor: &mut A, reason: StopReason, cx: &mut Task<'_>) {
+    fn save_finally(&self, actor: &mut A, cx: &mut Task<'_>) {
         let activation = &self.requests.activation;
         match &self.handlers.saving {
-            Saving::AtMove(save) if reason == StopReason::Moved => match save(actor) {
+            Saving::AtMove(save) if activation.is_moving() => match save(actor) {
                 Ok(state) => {
                     let last_request = Some(activation.last_active.load());
                     *lock(&activation.state) = Some(Box::new(HandedState { last_request, ..state }));
                 }
                 Err(why) => activation.invalidate_state(Loss::Unencodable, why),
             },
-            Saving::Always(_) if reason != StopReason::Idle => {
-                self.save(actor, cx);
-                self.requests.must_discard.set(false);
-            }
-            _ => {}
+            Saving::Always(_) => self.save(actor, cx),
+            Saving::AtMove(_) | Saving::Never => {}
         }
+        self.requests.final_save.set(FinalSave::BeforeStop);
     }
 
-    /// Stops a quiet actor if nothing but a request can ever make it run.
-    fn try_unload(&self, ctx: &mut Context<A>) {
-        let activation = &self.requests.activation;
+    /// Stops an idle actor, or a quiet one on a crowded host, if nothing but a request can ever make it run.
+    fn stop_if_quiet(&self, ctx: &mut Context<A>) {
+        let Requests { activation, own_futures, .. } = &*self.requests;
+        let is_idle = activation.is_idle.load();
+        if !is_idle && activation.unloading.load() != Unloading::Due {
+            return;
+        }
+        activation.is_idle.store(false);
         if !activation.queue.is_empty() || activation.is_stopping() {
             return;
         }
+
         activation.unloading.store(Unloading::Never);
-        // actix numbers the futures of a context, so this shows whether the pump is the only one so far.
-        let has_futures = ctx.spawn(fut::ready(())) != SpawnHandle::default().next().next();
-        if !has_futures && !ctx.connected() && self.requests.unanswered.borrow().is_none() {
+        own_futures.check(ctx);
+        if own_futures.has_any() || ctx.connected() {
+            return;
+        }
+        if is_idle {
+            activation.stop(StopReason::Idle);
+        } else if !self.requests.has_had_tasks() {
             activation.stop(StopReason::Unloaded);
         }
     }
 
-    fn begin_queued(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
-        let (requests, activation) = (&self.requests, &self.requests.activation);
-        for _ in 0..MAX_REQUESTS_PER_POLL {
-            // No waker is needed: the context polls this future when it stops waiting, and the host wakes the
-            // task for other changes.
-            if ctx.waiting() {
-                return requests.has_waited.set(true);
-            }
-            if activation.queue.is_empty() {
-                return;
-            }
-            let now = now();
-            let lease_time = clock::from_monotonic(now);
-            let may_begin_late =
-                || activation.serves_late() && activation.permit.may_begin_request(lease_time);
-            if !activation.may_begin(lease_time) && !may_begin_late() {
-                return;
-            }
-            if now >= activation.poll_began.load() + TIME_SLICE {
-                break;
-            }
-            // The next handler may suspend the context again, and the earlier responses must not wait for it.
-            if requests.has_waited.get() && requests.holds_responses {
-                self.save(actor, cx);
-                if activation.has_failed_to_save.load() {
-                    return;
-                }
-            }
-            match activation.queue.pop() {
-                Some(envelope) if envelope.expires <= now => envelope.caller.refuse(Refusal::Busy),
-                Some(envelope) => self.begin(envelope, lease_time, actor, ctx, cx),
-                None => {}
+    /// Returns whether any request was taken from the queue.
+    fn begin_queued(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> bool {
+        let taken = (0..MAX_REQUESTS_PER_POLL).take_while(|_| self.begin_next(actor, ctx, cx)).count();
+        if taken == MAX_REQUESTS_PER_POLL {
+            cx.waker().wake_by_ref();
+        }
+        taken > 0
+    }
+
+    /// Returns `false` if no request can begin now.
+    fn begin_next(&self, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) -> bool {
+        let Requests { activation, has_waited, .. } = &*self.requests;
+        // No waker is needed: the context polls this future when it stops waiting, and the host wakes the task for
+        // other changes.
+        if ctx.waiting() {
+            has_waited.set(true);
+            return false;
+        }
+        if activation.queue.is_empty() {
+            return false;
+        }
+
+        let now = now();
+        let lease_time = clock::from_monotonic(now);
+        let may_begin_late = || activation.serves_late() && activation.permit.may_begin_request(lease_time);
+        if !activation.may_begin(lease_time) && !may_begin_late() {
+            return false;
+        }
+        if now >= activation.poll_began.load() + TIME_SLICE {
+            cx.waker().wake_by_ref();
+            return false;
+        }
+
+        // The next handler may suspend the context again, and the earlier responses must not wait for it.
+        if has_waited.get() && self.requests.holds_responses() {
+            self.save(actor, cx);
+            if activation.has_failed_to_save.load() {
+                return false;
             }
         }
-        cx.waker().wake_by_ref();
+
+        match activation.queue.pop() {
+            Some(envelope) if envelope.expires <= now || envelope.is_deletion() => {
+                envelope.caller.refuse(Refusal::Busy)
+            }
+            Some(envelope) => self.begin(envelope, lease_time, actor, ctx, cx),
+            None => {}
+        }
+        true
     }
 
     fn begin(
@@ -365,54 +332,20 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         ctx: &mut Context<A>,
         cx: &mut Task<'_>,
     ) {
-        let (Envelope { handler, body, deadline, mut caller, span, .. }, activation) =
-            (envelope, &self.requests.activation);
+        let Envelope { handler, body, deadline, mut caller, span, .. } = envelope;
+        let activation = &self.requests.activation;
         caller.has_begun = true;
         activation.has_begun.store(true);
+        activation.has_run.store(true);
         activation.last_active.store(now);
-        let mut outcome =
-            match self.call(|tasks| self.handlers.by_index[handler](actor, ctx, tasks, &body, span), cx) {
-                Begun::Answered(outcome) => return self.requests.respond(caller, outcome),
-                Begun::Pending(outcome) => outcome,
-            };
-        let (bytes, was_late) = (body.len(), activation.is_stopping());
-        activation.unanswered.fetch_add(1);
-        activation.unanswered_late.fetch_add(was_late.into());
-        activation.unanswered_bytes.fetch_add(bytes);
-        activation.latest_deadline.store(activation.latest_deadline.load().max(Some(deadline)));
-        let finished = async move {
-            match timeout_at((deadline + DEADLINE_MARGIN).into(), &mut outcome).await {
-                Ok(outcome) => Finished { caller: Some(caller), outcome, bytes, was_late },
-                // Cancelling the handler could leave the state half-updated. The handler continues, and still
-                // counts against its key's limits.
-                Err(_) => {
-                    caller.abandon();
-                    Finished { caller: None, outcome: outcome.await, bytes, was_late }
-                }
-            }
-        };
-        if let Some(unanswered) = &*self.requests.unanswered.borrow() {
-            unanswered.outcomes.push(Box::pin(finished));
-        }
-        cx.waker().wake_by_ref();
-    }
 
-    /// Calls a handler with a set for its tasks. The actor keeps the set if the handler has not finished.
-    fn call(&self, handler: impl FnOnce(&LocalSet) -> Begun, cx: &mut Task<'_>) -> Begun {
-        let unanswered = &mut *self.requests.unanswered.borrow_mut();
-        if let Some(unanswered) = unanswered {
-            return handler(&unanswered.tasks);
+        let call = |tasks: &LocalSet| self.handlers.by_index[handler](self, actor, ctx, tasks, &body, span);
+        match self.requests.call(&self.handlers.spare_tasks, call, cx) {
+            Begun::Answered(outcome) => self.requests.respond(caller, outcome),
+            Begun::Pending(outcome) => {
+                self.requests.add(caller, outcome, body.len(), deadline);
+                cx.waker().wake_by_ref();
+            }
         }
-        let mut tasks = self.handlers.spare_tasks.take().unwrap_or_default();
-        let begun = handler(&tasks);
-        let mut is_empty =
-            || unconstrained(&mut tasks).poll_unpin(&mut Task::from_waker(Waker::noop())).is_ready();
-        if matches!(begun, Begun::Answered(_)) && is_empty() {
-            self.handlers.spare_tasks.set(Some(tasks));
-        } else {
-            *unanswered = Some(Box::new(Unanswered { outcomes: FuturesUnordered::new(), tasks }));
-            cx.waker().wake_by_ref();
-        }
-        begun
     }
 }

@@ -11,7 +11,6 @@ use crate::keyed::backups::store::Responses;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::backups::store::writes::{Change, State};
 use crate::keyed::clock;
-use crate::keyed::key::StopReason;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::saved_state::{Format, HandedState};
 use crate::keyed::state_types::StateTypes;
@@ -24,6 +23,16 @@ const FIRST_CHECKS: u32 = 16;
 
 /// Encodes an actor's state, and passes the bytes to a callback.
 pub(crate) type Encode<A> = Box<dyn Fn(&A, &mut dyn FnMut(&[u8])) -> Result<(), String>>;
+
+/// A callback that extracts an actor's state, so that it can be handed to the key's next actor.
+pub(crate) type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
+
+/// When an actor's state is saved.
+pub(crate) enum Saving<A> {
+    Never,
+    AtMove(Save<A>),
+    Always(Keeping<A>),
+}
 
 /// The text of an actor just after its start or restore. It is kept only while it differs from the stored text, and
 /// until the actor changes.
@@ -81,7 +90,13 @@ impl<A> Keeping<A> {
                 committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
             }
         });
-        respond(encoded.and(committed), responses)?;
+        let saved = encoded.and(committed);
+        send_responses(&saved, responses);
+        saved?;
+
+        if activation.has_state() {
+            activation.set_has_state(false);
+        }
 
         // The store now has the text of a new state.
         baseline.take_if(|baseline| !is_initial || baseline.is_new && activation.late.get().is_none());
@@ -89,19 +104,16 @@ impl<A> Keeping<A> {
     }
 }
 
-/// Removes the state of an actor that has stopped for good, and sends the `responses` as soon as that is safe.
-pub(crate) fn discard(activation: &Activation, responses: &mut Responses) {
-    let is_idle = activation.key.stop_reason() == Some(StopReason::Idle);
-    let change = if is_idle { Change::Expired } else { Change::Stopped };
-    let _ = respond(commit(activation, change, responses).map_err(|why| why.to_string()), responses);
-}
-
 fn to_state(State { format, bytes, last_request, .. }: State<'_>) -> HandedState {
     let (kind, description) = (format.kind.clone(), format.description.clone());
     HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
 }
 
-fn commit(activation: &Activation, change: Change<'_>, responses: &mut Responses) -> Result<(), Rejection> {
+pub(super) fn commit(
+    activation: &Activation,
+    change: Change<'_>,
+    responses: &mut Responses,
+) -> Result<(), Rejection> {
     let Some(copies) = &activation.host.copies else { return Ok(()) };
     // The lock orders this change with the release of the slot.
     let mut store = copies.lock();
@@ -112,7 +124,11 @@ fn commit(activation: &Activation, change: Change<'_>, responses: &mut Responses
                 late.original.clone().map(|state| HandedState { last_request, ..state })
             }
             Change::Ran(state) => Some(to_state(state)),
-            Change::Stopped | Change::Expired => None,
+            Change::Deleted | Change::Expired => None,
+            Change::None => {
+                late.hold(responses);
+                return Ok(());
+            }
         };
         late.commit(state, responses);
         copies.has_work.notify_one();
@@ -127,12 +143,11 @@ fn commit(activation: &Activation, change: Change<'_>, responses: &mut Responses
 }
 
 /// Sends the responses that need not wait.
-fn respond(saved: Result<(), String>, responses: &mut Responses) -> Result<(), String> {
+pub(super) fn send_responses(saved: &Result<(), String>, responses: &mut Responses) {
     for (caller, outcome) in responses.drain(..) {
-        caller.send(match &saved {
+        caller.send(match saved {
             Ok(()) => outcome,
             Err(why) => Outcome::Unsendable(format!("the actor's state cannot be saved: {why}")),
         });
     }
-    saved
 }

@@ -1,8 +1,9 @@
-//! Decides when a quiet actor is stopped to save memory.
+//! Decides when a quiet actor is stopped.
 
 use std::time::{Duration, Instant};
 
 use super::Activation;
+use crate::keyed::key::StopReason;
 
 /// With more running actors than this, a host unloads the quiet actors whose states it keeps.
 const MAX_LOADED: usize = 2_000;
@@ -33,5 +34,22 @@ impl Activation {
         } else {
             idle_at
         }
+    }
+
+    /// Stops an actor that has passed its idle timeout, or lets the pump decide if the state lives longer. Returns when
+    /// to check again.
+    pub(super) fn check_idle(&self, now: Instant) -> Instant {
+        let expiry = self.expiry();
+        if self.host.limits.keep_for.is_some() && now < expiry {
+            self.is_idle.store(true);
+            // The lifetime gets shorter when the host with the longest one leaves.
+            return expiry.min(now + self.host.limits.idle.max(QUIET_TIME));
+        }
+        self.stop(StopReason::Idle);
+        self.stop_by.load().unwrap_or(now)
+    }
+
+    pub(super) fn expiry(&self) -> Instant {
+        self.last_active.load() + self.host.lifetime()
     }
 }

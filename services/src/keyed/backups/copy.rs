@@ -32,6 +32,8 @@ pub(super) struct Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Dormant,
+    /// The actor has stopped itself or was idle, so only a request or a move starts the next one.
+    Resting,
     /// An actor runs with the state, and only that actor may change it.
     Running,
     /// The actor is being stopped to make room. The state is then removed, unless it has changed in the meantime.

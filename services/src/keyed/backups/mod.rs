@@ -23,10 +23,13 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use self::replication::Replication;
 use self::server::StoreServer;
 use self::takeovers::Takeovers;
+use crate::placement::hashing::HostId;
+use crate::placement::offers::Hosts;
 use crate::placement::stores::store_record;
 use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
@@ -34,6 +37,7 @@ use crate::registry::registration::Registration;
 mod client;
 pub(super) mod confirmations;
 pub(super) mod copy;
+pub(super) mod deletion;
 pub(super) mod history;
 mod merge;
 pub(super) mod messages;
@@ -65,5 +69,12 @@ impl Backups {
             // Without the entry, the leave only takes longer.
             self.closing = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None)).ok();
         }
+    }
+
+    pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, me: &HostId, now: Instant) {
+        let lifetimes = hosts.stores.iter().filter_map(|store| store.profile).map(|profile| profile.lifetime);
+        let mut store = self.server.copies.lock();
+        store.set_lifetime(lifetimes.fold(self.server.profile.lifetime, Duration::max));
+        self.replication.follow_hosts(&mut store, hosts, me, now);
     }
 }

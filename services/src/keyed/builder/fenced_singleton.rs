@@ -14,8 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
 use super::fenced::Fenced;
+use crate::keyed::activation::Activation;
 use crate::keyed::activation::runner::Runner;
-use crate::keyed::activation::{Activation, Limits};
+use crate::keyed::activation::shared::Limits;
 use crate::keyed::clock::{self, MAX_DURATION};
 use crate::keyed::fencing::token::FencingToken;
 use crate::keyed::host::supervisor::{HostHandle, start_host};
@@ -51,12 +52,13 @@ impl FencedCandidate {
             fencing: Some(fenced.fencing.clone()),
             // A short timeout is enough, because the job's future is dropped the next time that `take_turn`
             // is polled, and does not run until then.
-            limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
+            limits: Limits { idle: MAX_DURATION, keep_for: None, stop_within: Some(Duration::from_secs(1)) },
             served: Vec::new(),
             state_types: Rc::default(),
             resumes_after_move: false,
             max_keys: 1,
             max_state_bytes: None,
+            has_periodic_backups: false,
             on_leave,
             runner: Runner::Local(Box::new(move |activation| {
                 Box::pin(offer_turn(activation, sender.clone()))

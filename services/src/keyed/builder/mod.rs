@@ -10,11 +10,11 @@ use actix::{Actor, Context, Handler};
 use actix_memberlist::PeerMessage;
 use actix_memberlist::internal::is_clock_paused;
 
-use super::activation::Limits;
 use super::activation::actor::{Restore, Start};
-use super::activation::pump::{Begin, Save, begin};
+use super::activation::pump::{Begin, begin};
 use super::activation::runner::{NewBody, Runner};
-use super::activation::saving::Encode;
+use super::activation::saving::{Encode, Save};
+use super::activation::shared::Limits;
 use super::activation::workers::Workers;
 use super::address::Keyed;
 use super::clock::MAX_DURATION;
@@ -23,6 +23,7 @@ use super::host::requests::RequestType;
 use super::host::supervisor::{HostHandle, on_arbiter, start_host};
 use super::host::{HostSettings, OnLeave};
 use super::key::ActorKey;
+use super::routing::messages::DeleteState;
 use super::state_types::{KeptState, StateTypes};
 use crate::placement::offers::Hosting;
 use crate::registry::error::ServicesError;
@@ -33,8 +34,7 @@ pub(super) mod fenced;
 pub(super) mod fenced_singleton;
 mod state;
 
-const DEFAULT_LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
-
+const DEFAULT_IDLE: Duration = Duration::from_secs(600);
 const DEFAULT_MAX_KEYS: usize = 1_000_000;
 const DEFAULT_MAX_STATE_BYTES: usize = 256 << 20;
 
@@ -171,7 +171,9 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     inner: Arc<Inner>,
     name: Arc<str>,
     fencing: Option<Fencing>,
-    limits: Limits,
+    idle: Option<Duration>,
+    keep_for: Option<Duration>,
+    stop_within: Option<Duration>,
     served: Vec<RequestType>,
     start: Start<A>,
     handlers: Vec<Begin<A>>,
@@ -202,7 +204,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             inner: inner.clone(),
             name: name.into(),
             fencing,
-            limits: DEFAULT_LIMITS,
+            idle: None,
+            keep_for: None,
+            stop_within: None,
             served: Vec::new(),
             start,
             handlers: Vec::new(),
@@ -230,10 +234,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Sets the idle timeout, after which an actor without requests is stopped. The next request starts a new
     /// actor.
     ///
-    /// The default is ten minutes.
+    /// The default is ten minutes. Without [`keep_for`](Self::keep_for), the timeout also ends the actor's state.
     #[doc(alias = "idle timeout", alias = "passivation")]
     pub fn idle(mut self, idle: Duration) -> Self {
-        self.limits.idle = idle.clamp(Duration::from_millis(1), MAX_DURATION);
+        self.idle = Some(idle.clamp(Duration::from_millis(1), MAX_DURATION));
         self
     }
 
@@ -248,14 +252,15 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// lease in fenced placement. Other keys do not wait for the actor.
     #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
-        self.limits.stop_within = Some(limit.min(MAX_DURATION));
+        self.stop_within = Some(limit.min(MAX_DURATION));
         self
     }
 
     /// Limits the number of keys on this host. With [`keep_state`](Self::keep_state), the backups that the host
     /// holds for its peers count too.
     ///
-    /// At the limit, a request for a new key fails immediately with [`NotHandled::Start`](crate::NotHandled::Start).
+    /// At the limit, a new key replaces a kept state that has never changed. If there is none, its request fails
+    /// immediately with [`NotHandled::Start`](crate::NotHandled::Start).
     /// Existing keys keep working, and the host still takes over the keys of its peers. The default is 1,000,000.
     pub fn max_keys(mut self, max: usize) -> Self {
         self.max_keys = max;
@@ -286,6 +291,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// - [`ServicesError::Taken`] if this node already hosts the name.
     /// - [`ServicesError::OtherPromise`] if a peer hosts the name with the other placement mode.
     /// - [`ServicesError::Migration`] if a migration does not lead to the state type.
+    /// - [`ServicesError::NoKeptState`] if `keep_for` is set without `keep_state`.
     /// - [`ServicesError::NoActixSystem`] on plain tokio, which needs [`Services::keyed_on_threads`].
     /// - Another [`ServicesError`] if the host cannot be registered.
     ///
@@ -301,11 +307,17 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         runner: impl FnOnce(&Arc<str>, NewBody) -> Runner,
     ) -> Result<(Keyed, HostHandle), ServicesError> {
         self.state_types.validate()?;
-        let (inner, name, fencing) = (self.inner.clone(), self.name.clone(), self.fencing.clone());
-        let (limits, served, resumes_after_move) =
-            (self.limits, self.served.clone(), self.resumes_after_move);
         let keeps_state = matches!(self.state, Some((StateHook::Keep(_), _)));
-        let (max_keys, max_state_bytes) = (self.max_keys, keeps_state.then_some(self.max_state_bytes));
+        let limits = self.limits(keeps_state)?;
+        let mut served = self.served.clone();
+        if keeps_state {
+            served.push(RequestType::of::<DeleteState>());
+        }
+
+        let Self { resumes_after_move, max_keys, max_state_bytes, backup_interval, .. } = self;
+        let inner = self.inner.clone();
+        let name = self.name.clone();
+        let fencing = self.fencing.clone();
         let hooks = self.into_hooks();
         let settings = HostSettings {
             name: name.clone(),
@@ -316,11 +328,28 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             state_types: hooks.handlers.state_types.clone(),
             resumes_after_move,
             max_keys,
-            max_state_bytes,
+            max_state_bytes: keeps_state.then_some(max_state_bytes),
+            has_periodic_backups: backup_interval.is_some(),
             on_leave: OnLeave::HandOver,
             runner: runner(&name, hooks.into_new_body()),
         };
         let host = start_host(&inner, settings)?;
         Ok((Keyed::new(&inner, name, Some(host.clone())), host))
+    }
+
+    fn limits(&self, keeps_state: bool) -> Result<Limits, ServicesError> {
+        if self.keep_for.is_some() && !keeps_state {
+            return Err(ServicesError::NoKeptState);
+        }
+        if keeps_state && self.keep_for.is_none() && self.idle.is_none() {
+            tracing::warn!(
+                name = &*self.name,
+                timeout = ?DEFAULT_IDLE,
+                "kept states are deleted after the default idle timeout; choose their lifetime with `keep_for`"
+            );
+        }
+
+        let idle = self.idle.unwrap_or(DEFAULT_IDLE).min(self.keep_for.unwrap_or(MAX_DURATION));
+        Ok(Limits { idle, keep_for: self.keep_for, stop_within: self.stop_within })
     }
 }

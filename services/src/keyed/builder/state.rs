@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::{KeyedBuilder, StateHook};
 use crate::keyed::activation::actor::{ActorHooks, Restore};
-use crate::keyed::activation::pump::{Handlers, Save, Saving};
-use crate::keyed::activation::saving::{Encode, Keeping};
+use crate::keyed::activation::pump::Handlers;
+use crate::keyed::activation::saving::{Encode, Keeping, Save, Saving};
 use crate::keyed::clock::MAX_DURATION;
 use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::KeyOnly;
@@ -38,8 +38,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// A later release can add fields with `#[serde(default)]`. A host that cannot read a state keeps it, and
     /// refuses the key's requests.
     ///
-    /// The state is dropped when the actor stops itself, or after the [idle timeout](Self::idle). This is not
-    /// durable storage: two crashes in quick succession, or a stop of all replicas, lose states.
+    /// Set the state's lifetime with [`keep_for`](Self::keep_for). Without that, the state is deleted when the actor
+    /// stops itself, or after the [idle timeout](Self::idle). This is not durable storage: two crashes in quick
+    /// succession, or a stop of all replicas, lose states.
     ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist_services::prelude::*, serde::{Deserialize, Serialize}};
@@ -50,7 +51,11 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// # impl Actor for Cart { type Context = Context<Self>; }
     ///
     /// # fn example(services: Services) -> Result<(), ServicesError> {
-    /// let carts = services.keyed("cart", async |_key| Ok(Cart::default())).keep_state().start()?;
+    /// let carts = services
+    ///     .keyed("cart", async |_key| Ok(Cart::default()))
+    ///     .keep_state()
+    ///     .keep_for(std::time::Duration::from_secs(7 * 86_400))
+    ///     .start()?;
     /// # Ok(())
     /// # }
     /// ```
@@ -64,8 +69,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
 
     /// Works like [`keep_state`](Self::keep_state), for an actor that is more than its state.
     ///
-    /// `save` is called whenever the actor has run. `restore` is called on a new actor after the start function,
-    /// and before [`Actor::started`].
+    /// `save` is called whenever the actor has run, and any difference in its JSON text counts as a change. If `save`
+    /// builds a map or a set, use one with a fixed order, such as `BTreeMap`. `restore` is called on a new actor after
+    /// the start function, and before [`Actor::started`].
     pub fn keep_state_with<S: Serialize + DeserializeOwned + 'static>(
         self,
         save: impl Fn(&A) -> S + 'static,
@@ -84,6 +90,20 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
+    /// Keeps each state of [`keep_state`](Self::keep_state) for `lifetime` after its last request, whatever happens to
+    /// its actor. The state expires up to a sixteenth of that time later.
+    ///
+    /// - Stopping the actor does not delete the state. [`delete_and_stop`](crate::KeyedContext::delete_and_stop) and
+    ///   [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) do.
+    /// - An actor that has started a timer, a stream or a future of its own, or whose address is in use, runs until
+    ///   its state expires. Any other actor stops after the [idle timeout](Self::idle).
+    /// - If the live hosts have different lifetimes, the longest applies.
+    #[doc(alias = "ttl", alias = "expiry", alias = "lifetime")]
+    pub fn keep_for(mut self, lifetime: Duration) -> Self {
+        self.keep_for = Some(lifetime.clamp(Duration::from_millis(1), MAX_DURATION));
+        self
+    }
+
     /// Sets the `KIND` under which [`keep_state`](Self::keep_state) saves states. The default is
     /// `services.state/1`.
     ///
@@ -97,8 +117,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Makes [`keep_state`](Self::keep_state) save an actor at most once per `interval`, which suits large states
     /// and counters.
     ///
-    /// Responses then do not wait for the backup. A crash or a panic loses the changes of the last `interval`,
-    /// although callers have seen them. A deploy loses nothing.
+    /// Responses then do not wait for the backup. A crash, a panic or a failed save loses the changes of the last
+    /// `interval`, although callers have seen them. Unless it has crashed, the host counts such a state as lost, with the
+    /// reason `unsaved`. An actor is saved as soon as its key begins to move.
     pub fn back_up_every(mut self, interval: Duration) -> Self {
         self.backup_interval = Some(interval.min(MAX_DURATION));
         self

@@ -9,6 +9,8 @@ use super::{Host, Source};
 use crate::keyed::activation::runner::EndReport;
 use crate::keyed::activation::unloading::Unloading;
 use crate::keyed::activation::{Activation, Ending};
+use crate::keyed::backups::copy::Activity;
+use crate::keyed::backups::deletion::delete_if_requested;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
@@ -110,6 +112,12 @@ impl Host {
             queue.refuse_all(&Refusal::Elsewhere(Some(host.clone())));
             return None;
         }
+        if self.copies().is_some_and(|copies| delete_if_requested(copies, slot, key, &queue))
+            && queue.is_empty()
+        {
+            return None;
+        }
+
         let token = match &mut self.source {
             Source::View(_) => None,
             Source::Lease(by_lease) => {
@@ -143,6 +151,36 @@ impl Host {
         Some(activation)
     }
 
+    /// Counts and logs the end of an actor. A failed start is also reported to the waiting callers.
+    fn report_ending(&self, activation: &Activation, ending: Ending) {
+        match ending {
+            Ending::Stopped => {}
+            Ending::Failed(why) => {
+                let refusal = Refusal::Start(why.chars().take(MAX_REASON).collect());
+                for envelope in activation.queue.take_if(|envelope| !envelope.is_deletion()) {
+                    envelope.caller.refuse(refusal.clone());
+                }
+                self.reporter.borrow_mut().stats.failed_starts += 1;
+                self.warn("a keyed actor could not be started", &why);
+            }
+            Ending::Panicked(why) => {
+                self.reporter.borrow_mut().stats.panics += 1;
+                self.warn("a keyed actor panicked; its next message starts a new actor", &why);
+            }
+            Ending::Unsaved(why) => {
+                self.reporter.borrow_mut().stats.failed_saves += 1;
+                self.warn("a keyed actor cannot be saved; it continues from its last saved state", &why);
+            }
+            Ending::Late => {
+                self.reporter.borrow_mut().stats.stopped_late += 1;
+                self.warn("a keyed actor was dropped", &"it did not stop in time");
+            }
+        }
+        let reason = activation.key.stop_reason();
+        self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
+        self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
+    }
+
     fn refuse_key(&self, queue: &Queue, why: &Rejection) {
         if matches!(why, Rejection::Crowded) {
             self.reporter.borrow_mut().stats.refused += 1;
@@ -170,7 +208,10 @@ impl Handler<ActivationEnded> for Host {
         if is_straggler {
             self.straggler_ended(&(slot, key.clone()), state);
         } else if let Some(copies) = self.copies() {
-            if copies.detach(slot, &key) {
+            let has_finished = matches!(ending, Ending::Stopped)
+                && matches!(activation.key.stop_reason(), None | Some(StopReason::Idle));
+            let activity = if has_finished { Activity::Resting } else { Activity::Dormant };
+            if copies.detach(slot, &key, activity) && !has_finished {
                 self.resume_later();
             }
         } else if let Some(state) = state {
@@ -181,29 +222,7 @@ impl Handler<ActivationEnded> for Host {
         if self.slots.phase(slot) == Phase::Elsewhere {
             activation.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
         }
-        match ending {
-            Ending::Stopped => {}
-            Ending::Failed(why) => {
-                activation.queue.refuse_all(&Refusal::Start(why.chars().take(MAX_REASON).collect()));
-                self.reporter.borrow_mut().stats.failed_starts += 1;
-                self.warn("a keyed actor could not be started", &why);
-            }
-            Ending::Panicked(why) => {
-                self.reporter.borrow_mut().stats.panics += 1;
-                self.warn("a keyed actor panicked; its next message starts a new actor", &why);
-            }
-            Ending::Unsaved(why) => {
-                self.reporter.borrow_mut().stats.failed_saves += 1;
-                self.warn("a keyed actor cannot be saved; it continues from its last saved state", &why);
-            }
-            Ending::Late => {
-                self.reporter.borrow_mut().stats.stopped_late += 1;
-                self.warn("a keyed actor was dropped", &"it did not stop in time");
-            }
-        }
-        let reason = activation.key.stop_reason();
-        self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
-        self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
+        self.report_ending(&activation, ending);
         if !is_straggler && self.slots.at(slot).ended() {
             self.slots.at(slot).reset_age(clock::now());
             self.handoffs.has_more();

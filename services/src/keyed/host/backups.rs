@@ -33,11 +33,6 @@ impl Host {
         }));
     }
 
-    pub(super) fn follow_stores(&mut self) {
-        let Some(Backups { server, replication, .. }) = &mut self.backups else { return };
-        replication.follow_hosts(&mut server.copies.lock(), &self.hosts, &self.slots.me, clock::now());
-    }
-
     /// Returns whether the hosts that are gone cannot be serving this host's slots on the other side of a
     /// partition, as far as this host can tell.
     fn may_be_alone(&self, now: Instant) -> bool {

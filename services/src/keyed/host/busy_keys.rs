@@ -59,10 +59,13 @@ impl Host {
     /// Gives up on the stragglers that ended before `limit` and were not collected.
     pub(super) fn abandon_stragglers(&mut self, limit: Instant, loss: Loss) {
         let states = self.busy_keys.stragglers.abandon(limit);
-        // With a store, the new owner has every change that was acknowledged.
-        if self.copies().is_none() {
-            self.reporter.borrow_mut().count_lost(loss, states, String::new);
-        }
+        let loss = match self.backups {
+            None => loss,
+            Some(_) if self.settings.has_periodic_backups => Loss::Unsaved,
+            // The new owner has every change that was acknowledged.
+            Some(_) => return,
+        };
+        self.reporter.borrow_mut().count_lost(loss, states, String::new);
     }
 
     fn collect(&mut self, key: Arc<str>, receipt: Receipt, room: &mut usize, now: Instant) -> Collected {

@@ -20,7 +20,7 @@ use self::timer::{Ticks, Timer};
 use super::activation::keys::Keys;
 use super::activation::resuming::Resuming;
 use super::activation::runner::Runner;
-use super::activation::{HostShared, Limits};
+use super::activation::shared::{HostShared, Limits};
 use super::backups::Backups;
 use super::clock::{self, TICK_INTERVAL};
 use super::fencing::by_lease::ByLease;
@@ -85,6 +85,7 @@ pub(crate) struct HostSettings {
     pub(crate) max_keys: usize,
     /// The limit for the node's store, or `None` if the actors do not use `keep_state`.
     pub(crate) max_state_bytes: Option<usize>,
+    pub(crate) has_periodic_backups: bool,
     pub(crate) on_leave: OnLeave,
     pub(crate) runner: Runner,
 }
@@ -187,12 +188,7 @@ impl Host {
         };
         let rule = hosting.rule();
         let hosts_changed = inner.write().host_changes(name);
-        let shared = HostShared {
-            limits: settings.limits,
-            running: AtomicCell::new(0),
-            with_state: AtomicCell::new(0),
-            copies: store.as_ref().map(|store| store.copies.clone()),
-        };
+        let shared = HostShared::new(settings.limits, store.as_ref().map(|store| store.copies.clone()));
         let host = Self {
             inner: inner.clone(),
             settings: settings.clone(),
@@ -318,7 +314,9 @@ impl Host {
         }
         let before = std::mem::replace(&mut self.hosts, hosts);
         self.report_lost_hosts(&before);
-        self.follow_stores();
+        if let Some(backups) = &mut self.backups {
+            backups.follow_hosts(&self.hosts, &self.slots.me, clock::now());
+        }
         if let Some(other) = other_mode {
             let problem =
                 "hosts of one name mix best-effort and fenced placement, so a key can have two actors";

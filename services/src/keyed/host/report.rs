@@ -42,6 +42,7 @@ impl Host {
         let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
         let evictions = self.copies().map_or(0, |copies| std::mem::take(&mut copies.lock().evictions));
         let mut reporter = self.reporter.borrow_mut();
+        self.keys.shared.notices.report(&mut reporter);
         if evictions > 0 {
             reporter.stats.evicted_states += evictions;
             reporter.warn("untouched states of keyed actors were evicted", &"the host has reached a limit");

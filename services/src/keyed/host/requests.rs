@@ -14,7 +14,7 @@ use crate::keyed::activation::Activation;
 use crate::keyed::activation::runner::Runner;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
-use crate::keyed::routing::messages::{Answer, Deliver, IS_NESTED, Outcome, Refusal};
+use crate::keyed::routing::messages::{Answer, DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
 use crate::keyed::routing::queue::{Caller, Envelope, Outlet, margin};
 use crate::keyed::routing::responses::{Admission, answer};
 use crate::placement::hashing::{Slot, slot_of};
@@ -83,6 +83,7 @@ impl Host {
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
         let admitted = self.admit(slot, &request, clock::from_monotonic(now));
         let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {
+            Ok(_) if request.kind == DeleteState::KIND => Envelope::DELETION,
             Ok(handler) => handler,
             Err(why) => return Admission::Done(Outcome::Refused(why)),
         };

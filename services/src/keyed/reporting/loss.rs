@@ -12,10 +12,12 @@ pub(crate) enum Loss {
     Conflict,
     LostLease,
     HostStopped,
+    /// The count is an upper bound, because the unsaved requests may have changed nothing.
+    Unsaved,
 }
 
 impl Loss {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::NoSuccessor,
         Self::SlowActor,
         Self::Incompatible,
@@ -26,6 +28,7 @@ impl Loss {
         Self::Conflict,
         Self::LostLease,
         Self::HostStopped,
+        Self::Unsaved,
     ];
 
     /// Returns the value of the metric label `reason`.
@@ -41,6 +44,7 @@ impl Loss {
             Self::Conflict => "conflict",
             Self::LostLease => "lost_lease",
             Self::HostStopped => "host_stopped",
+            Self::Unsaved => "unsaved",
         }
     }
 
@@ -62,6 +66,9 @@ impl Loss {
             Self::Panic => "their actors panicked",
             Self::FailedStart => "their actors could not be resumed within the idle timeout",
             Self::Conflict => "another host had the same keys, so they may be outdated",
+            Self::Unsaved => {
+                "with `back_up_every`, at most this many have lost the changes since their last save"
+            }
             Self::LostLease => "the lease expired",
             Self::HostStopped => {
                 "the host stopped without a handoff, after a panic, a hung thread or a shutdown \

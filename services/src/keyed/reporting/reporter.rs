@@ -180,6 +180,7 @@ impl Reporter {
         event("failed_save", |stats| stats.failed_saves);
         event("lost_slot", |stats| stats.lost_slots);
         event("evicted_state", |stats| stats.evicted_states);
+        event("unsaved_stop", |stats| stats.unsaved_stops);
         event("restarted", |stats| stats.restarts);
     }
 }

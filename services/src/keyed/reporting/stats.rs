@@ -39,7 +39,8 @@ pub struct KeyedStats {
     /// The number of times that this node lost its lease.
     pub lost_leases: u64,
     /// The number of actor states that would be lost if this node crashed. With `hand_over`, these are all
-    /// states. With `keep_state`, they are the states for which no other host can hold a backup.
+    /// states. With `keep_state`, they are the changed states for which no other host can hold a backup, and the
+    /// states that wait for the next save of `back_up_every`.
     pub states: usize,
     /// The number of requests that were still being handled after their deadline.
     pub overdue_requests: u64,
@@ -68,6 +69,9 @@ pub struct KeyedStats {
     pub lost_slots: u64,
     /// The number of untouched states and backups that were dropped to make room for new keys.
     pub evicted_states: u64,
+    /// The number of actors with `keep_for` that stopped themselves where their state could not be saved. See
+    /// [`save_and_stop`](crate::KeyedContext::save_and_stop).
+    pub unsaved_stops: u64,
 }
 
 /// The statistics that a host last published, which handles on any thread can read.

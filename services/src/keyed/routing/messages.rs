@@ -37,6 +37,12 @@ impl<M: PeerMessage> PeerMessage for Deliver<M> {
     const IS_ENVELOPE: bool = true;
 }
 
+/// A request that the key's host handles itself. The result is whether the key had a state.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "bool")]
+#[peer_message(kind = "services.delete-state/1")]
+pub(crate) struct DeleteState;
+
 /// The response to [`Deliver`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Reply<R> {

@@ -64,7 +64,7 @@ impl Load {
 
 /// A request that is queued for an actor.
 pub(crate) struct Envelope {
-    /// The index of the handler for the message type.
+    /// The index of the handler for the message type, or [`DELETION`](Self::DELETION).
     pub(crate) handler: usize,
     pub(crate) body: Bytes,
     /// The time after which the request is rejected instead of being passed to the actor.
@@ -73,6 +73,14 @@ pub(crate) struct Envelope {
     pub(crate) caller: Caller,
     /// The request's tracing span. It is boxed so that queues stay small when tracing is off.
     pub(crate) span: Option<Box<Span>>,
+}
+
+impl Envelope {
+    pub(crate) const DELETION: usize = usize::MAX;
+
+    pub(crate) fn is_deletion(&self) -> bool {
+        self.handler == Self::DELETION
+    }
 }
 
 /// The requests queued for a key's actor. The queue outlives the actor.
@@ -123,17 +131,23 @@ impl Queue {
     /// Rejects the queued requests that have expired. Returns the time at which the next remaining request
     /// expires.
     pub(crate) fn refuse_expired(&self, now: Instant, why: &Refusal) -> Option<Instant> {
-        let next_expiry = |all: &VecDeque<Envelope>| all.iter().map(|envelope| envelope.expires).min();
-        let (mut envelopes, mut expired) = (lock(&self.envelopes), VecDeque::new());
-        if next_expiry(&envelopes)? <= now {
-            (expired, *envelopes) = envelopes.drain(..).partition(|envelope| envelope.expires <= now);
-            self.bytes.store(envelopes.iter().map(|envelope| envelope.body.len()).sum());
-            self.len.store(envelopes.len());
+        for envelope in self.take_if(|envelope| envelope.expires <= now) {
+            envelope.caller.refuse(why.clone());
         }
-        let next = next_expiry(&envelopes);
-        drop(envelopes);
-        expired.into_iter().for_each(|envelope| envelope.caller.refuse(why.clone()));
-        next
+        lock(&self.envelopes).iter().map(|envelope| envelope.expires).min()
+    }
+
+    pub(crate) fn take_if(&self, is_taken: impl Fn(&Envelope) -> bool) -> VecDeque<Envelope> {
+        let mut envelopes = lock(&self.envelopes);
+        if !envelopes.iter().any(&is_taken) {
+            return VecDeque::new();
+        }
+
+        let (taken, kept) = envelopes.drain(..).partition(is_taken);
+        *envelopes = kept;
+        self.bytes.store(envelopes.iter().map(|envelope| envelope.body.len()).sum());
+        self.len.store(envelopes.len());
+        taken
     }
 }
 

@@ -1,12 +1,13 @@
 //! Removes the states whose lifetime has ended.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::let_waiters_lock;
 
 use super::{Copies, Store, StoredSlot};
 use crate::keyed::backups::copy::Entry;
+use crate::keyed::clock::MAX_DURATION;
 use crate::keyed::saved_state::MIN_EXPIRY_INTERVAL;
 use crate::placement::hashing::{SLOTS, Slot};
 
@@ -39,6 +40,20 @@ impl Copies {
 }
 
 impl Store {
+    pub(crate) fn lifetime(&self) -> Duration {
+        self.budget.lifetime
+    }
+
+    pub(crate) fn set_lifetime(&mut self, lifetime: Duration) {
+        if lifetime < self.budget.lifetime {
+            self.slots
+                .iter_mut()
+                .flat_map(|slot| &mut slot.tenure)
+                .for_each(|tenure| tenure.next_expiry = None);
+        }
+        self.budget.lifetime = lifetime.min(MAX_DURATION);
+    }
+
     /// Updates the age of a state, unless it is precise enough.
     pub(super) fn touch(&mut self, slot: Slot, key: &Arc<str>, last_request: Instant) {
         let precision = self.budget.age_precision;

@@ -17,7 +17,9 @@ use crate::placement::hashing::Slot;
 #[derive(Clone, Copy)]
 pub(crate) enum Change<'s> {
     Ran(State<'s>),
-    Stopped,
+    /// The actor has stopped since its last save, and its state stays.
+    None,
+    Deleted,
     Expired,
 }
 
@@ -34,9 +36,9 @@ pub(crate) struct State<'s> {
 
 impl Copies {
     /// Records the end of a key's actor. Returns whether the key has a state.
-    pub(crate) fn detach(&self, slot: Slot, key: &Arc<str>) -> bool {
+    pub(crate) fn detach(&self, slot: Slot, key: &Arc<str>, activity: Activity) -> bool {
         let mut store = self.lock();
-        let version = store.detach(slot, key);
+        let version = store.detach(slot, key, activity);
         self.wake_host(&store);
         version.is_some()
     }
@@ -79,14 +81,14 @@ impl Store {
     }
 
     /// Records that the actor of a key makes no further changes here. Returns the version of its state.
-    pub(crate) fn detach(&mut self, slot: Slot, key: &Arc<str>) -> Option<Version> {
+    pub(crate) fn detach(&mut self, slot: Slot, key: &Arc<str>, activity: Activity) -> Option<Version> {
         self.reserved.remove(key);
         let entry = self.at_mut(slot).copy.get_mut(key)?;
         if entry.activity == Activity::Evicted {
             self.remove_untouched(slot, key);
             return None;
         }
-        entry.activity = Activity::Dormant;
+        entry.activity = activity;
         Some(entry.written)
     }
 
@@ -95,7 +97,7 @@ impl Store {
         self.entry(slot, key).map_or_else(|| self.reserved.contains(key), Entry::has_actor)
     }
 
-    /// Returns the keys that have a state but no actor.
+    /// Returns the keys whose actors `resume_after_move` must start.
     pub(crate) fn dormant_keys(&self, slot: Slot) -> impl Iterator<Item = &Arc<str>> {
         self.at(slot)
             .copy
@@ -109,7 +111,7 @@ impl Store {
         self.entry(slot, key).is_some()
     }
 
-    fn stop(&mut self, slot: Slot, key: &Arc<str>, now: Instant) {
+    fn remove(&mut self, slot: Slot, key: &Arc<str>, now: Instant) {
         self.at_mut(slot).copy.last_stop = Some(now);
         self.record(slot, key, |_| None);
     }
@@ -129,8 +131,8 @@ impl Store {
             return Err(Rejection::Replaced);
         }
         match (old, change) {
-            (None, Change::Stopped | Change::Expired) => {}
-            (Some(_), Change::Stopped) => self.stop(slot, key, now),
+            (_, Change::None) | (None, Change::Deleted | Change::Expired) => {}
+            (Some(_), Change::Deleted) => self.remove(slot, key, now),
             (Some(_), Change::Expired) => self.record(slot, key, |_| None),
             (Some(old), Change::Ran(new))
                 if new.is_initial || *old.bytes == *new.bytes && old.format == *new.format =>
@@ -162,6 +164,14 @@ impl Store {
         }
         self.hold(slot, responses);
         Ok(())
+    }
+
+    /// Deletes a state that has no actor. Takes the `responses` that must wait for the backup.
+    pub(crate) fn delete(&mut self, slot: Slot, key: &Arc<str>, responses: &mut Responses, now: Instant) {
+        if self.contains(slot, key) {
+            self.remove(slot, key, now);
+        }
+        self.hold(slot, responses);
     }
 
     /// Takes the `responses` if the slot has changes without a backup.
@@ -252,7 +262,7 @@ impl Store {
                 self.check_size(slot, key, old.as_ref(), &state.bytes)?;
                 self.put(slot, key, state, old.as_ref(), now);
             }
-            None => self.stop(slot, key, now),
+            None => self.remove(slot, key, now),
         }
         Ok(self.at(slot).copy.history.last())
     }
@@ -280,7 +290,7 @@ impl Store {
         (tenure.protection, tenure.informed) = (Protection::Exported, Vec::new());
         let states: Vec<_> =
             copy.entries().iter().map(|(key, entry)| (key.clone(), entry.to_state())).collect();
-        states.iter().for_each(|(key, _)| self.stop(slot, key, now));
+        states.iter().for_each(|(key, _)| self.remove(slot, key, now));
         let version = self.at_mut(slot).copy.history.advance();
         self.acknowledge(slot, version.sequence);
         states

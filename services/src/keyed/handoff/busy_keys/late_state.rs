@@ -96,6 +96,10 @@ impl Changes {
         if self.state.as_ref().is_none_or(|old| content(old) != content(&state)) {
             (self.latest, self.state) = (self.latest + 1, Some(state));
         }
+        self.hold(responses);
+    }
+
+    pub(crate) fn hold(&mut self, responses: &mut Responses) {
         if self.stored < self.latest {
             self.held.extend(responses.drain(..).map(|(caller, outcome)| (self.latest, caller, outcome)));
         }

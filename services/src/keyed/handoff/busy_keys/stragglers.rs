@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use super::late_state::{Collected, LateChange, LateState, Receipt};
 use super::{SlotKey, of_slot};
+use crate::keyed::backups::copy::Activity;
 use crate::keyed::backups::history::Version;
 use crate::keyed::backups::store::{Responses, Store};
 use crate::keyed::saved_state::HandedState;
@@ -57,7 +58,7 @@ impl Stragglers {
     /// Adds a straggler, and returns the place where it saves its state from now on.
     pub(crate) fn add(&mut self, key: SlotKey, mut store: Option<&mut Store>) -> Arc<LateState> {
         self.count += 1;
-        let base = store.as_mut().and_then(|store| store.detach(key.0, &key.1));
+        let base = store.as_mut().and_then(|store| store.detach(key.0, &key.1, Activity::Dormant));
         let original = store.and_then(|store| store.state(key.0, &key.1));
         let late = Arc::new(LateState::new(self.count << 32, original));
         self.all.insert(key, Straggler { late: late.clone(), base, ended: None });

@@ -1,0 +1,68 @@
+//! The methods with which a keyed actor stops itself, and decides what becomes of its state.
+
+use actix::{Actor, ActorContext, Context};
+
+use super::nested::current_activation;
+
+/// How an actor has asked to be stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum OwnStop {
+    /// By `ctx.stop()`, or not at all.
+    Plain,
+    Save,
+    Delete,
+}
+
+/// Methods for the context of a keyed actor with [`keep_state`](crate::KeyedBuilder::keep_state). For any other actor,
+/// both work like `ctx.stop()`.
+///
+/// ```
+/// # use {actix::prelude::*, actix_memberlist_services::prelude::*, std::time::Duration};
+/// struct Auction {
+///     is_closed: bool,
+/// }
+///
+/// impl Actor for Auction {
+///     type Context = Context<Self>;
+///
+///     fn started(&mut self, ctx: &mut Context<Self>) {
+///         ctx.run_later(Duration::from_secs(3600), |auction, ctx| {
+///             auction.is_closed = true;
+///             ctx.save_and_stop();
+///         });
+///     }
+/// }
+/// ```
+pub trait KeyedContext {
+    /// Lets the actor finish the requests that it has begun, saves its state, and stops it. The key's next request
+    /// restores the state.
+    ///
+    /// With [`keep_for`](crate::KeyedBuilder::keep_for), `ctx.stop()` also saves first if it is called in a request's
+    /// handler or in its `ResponseActFuture`. Anywhere else, such as in a timer, a stream, an `ActorResponse` or an
+    /// `AtomicResponse`, actix gives no further access to the actor. The last saved state then stays, and the
+    /// requests in progress fail with an unknown outcome. Use this method there.
+    fn save_and_stop(&mut self);
+
+    /// Stops the actor and deletes its state. The current request is answered once the backup is deleted too.
+    fn delete_and_stop(&mut self);
+}
+
+impl<A: Actor<Context = Self>> KeyedContext for Context<A> {
+    fn save_and_stop(&mut self) {
+        let Some(activation) = current_activation().filter(|activation| activation.host.copies.is_some())
+        else {
+            return self.stop();
+        };
+        // An earlier deletion stands.
+        let _ = activation.own_stop.compare_exchange(OwnStop::Plain, OwnStop::Save);
+        activation.limit_end();
+    }
+
+    fn delete_and_stop(&mut self) {
+        if let Some(activation) = current_activation() {
+            activation.own_stop.store(OwnStop::Delete);
+        }
+        self.stop();
+    }
+}

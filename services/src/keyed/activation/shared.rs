@@ -1,0 +1,54 @@
+//! What all activations of a host share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_utils::atomic::AtomicCell;
+
+use crate::keyed::backups::store::Copies;
+use crate::keyed::reporting::notices::Notices;
+
+/// The limits, counters and store that all activations of a host share.
+pub(crate) struct HostShared {
+    pub(crate) limits: Limits,
+    /// The number of activations. `with_state` counts those whose state would be lost if they were dropped.
+    pub(crate) running: AtomicCell<usize>,
+    pub(crate) with_state: AtomicCell<usize>,
+    /// The store, if the actors use `keep_state`.
+    pub(crate) copies: Option<Arc<Copies>>,
+    pub(crate) notices: Notices,
+}
+
+/// The timeouts of an actor.
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) idle: Duration,
+    pub(crate) keep_for: Option<Duration>,
+    /// How long the actor may take to stop. If `None`, the timeout is derived from the deadlines of the
+    /// requests in flight.
+    pub(crate) stop_within: Option<Duration>,
+}
+
+impl Limits {
+    /// Returns how long this host alone would keep a state after its last request.
+    pub(crate) fn lifetime(self) -> Duration {
+        self.keep_for.unwrap_or(self.idle)
+    }
+}
+
+impl HostShared {
+    pub(crate) fn new(limits: Limits, copies: Option<Arc<Copies>>) -> Self {
+        Self {
+            limits,
+            running: AtomicCell::new(0),
+            with_state: AtomicCell::new(0),
+            copies,
+            notices: Notices::default(),
+        }
+    }
+
+    /// Returns the longest lifetime among the live hosts. The caller must not hold the store's lock.
+    pub(super) fn lifetime(&self) -> Duration {
+        self.copies.as_ref().map_or(self.limits.idle, |copies| copies.lock().lifetime())
+    }
+}
