@@ -32,6 +32,8 @@ pub(super) struct RemoteStore {
     /// Whether the store is silent, or was slow with the last batch.
     pub(super) is_slow: bool,
     last_response: Instant,
+    /// The time after which a batch is overdue. It follows the latency, because all stores look slow to a slow owner.
+    batch_timeout: Duration,
 }
 
 /// A store's response to one batch.
@@ -53,6 +55,7 @@ impl RemoteStore {
             is_silent: false,
             is_slow: false,
             last_response: now,
+            batch_timeout: SLOW_BATCH,
         }
     }
 
@@ -61,7 +64,7 @@ impl RemoteStore {
     }
 
     pub(super) fn check_overdue(&mut self, now: Instant) {
-        if self.in_flight_since.is_some_and(|at| at + SLOW_BATCH <= now) {
+        if self.in_flight_since.is_some_and(|at| at + self.batch_timeout <= now) {
             self.is_silent = true;
             self.is_slow = true;
         }
@@ -99,6 +102,9 @@ impl RemoteStore {
         self.last_response = now;
         self.is_silent = confirmation.verdicts.is_err();
         self.is_slow = self.is_silent || confirmation.began + SLOW_BATCH <= now;
+        if !self.is_silent {
+            self.batch_timeout = SLOW_BATCH.max(now.saturating_duration_since(confirmation.began) * 2);
+        }
     }
 
     pub(super) fn has_room(&self, max_bytes: usize, now: Instant) -> bool {

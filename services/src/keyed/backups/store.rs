@@ -130,6 +130,8 @@ struct StoredSlot {
 struct Tenure {
     /// The last change that has a backup, or that needed none. `None` until the epoch's first backup.
     acknowledged: Option<u64>,
+    /// The confirmed history of the previous tenure, if this tenure has only continued that one.
+    inherited: Option<History>,
     protection: Protection,
     /// Whether another owner has claimed the slot. No further change is acknowledged.
     is_deposed: bool,
@@ -166,6 +168,7 @@ impl StoredSlot {
 
     fn confirmed(&self) -> History {
         match &self.tenure {
+            Some(Tenure { acknowledged: None, inherited: Some(history), .. }) => history.clone(),
             Some(tenure) => self.copy.history.up_to(tenure.acknowledged),
             None => self.copy.history.clone(),
         }
@@ -267,6 +270,8 @@ impl Store {
     ) -> usize {
         let previous = self.at(slot).copy.history.clone();
         let expired_before = before(now, self.budget.lifetime);
+        // A new epoch alone must not confirm the changes that never got a backup.
+        let inherited = (keeps_own && copies.is_empty()).then(|| self.at(slot).confirmed());
         let conflicts = self.edit(slot, |own| {
             if !keeps_own {
                 *own = SlotCopy::default();
@@ -277,8 +282,10 @@ impl Store {
             conflicts
         });
         let StoredSlot { copy, retired, tenure, held, .. } = self.at_mut(slot);
-        (*tenure, *retired) = (Some(Tenure::default()), History::default());
-        held.retain(|(version, ..)| copy.history.includes_from(&previous, *version));
+        *tenure = Some(Tenure { inherited, ..Tenure::default() });
+        *retired = History::default();
+        // A merged history also includes the changes that have lost their conflicts.
+        held.retain(|(version, ..)| conflicts == 0 && copy.history.includes_from(&previous, *version));
         conflicts
     }
 

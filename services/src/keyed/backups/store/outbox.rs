@@ -176,7 +176,9 @@ impl Store {
                     tenure.protection = Protection::Wanted;
                 }
             }
-            _ => {}
+            // A former backup keeps its copy until the new backup is complete, so its late confirmation counts too.
+            (Verdict::Done, _) => self.acknowledge(update.slot, update.version.sequence),
+            (Verdict::Missing, _) => {}
         }
     }
 
