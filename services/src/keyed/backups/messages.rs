@@ -21,6 +21,9 @@ use crate::placement::hashing::Slot;
 pub(crate) struct Backup {
     pub(super) formats: Formats,
     pub(super) updates: Vec<(Slot, Update)>,
+    /// Whether the sender is not the owner, but a leaving store that passes its copies on. Only [`DatedBackup`] sends this.
+    #[serde(skip)]
+    pub(super) is_deposit: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,6 +63,14 @@ pub(crate) struct SlotClaim {
     /// The history of a copy that is gone. The receiver drops its own copy if that is older.
     pub(super) lost: History,
     pub(super) wants_states: bool,
+}
+
+impl Claim {
+    /// Returns a claim that only asks. No store promises anything for the lowest epoch.
+    pub(super) fn inquiry(slots: impl IntoIterator<Item = Slot>, wants_states: bool) -> Self {
+        let ask = |slot| SlotClaim { slot, epoch: Epoch::default(), lost: History::default(), wants_states };
+        Self(slots.into_iter().map(ask).collect())
+    }
 }
 
 /// The response to [`Claim`]. Slots that would make the response too large are omitted.
@@ -125,6 +136,7 @@ enum LastChange {
 #[peer_message(kind = "services.backup/2")]
 pub(crate) struct DatedBackup {
     backup: Backup,
+    is_deposit: bool,
     changes: Vec<LastChange>,
 }
 
@@ -158,12 +170,13 @@ impl From<Backup> for DatedBackup {
     fn from(mut backup: Backup) -> Self {
         let mut changes = Vec::with_capacity(backup.updates.len());
         backup.for_each_entry(|entry| changes.push(entry.last_change));
-        Self { backup, changes }
+        Self { is_deposit: backup.is_deposit, backup, changes }
     }
 }
 
 impl From<DatedBackup> for Backup {
-    fn from(DatedBackup { mut backup, changes }: DatedBackup) -> Self {
+    fn from(DatedBackup { mut backup, is_deposit, changes }: DatedBackup) -> Self {
+        backup.is_deposit = is_deposit;
         let mut changes = changes.into_iter();
         backup.for_each_entry(|entry| entry.last_change = changes.next().unwrap_or_default());
         backup

@@ -25,6 +25,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::evacuation::Evacuation;
 use self::replication::Replication;
 use self::server::StoreServer;
 use self::takeovers::Takeovers;
@@ -38,6 +39,7 @@ mod client;
 pub(super) mod confirmations;
 pub(super) mod copy;
 pub(super) mod deletion;
+pub(super) mod evacuation;
 pub(super) mod history;
 mod merge;
 pub(super) mod messages;
@@ -52,18 +54,27 @@ pub(crate) struct Backups {
     pub(crate) server: Rc<StoreServer>,
     pub(crate) replication: Replication,
     pub(crate) takeovers: Takeovers,
+    /// Set while the host is leaving.
+    pub(crate) evacuation: Option<Evacuation>,
     /// The registry entry that asks other hosts to move their backups away from this node.
     closing: Option<Registration>,
 }
 
 impl Backups {
     pub(crate) fn new(server: Rc<StoreServer>) -> Self {
-        Self { server, replication: Replication::default(), takeovers: Takeovers::default(), closing: None }
+        Self {
+            server,
+            replication: Replication::default(),
+            takeovers: Takeovers::default(),
+            evacuation: None,
+            closing: None,
+        }
     }
 
     pub(crate) fn set_closing(&mut self, is_closing: bool, inner: &Arc<Inner>, name: &Arc<str>) {
         if !is_closing {
             self.closing = None;
+            self.evacuation = None;
         } else if self.closing.is_none() {
             let record = store_record(name, true);
             // Without the entry, the leave only takes longer.

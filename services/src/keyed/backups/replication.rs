@@ -144,7 +144,8 @@ impl Replication {
             Target::Store(id) => self.stores.iter().position(|store| store.listed.id == *id),
         };
         let best = || (0..self.stores.len()).max_by_key(|index| self.stores[*index].rank(slot));
-        let chosen = current.filter(|index| keeps_backup && !self.stores[*index].is_slow).or_else(best);
+        let is_healthy = |remote: &RemoteStore| !remote.is_slow && !remote.listed.is_closing;
+        let chosen = current.filter(|index| keeps_backup && is_healthy(&self.stores[*index])).or_else(best);
         let Some(index) = chosen.filter(|_| !self.is_alone()) else {
             store.drop_backup(slot, self.may_be_alone);
             return true;

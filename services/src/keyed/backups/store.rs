@@ -53,6 +53,7 @@ impl Copies {
             released: Vec::new(),
             garbage: Vec::new(),
             is_in_minority: false,
+            last_claim: None,
         };
         Self { store: Mutex::new(store), has_work: Notify::new() }
     }
@@ -111,6 +112,8 @@ pub(crate) struct Store {
     /// The copies that were dropped, and whose memory is freed once the store is unlocked.
     garbage: Vec<SlotCopy>,
     pub(crate) is_in_minority: bool,
+    /// When a new owner last claimed slots from this store.
+    pub(super) last_claim: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -207,6 +210,10 @@ impl Store {
         !self.at(slot).copy.history.is_empty()
     }
 
+    pub(super) fn changed_states(&self, slot: Slot) -> usize {
+        self.at(slot).copy.usage().changed.states
+    }
+
     pub(crate) fn has_states(&self, slot: Slot) -> bool {
         self.at(slot).copy.bytes() > 0
     }
@@ -299,7 +306,7 @@ impl Store {
     /// Drops the copy of a slot that a host without a store has taken over. Returns the number of its changed states.
     pub(crate) fn discard(&mut self, slot: Slot) -> usize {
         self.depose(slot);
-        let states = self.at(slot).copy.usage().changed.states;
+        let states = self.changed_states(slot);
         let mut history = self.take_copy(slot);
         // The higher version marks the slot's other copy as outdated.
         history.advance();

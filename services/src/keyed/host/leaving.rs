@@ -7,6 +7,8 @@ use actix_memberlist::{BeforeLeave, internal};
 use tokio::sync::oneshot;
 
 use super::{Host, Source};
+use crate::keyed::backups::Backups;
+use crate::keyed::backups::evacuation::Evacuation;
 use crate::keyed::clock;
 use crate::keyed::handoff::leaving::Leaving;
 use crate::keyed::handoff::slot::Phase;
@@ -70,6 +72,7 @@ impl Host {
             }
         }
 
+        self.evacuate(now, ctx);
         if let Some(next) = next_deadline {
             self.advance_at(next);
         }
@@ -83,6 +86,22 @@ impl Host {
         let lacks_successor = self.awaits_successor(now);
         let (Some(leaving), Some(node)) = (&mut self.leaving, self.inner.node.upgrade()) else { return };
         leaving.describe_wait(&node, self.settings.hosting, &self.settings.name, lacks_successor);
+    }
+
+    fn evacuate(&mut self, now: Instant, ctx: &mut Context<Self>) {
+        let Some((backups, node)) = self.backups.as_mut().zip(self.inner.node.upgrade()) else { return };
+        let evacuation =
+            backups.evacuation.get_or_insert_with(|| Evacuation::new(self.settings.has_periodic_backups));
+        evacuation.follow_hosts(&self.hosts, &self.slots.me, now);
+
+        for request in evacuation.advance(&node, &backups.server.copies.lock(), now) {
+            ctx.spawn(fut::wrap_future(request).map(|response, host: &mut Self, _| {
+                if let Some(Backups { evacuation: Some(evacuation), .. }) = &mut host.backups {
+                    evacuation.receive(response, clock::now());
+                    host.advance_soon();
+                }
+            }));
+        }
     }
 
     /// Drops the kept states that no other node has.
@@ -131,6 +150,11 @@ impl Host {
     }
 
     fn finish_leave(&mut self, ctx: &mut Context<Self>) {
+        if let Some(Backups { server, evacuation: Some(evacuation), .. }) = &mut self.backups {
+            let states = evacuation.finish(&server.copies.lock());
+            self.reporter.borrow_mut().count_lost(Loss::Unconfirmed, states, String::new);
+        }
+
         // The node builds its report from the metrics, possibly on another thread.
         self.publish();
         self.reporter.borrow_mut().log_losses();

@@ -14,10 +14,12 @@ pub(crate) enum Loss {
     HostStopped,
     /// The count is an upper bound, because the unsaved requests may have changed nothing.
     Unsaved,
+    /// The count is an upper bound, because a silent store may have the states, or another leaving host may count them too.
+    Unconfirmed,
 }
 
 impl Loss {
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::NoSuccessor,
         Self::SlowActor,
         Self::Incompatible,
@@ -29,6 +31,7 @@ impl Loss {
         Self::LostLease,
         Self::HostStopped,
         Self::Unsaved,
+        Self::Unconfirmed,
     ];
 
     /// Returns the value of the metric label `reason`.
@@ -45,6 +48,7 @@ impl Loss {
             Self::LostLease => "lost_lease",
             Self::HostStopped => "host_stopped",
             Self::Unsaved => "unsaved",
+            Self::Unconfirmed => "unconfirmed",
         }
     }
 
@@ -68,6 +72,9 @@ impl Loss {
             Self::Conflict => "another host had the same keys, so they may be outdated",
             Self::Unsaved => {
                 "with `back_up_every`, at most this many have lost the changes since their last save"
+            }
+            Self::Unconfirmed => {
+                "no staying host has confirmed a copy, so at most this many are gone; allow a longer leave"
             }
             Self::LostLease => "the lease expired",
             Self::HostStopped => {

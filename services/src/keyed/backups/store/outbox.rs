@@ -103,6 +103,27 @@ impl Store {
         batch.push(slot, version, update, HISTORY_BYTES + copy.bytes());
     }
 
+    /// Adds the local copy of a slot to a batch as it is.
+    pub(crate) fn deposit(&self, slot: Slot, batch: &mut Batch, now: Instant) {
+        let copy = &self.at(slot).copy;
+        let update = Update::Replace(batch.message.formats.pack_copy(copy, now));
+        batch.message.is_deposit = true;
+        batch.push(slot, copy.history.last(), update, HISTORY_BYTES + copy.bytes());
+    }
+
+    /// Returns the store that has confirmed every change of an owned slot.
+    pub(crate) fn complete_backup(&self, slot: Slot) -> Option<&HostId> {
+        let stored = self.at(slot);
+        match &stored.active_tenure()?.protection {
+            Protection::Backup { store, is_complete: true, .. }
+                if stored.is_acknowledged(stored.copy.history.last()) =>
+            {
+                Some(store)
+            }
+            _ => None,
+        }
+    }
+
     /// Adds a slot's unsent changes to the batch for its backup.
     pub(crate) fn send_changes(&mut self, slot: Slot, batch: &mut Batch, now: Instant) {
         let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };

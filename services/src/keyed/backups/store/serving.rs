@@ -4,7 +4,9 @@ use std::time::Instant;
 
 use super::Store;
 use crate::keyed::backups::history::{Epoch, History};
-use crate::keyed::backups::messages::{Backup, Claim, Claimed, Formats, Report, SlotClaim, Update, Verdict};
+use crate::keyed::backups::messages::{
+    Backup, Claim, Claimed, Formats, PackedCopy, Report, SlotClaim, Update, Verdict,
+};
 use crate::keyed::clock::before;
 use crate::placement::hashing::{SLOTS, Slot};
 
@@ -17,6 +19,7 @@ impl Store {
         let formats = self.intern_all(backup.formats);
         let apply = |(slot, update)| match update {
             _ if slot >= SLOTS => Verdict::Missing,
+            Update::Replace(copy) if backup.is_deposit => self.accept_deposit(slot, copy, &formats, now),
             update => self.apply(slot, update, &formats, now),
         };
         backup.updates.into_iter().map(apply).collect()
@@ -35,14 +38,30 @@ impl Store {
                 copy.last_stop = since_stop.map(|age| before(now, age));
             }),
             Update::Replace(copy) if self.gives_way_to(slot, &copy.history) => {
-                self.give_way(slot, &copy.history);
-                self.edit(slot, |own| *own = formats.unpack_copy(copy, now));
-                self.at_mut(slot).retired = History::default();
+                self.replace(slot, copy, formats, now);
             }
             Update::Retire(history) if self.gives_way_to(slot, &history) => self.give_way(slot, &history),
             Update::Replace(_) | Update::Retire(_) => return Verdict::Refused,
         }
         Verdict::Done
+    }
+
+    /// Keeps the copy of a leaving store, unless a newer copy is known. Promises do not matter here, because the sender
+    /// acknowledges nothing, and the owner that has claimed the slot may be gone.
+    fn accept_deposit(&mut self, slot: Slot, copy: PackedCopy, formats: &Formats, now: Instant) -> Verdict {
+        let stored = self.at(slot);
+        let is_outdated = stored.retired.covers(&copy.history) && !copy.history.covers(&stored.retired);
+        if is_outdated || stored.active_tenure().is_some() || !copy.history.covers(&stored.confirmed()) {
+            return Verdict::Refused;
+        }
+        self.replace(slot, copy, formats, now);
+        Verdict::Done
+    }
+
+    fn replace(&mut self, slot: Slot, copy: PackedCopy, formats: &Formats, now: Instant) {
+        self.give_way(slot, &copy.history);
+        self.edit(slot, |own| *own = formats.unpack_copy(copy, now));
+        self.at_mut(slot).retired = History::default();
     }
 
     /// Returns whether the writer of `history` is the latest owner, and has all that callers may rely on.
@@ -71,7 +90,12 @@ impl Store {
     }
 
     pub(crate) fn on_claim(&mut self, Claim(claims): Claim, now: Instant) -> Claimed {
-        let (mut claimed, mut bytes) = (Claimed::default(), 0);
+        if claims.iter().any(|claim| claim.epoch > Epoch::default()) {
+            self.last_claim = Some(now);
+        }
+
+        let mut claimed = Claimed::default();
+        let mut bytes = 0;
         for claim in claims.into_iter().filter(|claim| claim.slot < SLOTS) {
             if bytes >= MAX_CLAIMED_BYTES.min(self.budget.max_slot_bytes) {
                 break;
@@ -87,13 +111,7 @@ impl Store {
     /// Applies a claim, and describes the slot.
     pub(in crate::keyed::backups) fn report(&mut self, claim: &SlotClaim) -> Report {
         self.promise(claim.slot, claim.epoch);
-        let stored = self.at(claim.slot);
-        let report = Report {
-            promised: stored.promised,
-            history: stored.copy.history.clone(),
-            confirmed: stored.confirmed(),
-            retired: stored.retired.clone(),
-        };
+        let report = self.describe(claim.slot);
         if !report.is_outdated_by(&claim.lost) {
             return report;
         }
@@ -108,5 +126,15 @@ impl Store {
 
     pub(in crate::keyed::backups) fn intern_all(&mut self, formats: Formats) -> Formats {
         Formats(formats.0.into_iter().map(|format| self.intern(format)).collect())
+    }
+
+    pub(in crate::keyed::backups) fn describe(&self, slot: Slot) -> Report {
+        let stored = self.at(slot);
+        Report {
+            promised: stored.promised,
+            history: stored.copy.history.clone(),
+            confirmed: stored.confirmed(),
+            retired: stored.retired.clone(),
+        }
     }
 }
