@@ -24,6 +24,7 @@ pub(super) struct RemoteStore {
     pub(super) listed: ListedStore,
     name_hash: u64,
     pub(super) has_offer: bool,
+    pub(super) is_on_this_machine: bool,
     /// The updates for the next batch.
     pub(super) batch: Batch,
     in_flight_since: Option<Instant>,
@@ -50,6 +51,7 @@ impl RemoteStore {
             name_hash: name_hash(&listed.id),
             listed,
             has_offer: false,
+            is_on_this_machine: false,
             batch: Batch::default(),
             in_flight_since: None,
             is_silent: false,
@@ -112,12 +114,14 @@ impl RemoteStore {
         self.in_flight_since.is_none() && !is_backing_off && self.batch.bytes < max_bytes
     }
 
-    /// Returns how suitable the store is for a slot. Among healthy stores, the slot's next owner is the best.
+    /// Returns how suitable the store is for a slot. Among the healthy stores on other machines, the slot's next
+    /// owner is the best.
     pub(super) fn rank(&self, slot: Slot) -> impl Ord {
         (
             !self.is_silent,
             !self.is_slow,
             !self.listed.is_closing,
+            !self.is_on_this_machine,
             self.has_offer,
             weight(self.name_hash, slot),
         )

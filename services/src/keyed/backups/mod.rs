@@ -86,6 +86,6 @@ impl Backups {
         let lifetimes = hosts.stores.iter().filter_map(|store| store.profile).map(|profile| profile.lifetime);
         let mut store = self.server.copies.lock();
         store.set_lifetime(lifetimes.fold(self.server.profile.lifetime, Duration::max));
-        self.replication.follow_hosts(&mut store, hosts, me, now);
+        self.replication.follow_hosts(&mut store, hosts, me, self.server.profile.machine, now);
     }
 }

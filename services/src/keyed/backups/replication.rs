@@ -67,7 +67,14 @@ impl Replication {
     }
 
     /// Updates the list of other stores.
-    pub(crate) fn follow_hosts(&mut self, store: &mut Store, hosts: &Hosts, me: &HostId, now: Instant) {
+    pub(crate) fn follow_hosts(
+        &mut self,
+        store: &mut Store,
+        hosts: &Hosts,
+        me: &HostId,
+        machine: Option<u64>,
+        now: Instant,
+    ) {
         let mut before = std::mem::take(&mut self.stores);
         for listed in hosts.other_stores(me) {
             let known = before
@@ -77,6 +84,8 @@ impl Replication {
             let mut remote = known.unwrap_or_else(|| RemoteStore::new(listed.clone(), now));
             remote.listed = listed.clone();
             remote.has_offer = hosts.has_offer_beside(&listed.id);
+            remote.is_on_this_machine =
+                machine.is_some() && machine == listed.profile.and_then(|profile| profile.machine);
             self.stores.push(remote);
         }
 

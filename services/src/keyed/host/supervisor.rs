@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Context, System};
-use actix_memberlist::internal::{Backoff, can_run_actors, max_message_size, now, start_system};
+use actix_memberlist::internal::{Backoff, can_run_actors, machine, max_message_size, now, start_system};
 use actix_memberlist::{Cluster, Stopped};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -24,6 +24,7 @@ use crate::keyed::clock::TICK_INTERVAL;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::keyed::reporting::stats::{KeyedStats, SharedStats};
 use crate::keyed::saved_state::MAX_SLOT_STATES;
+use crate::placement::hashing::hash;
 use crate::placement::offers::Hosting;
 use crate::placement::stores::Profile;
 use crate::registry::error::ServicesError;
@@ -115,7 +116,7 @@ fn start_store(
         lifetime,
         age_precision: settings.limits.idle / AGE_DIVISOR,
     };
-    StoreServer::start(inner, &settings.name, budget, Profile { lifetime, machine: None })
+    StoreServer::start(inner, &settings.name, budget, Profile { lifetime, machine: machine(node).map(hash) })
 }
 
 /// Calls `start` on the current arbiter. Outside an actix system, calls it on a new thread, which ends with the host.
