@@ -95,6 +95,9 @@ impl Keyed {
 /// has taken over its share of the keys. An ineligible replica has no share, so the check then passes as soon
 /// as the node could host keys. If the handle came from [`Services::keys`], the check passes as soon as any
 /// host is known.
+///
+/// With `keep_state`, the check does not pass while a new host can read none of the states that it samples from its
+/// peers. [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
         let (route, description) =

@@ -3,7 +3,7 @@
 use std::any::{Any, TypeId, type_name};
 
 use actix::Message;
-use actix_memberlist::internal::decode_value;
+use actix_memberlist::internal::{decode_value, unknown_fields};
 use actix_memberlist::{Json, MessageType, PeerMessage, from_bytes};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -25,6 +25,7 @@ pub(crate) struct KeyOnly;
 #[peer_message(kind = "services.state/1")]
 pub(crate) struct KeptState;
 
+type ListFields = fn(&[u8]) -> Vec<String>;
 type AnyState = Box<dyn Any>;
 
 pub(crate) struct ReadState {
@@ -58,6 +59,7 @@ struct Migration {
 pub(crate) struct StateTypes {
     current: Option<StateType>,
     migrations: Vec<Migration>,
+    ignored_fields: Option<ListFields>,
 }
 
 impl StateTypes {
@@ -67,6 +69,7 @@ impl StateTypes {
 
     pub(crate) fn set_kept<S: DeserializeOwned + 'static>(&mut self) {
         let decode = |bytes: &[u8]| decode_value(bytes).map(|Json::<S>(state)| Box::new(state) as AnyState);
+        self.ignored_fields = Some(unknown_fields::<S>);
         let (id, name) = (TypeId::of::<S>(), type_name::<S>());
         self.current = Some(StateType { id, name, decode, ..StateType::of::<Json<KeptState>>() });
     }
@@ -85,6 +88,18 @@ impl StateTypes {
         let convert =
             Box::new(move |old: AnyState| Some(Box::new(convert(*old.downcast().ok()?)) as AnyState));
         self.migrations.push(Migration { from: StateType::of::<Old>(), to: TypeId::of::<New>(), convert });
+    }
+
+    /// Returns the fields that a kept state has in its `stored` text, but no longer in the text of the `restored` actor.
+    pub(crate) fn dropped_fields(&self, stored: &[u8], restored: &[u8]) -> Vec<String> {
+        let Some(ignored_fields) = self.ignored_fields else { return Vec::new() };
+        let mut fields = ignored_fields(stored);
+        if !fields.is_empty() {
+            // A type can write fields that it never reads.
+            let written = ignored_fields(restored);
+            fields.retain(|field| !written.contains(field));
+        }
+        fields
     }
 
     pub(crate) fn has_state(&self) -> bool {

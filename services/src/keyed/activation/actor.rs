@@ -24,6 +24,7 @@ use super::saving::Saving;
 use crate::keyed::clock;
 use crate::keyed::fencing::token::FencingToken;
 use crate::keyed::key::ActorKey;
+use crate::keyed::reporting::notices::Notice;
 use crate::keyed::saved_state::HandedState;
 
 /// Creates the actor for a key.
@@ -57,6 +58,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
     async fn start_actor(&self, activation: Arc<Activation>) -> Result<Box<Life<A>>, String> {
         let state = lock(&activation.state).clone();
         let saved = state.as_ref().map(|state| self.handlers.state_types.read(state)).transpose();
+        let saved = saved.inspect_err(|why| activation.host.notices.add(Notice::UnreadableState, why));
         let saved = saved.map_err(|why| format!("this release cannot read the key's state: {why}"))?;
         let started = (self.start)(activation.key.clone(), activation.token);
         let mut actor = started.await.map_err(|error| error.to_string())?;
@@ -69,7 +71,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
             if let Saving::Always(keeping) = &self.handlers.saving
                 && !saved.is_migrated
             {
-                baseline = keeping.baseline(&actor, state.as_deref());
+                baseline = keeping.baseline(&actor, state.as_deref(), &self.handlers.state_types);
             }
         }
 

@@ -184,7 +184,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         if is_new.take()
             && let Saving::Always(keeping) = &self.handlers.saving
         {
-            baseline.replace(keeping.baseline(actor, None));
+            baseline.replace(keeping.baseline(actor, None, &self.handlers.state_types));
         }
         if activation.is_resumed.load() {
             activation.has_run.store(true);

@@ -11,6 +11,7 @@ use crate::keyed::backups::store::Responses;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::backups::store::writes::{Change, State};
 use crate::keyed::clock;
+use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::saved_state::{Format, HandedState};
 use crate::keyed::state_types::StateTypes;
@@ -39,6 +40,8 @@ pub(crate) enum Saving<A> {
 pub(super) struct Baseline {
     text: Box<[u8]>,
     is_new: bool,
+    /// The stored fields that the first change erases.
+    dropped_fields: Vec<String>,
 }
 
 pub(crate) struct Keeping<A> {
@@ -55,12 +58,20 @@ impl<A> Keeping<A> {
     }
 
     /// Returns the baseline of an actor that was restored from `stored`, or that is new.
-    pub(super) fn baseline(&self, actor: &A, stored: Option<&HandedState>) -> Option<Box<Baseline>> {
+    pub(super) fn baseline(
+        &self,
+        actor: &A,
+        stored: Option<&HandedState>,
+        types: &StateTypes,
+    ) -> Option<Box<Baseline>> {
         let mut baseline = None;
         // If the actor still cannot be encoded when it is saved, that save reports the error.
         let _ = (self.encode)(actor, &mut |text| {
             if stored.is_none_or(|stored| stored.bytes != text) {
-                baseline = Some(Box::new(Baseline { text: text.into(), is_new: stored.is_none() }));
+                let dropped_fields =
+                    stored.map(|stored| types.dropped_fields(&stored.bytes, text)).unwrap_or_default();
+                baseline =
+                    Some(Box::new(Baseline { text: text.into(), is_new: stored.is_none(), dropped_fields }));
             }
         });
         baseline
@@ -99,7 +110,11 @@ impl<A> Keeping<A> {
         }
 
         // The store now has the text of a new state.
-        baseline.take_if(|baseline| !is_initial || baseline.is_new && activation.late.get().is_none());
+        let ended =
+            baseline.take_if(|baseline| !is_initial || baseline.is_new && activation.late.get().is_none());
+        if let Some(baseline) = ended.filter(|baseline| !baseline.dropped_fields.is_empty()) {
+            activation.host.notices.add(Notice::ErasedFields, &baseline.dropped_fields.join(", "));
+        }
         Ok(())
     }
 }

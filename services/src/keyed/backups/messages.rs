@@ -184,6 +184,11 @@ impl From<DatedBackup> for Backup {
 }
 
 impl Claimed {
+    pub(super) fn into_entries(self, now: Instant) -> impl Iterator<Item = Entry> {
+        let copies = self.slots.into_iter().flat_map(|(_, _, copy)| copy);
+        copies.flat_map(|copy| copy.entries).map(move |(_, entry)| self.formats.unpack(entry, now))
+    }
+
     fn entries(&mut self) -> impl Iterator<Item = &mut PackedEntry> {
         let copies = self.slots.iter_mut().flat_map(|(_, _, copy)| copy);
         copies.flat_map(|copy| &mut copy.entries).map(|(_, entry)| entry)

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use self::evacuation::Evacuation;
 use self::replication::Replication;
+use self::sampling::Sampling;
 use self::server::StoreServer;
 use self::takeovers::Takeovers;
 use crate::placement::hashing::HostId;
@@ -45,6 +46,7 @@ mod merge;
 pub(super) mod messages;
 pub(super) mod recovery;
 pub(super) mod replication;
+pub(super) mod sampling;
 pub(super) mod server;
 pub(super) mod store;
 pub(super) mod takeovers;
@@ -54,6 +56,7 @@ pub(crate) struct Backups {
     pub(crate) server: Rc<StoreServer>,
     pub(crate) replication: Replication,
     pub(crate) takeovers: Takeovers,
+    pub(crate) sampling: Sampling,
     /// Set while the host is leaving.
     pub(crate) evacuation: Option<Evacuation>,
     /// The registry entry that asks other hosts to move their backups away from this node.
@@ -66,6 +69,7 @@ impl Backups {
             server,
             replication: Replication::default(),
             takeovers: Takeovers::default(),
+            sampling: Sampling::default(),
             evacuation: None,
             closing: None,
         }

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use actix::prelude::*;
+use actix_memberlist::Cluster;
 
 use super::{Host, Source};
 use crate::keyed::backups::Backups;
 use crate::keyed::backups::confirmations::Confirmation;
+use crate::keyed::backups::sampling::Sample;
 use crate::keyed::backups::store::Copies;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
@@ -52,6 +54,36 @@ impl Host {
                 by_lease.lease.end.is_some() && placement.listed().all(|offer| is_known(&offer.host))
             }
         }
+    }
+
+    pub(super) fn is_held_back(&self) -> bool {
+        self.backups.as_ref().is_some_and(|backups| backups.sampling.holds_back())
+    }
+
+    pub(super) fn sample_states(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let Some(backups) = self.backups.as_mut().filter(|_| !self.reporter.borrow().was_ready) else {
+            return;
+        };
+        if let Some(sample) =
+            backups.sampling.advance(node, &self.hosts, &self.slots.me, &self.settings.state_types, now)
+        {
+            ctx.spawn(sample.into_actor(self).map(|sample, host, _| host.handle_sample(&sample)));
+        }
+    }
+
+    fn handle_sample(&mut self, sample: &Sample) {
+        let Some((backups, node)) = self.backups.as_mut().zip(self.inner.node.upgrade()) else { return };
+        let has_failed = backups.sampling.receive(
+            sample,
+            &node,
+            &self.keys.shared.notices,
+            &mut self.reporter.borrow_mut(),
+        );
+        if has_failed {
+            // The host may have made its offer before it knew of its peers.
+            self.set_offer(None);
+        }
+        self.advance_soon();
     }
 
     /// Performs the periodic work on backups.

@@ -239,6 +239,7 @@ impl Host {
         let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
             self.update_standing();
+            self.sample_states(&node, now, ctx);
             let needs_successor = self.leaving.is_some() && !self.has_successor();
             self.last_host.follow(&node, &self.inner, &self.hosts, needs_successor, now);
             self.follow_view(&node, now);

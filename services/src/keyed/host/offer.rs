@@ -19,11 +19,15 @@ impl Host {
         self.permit.presence.entries().as_ref().is_some_and(|entries| entries.offer.is_some())
     }
 
-    /// Returns whether this host leaves the slots to other hosts, because its replica is ineligible.
+    /// Returns whether this host leaves the slots to other hosts, because its replica is ineligible or may be unable
+    /// to read the states.
     pub(super) fn gives_way(&self) -> bool {
         // The owner of a scheduled job gives the job up itself, between two runs.
         if self.settings.on_leave == OnLeave::KeepLease && self.slots.count(Phase::Elsewhere) == 0 {
             return false;
+        }
+        if self.is_held_back() && !self.has_offer() && !self.hosts.offers.is_empty() {
+            return true;
         }
         match self.standing {
             Standing::Eligible | Standing::Best => false,

@@ -10,6 +10,8 @@ use super::reporter::Reporter;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Notice {
     UnsavedStop,
+    UnreadableState,
+    ErasedFields,
 }
 
 /// For each kind of notice, the number since the last report and the details of the first.
@@ -26,6 +28,12 @@ impl Notices {
         for (notice, (count, details)) in notices {
             let stats = &mut reporter.stats;
             let (counter, message) = match notice {
+                Notice::UnreadableState => {
+                    (&mut stats.unreadable_states, "this release cannot read some kept states")
+                }
+                Notice::ErasedFields => {
+                    (&mut stats.erased_fields, "a change has erased fields that this release does not know")
+                }
                 Notice::UnsavedStop => {
                     (&mut stats.unsaved_stops, "a keyed actor may have lost its last change")
                 }

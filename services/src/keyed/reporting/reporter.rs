@@ -26,6 +26,8 @@ pub(crate) struct Reporter {
     /// The host's current statistics. They become visible to handles and to the node's metrics when
     /// [`publish`](Self::publish) is called.
     pub(crate) stats: KeyedStats,
+    /// Whether this host, or one that it has replaced, was ever ready.
+    pub(crate) was_ready: bool,
     pub(crate) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
     /// The number of actor states that a hung host still holds, although the watchdog has already reported
@@ -45,6 +47,7 @@ impl Reporter {
     pub(crate) fn new(node: &Cluster, name: &str) -> Self {
         let reporter = Self {
             stats: KeyedStats::default(),
+            was_ready: false,
             published: SharedStats::default(),
             metrics: node.keyed_metrics(name),
             cluster: node.downgrade(),
@@ -130,6 +133,7 @@ impl Reporter {
     }
 
     pub(crate) fn publish(&mut self) {
+        self.was_ready |= self.stats.is_ready;
         let (new, old) = (self.stats, std::mem::replace(&mut *self.published.lock(), self.stats));
         if new != old {
             self.add_to_metrics(&new, &old);
@@ -181,6 +185,8 @@ impl Reporter {
         event("lost_slot", |stats| stats.lost_slots);
         event("evicted_state", |stats| stats.evicted_states);
         event("unsaved_stop", |stats| stats.unsaved_stops);
+        event("unreadable_state", |stats| stats.unreadable_states);
+        event("erased_fields", |stats| stats.erased_fields);
         event("restarted", |stats| stats.restarts);
     }
 }

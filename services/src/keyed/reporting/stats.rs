@@ -72,6 +72,10 @@ pub struct KeyedStats {
     /// The number of actors with `keep_for` that stopped themselves where their state could not be saved. See
     /// [`save_and_stop`](crate::KeyedContext::save_and_stop).
     pub unsaved_stops: u64,
+    /// The number of times that a state could not be read, at the start of an actor or in a sample from a peer.
+    pub unreadable_states: u64,
+    /// The number of kept states that lost fields in a change, because this release does not know those fields.
+    pub erased_fields: u64,
 }
 
 /// The statistics that a host last published, which handles on any thread can read.

@@ -1,0 +1,167 @@
+//! Checks that a new replica can read the states of its peers, before it takes keys and becomes ready. A release that
+//! can read none of them then stalls its rollout, instead of replacing the replicas that work.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::accepts_unreadable_states;
+use actix_memberlist::{AskError, Cluster};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::client::StoreClient;
+use super::messages::Claim;
+use crate::keyed::clock;
+use crate::keyed::reporting::notices::{Notice, Notices};
+use crate::keyed::reporting::reporter::Reporter;
+use crate::keyed::saved_state::HandedState;
+use crate::keyed::state_types::StateTypes;
+use crate::placement::hashing::{HostId, SLOTS, Slot};
+use crate::placement::offers::Hosts;
+
+/// The number of stores that are asked, so that a silent or an empty store does not decide.
+const MAX_STORES: usize = 3;
+
+/// A store is asked for further slots until its sample has this many states, or `ENOUGH_BYTES`.
+const ENOUGH_STATES: usize = 64;
+const ENOUGH_BYTES: usize = 512 << 10;
+
+/// The number of slots in the first request. The reports on all other slots fit into one more response.
+const FIRST_SLOTS: Slot = 160;
+
+/// The delay before another sample, if no store has responded or no state was readable.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+const ADVICE: &str = "this replica stays unready, because it can read none of the sampled states; fix the state type, \
+    or set MEMBERLIST_ACCEPT_UNREADABLE_STATES=true, as a rollback may need";
+
+#[derive(Default)]
+pub(crate) struct Sample {
+    has_response: bool,
+    readable: usize,
+    errors: Vec<String>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Finding {
+    /// The stores that were asked have no states.
+    #[default]
+    Empty,
+    Pending,
+    Unreadable,
+    /// No further sample is needed.
+    Passed,
+}
+
+#[derive(Default)]
+pub(crate) struct Sampling {
+    finding: Finding,
+    asked: Vec<HostId>,
+    is_in_flight: bool,
+    retry_at: Option<Instant>,
+}
+
+impl Sampling {
+    /// Returns whether the host must neither become ready nor compete for keys.
+    pub(crate) fn holds_back(&self) -> bool {
+        matches!(self.finding, Finding::Pending | Finding::Unreadable)
+    }
+
+    /// Returns the future that takes a sample, if one is due.
+    pub(crate) fn advance(
+        &mut self,
+        node: &Cluster,
+        hosts: &Hosts,
+        me: &HostId,
+        types: &Rc<StateTypes>,
+        now: Instant,
+    ) -> Option<impl Future<Output = Sample> + use<>> {
+        if self.finding == Finding::Passed || self.is_in_flight {
+            return None;
+        }
+
+        // If the peers leave, their unreadable states end up in the local store.
+        let is_unreadable = self.finding == Finding::Unreadable;
+        let mut stores: Vec<_> =
+            hosts.stores.iter().filter(|store| is_unreadable || !store.id.is_beside(me)).collect();
+        stores.sort_by_cached_key(|store| (!hosts.has_offer_beside(&store.id), !store.is_closing));
+        stores.truncate(MAX_STORES);
+
+        let asked: Vec<_> = stores.iter().map(|store| store.id.clone()).collect();
+        if asked == self.asked && self.retry_at.is_none_or(|at| now < at) {
+            return None;
+        }
+        self.asked = asked;
+        self.is_in_flight = true;
+        if !is_unreadable {
+            self.finding = Finding::Pending;
+        }
+
+        let clients = stores.into_iter().map(|store| StoreClient::new(node, store)).collect();
+        Some(take_sample(clients, types.clone()))
+    }
+
+    /// Returns whether the host has just turned out to be unable to read the states.
+    pub(crate) fn receive(
+        &mut self,
+        sample: &Sample,
+        node: &Cluster,
+        notices: &Notices,
+        reporter: &mut Reporter,
+    ) -> bool {
+        self.is_in_flight = false;
+        let was_unreadable = self.finding == Finding::Unreadable;
+        sample.errors.iter().for_each(|why| notices.add(Notice::UnreadableState, why));
+
+        if sample.readable > 0 || accepts_unreadable_states(node) {
+            self.finding = Finding::Passed;
+        } else if let Some(why) = sample.errors.first() {
+            self.finding = Finding::Unreadable;
+            reporter.warn(ADVICE, why);
+        } else if sample.has_response || self.asked.is_empty() {
+            self.finding = Finding::Empty;
+        } else {
+            reporter.warn("keyed actors are waiting for a sample of their states", &"no other host responds");
+        }
+
+        self.retry_at = self.holds_back().then(|| clock::now() + RETRY_INTERVAL);
+        self.finding == Finding::Unreadable && !was_unreadable
+    }
+}
+
+/// Ends with the first store that has a readable state.
+async fn take_sample(clients: Vec<StoreClient>, types: Rc<StateTypes>) -> Sample {
+    let mut responses: FuturesUnordered<_> = clients.iter().map(fetch_states).collect();
+    let mut sample = Sample::default();
+    while sample.readable == 0
+        && let Some(response) = responses.next().await
+    {
+        sample.has_response |= response.is_ok();
+        for state in response.unwrap_or_default() {
+            match types.check(&state) {
+                Ok(()) => sample.readable += 1,
+                Err(why) => sample.errors.push(why),
+            }
+        }
+    }
+    sample
+}
+
+async fn fetch_states(client: &StoreClient) -> Result<Vec<HandedState>, AskError> {
+    let mut states = Vec::new();
+    let mut bytes = 0;
+    let mut slots = 0..FIRST_SLOTS;
+    while !slots.is_empty() && states.len() < ENOUGH_STATES && bytes < ENOUGH_BYTES {
+        let claimed = client.claim(Claim::inquiry(slots.clone(), true)).await?;
+        let reported = claimed.slots.len().clamp(1, slots.len()) as Slot;
+        slots = slots.start + reported..SLOTS;
+
+        // An untouched state says little, because its collections are usually empty.
+        let changed = claimed.into_entries(clock::now()).filter(|entry| !entry.is_untouched());
+        for entry in changed.take(ENOUGH_STATES - states.len()) {
+            bytes += entry.bytes.len();
+            states.push(entry.to_state());
+        }
+    }
+    Ok(states)
+}
