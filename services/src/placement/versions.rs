@@ -6,7 +6,6 @@
 //! A node that has missed some versions therefore still knows which hosts to wait for.
 
 use std::collections::VecDeque;
-use std::hash::Hasher;
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::SortedSet;

@@ -14,7 +14,7 @@ use actix::dev::MessageResponse;
 use actix::prelude::*;
 use actix_memberlist::internal::{lock, now};
 use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::LocalSet;

@@ -32,6 +32,8 @@ pub(super) struct RemoteStore {
     pub(super) is_silent: bool,
     /// Whether the store is silent, or was slow with the last batch.
     pub(super) is_slow: bool,
+    /// Whether the next batch is sent even if it is empty.
+    pub(super) needs_ping: bool,
     last_response: Instant,
     /// The time after which a batch is overdue. It follows the latency, because all stores look slow to a slow owner.
     batch_timeout: Duration,
@@ -56,6 +58,7 @@ impl RemoteStore {
             in_flight_since: None,
             is_silent: false,
             is_slow: false,
+            needs_ping: false,
             last_response: now,
             batch_timeout: SLOW_BATCH,
         }
@@ -78,8 +81,8 @@ impl RemoteStore {
         node: &Cluster,
         now: Instant,
     ) -> Option<impl Future<Output = Confirmation> + use<>> {
-        let needs_ping =
-            self.is_slow && self.in_flight_since.is_none() && self.last_response + PING_INTERVAL <= now;
+        let is_ping_due = self.needs_ping || self.is_slow && self.last_response + PING_INTERVAL <= now;
+        let needs_ping = is_ping_due && self.in_flight_since.is_none();
         if self.batch.sent.is_empty() && !needs_ping {
             return None;
         }
@@ -88,6 +91,7 @@ impl RemoteStore {
         let store = self.listed.id.clone();
         let client = StoreClient::new(node, &self.listed);
         self.in_flight_since = Some(now);
+        self.needs_ping = false;
         Some(async move {
             let verdicts = client.back_up(message).await;
             Confirmation { store, began: now, sent, verdicts }

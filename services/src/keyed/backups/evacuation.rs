@@ -131,10 +131,6 @@ impl Evacuation {
     }
 
     fn is_confirmed(&self, store: &Store, slot: Slot) -> bool {
-        if store.complete_backup(slot).is_some_and(|backup| self.stores.contains_key(backup)) {
-            return true;
-        }
-
         let own = store.describe(slot);
         let needed = if self.has_periodic_backups { &own.history } else { &own.confirmed };
         self.stores.values().any(|staying| {

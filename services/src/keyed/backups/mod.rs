@@ -80,6 +80,9 @@ impl Backups {
             self.closing = None;
             self.evacuation = None;
         } else if self.closing.is_none() {
+            if self.evacuation.is_none() {
+                self.replication.ping_all();
+            }
             let record = store_record(name, true);
             // Without the entry, the leave only takes longer.
             self.closing = Registration::enter(inner, record, Arc::new(|| true), None, |_, _| Ok(None)).ok();

@@ -95,6 +95,11 @@ impl Replication {
         self.last_inputs = None;
     }
 
+    /// Tests all stores. Without changes, an owner would not notice that a backup has gone silent.
+    pub(super) fn ping_all(&mut self) {
+        self.stores.iter_mut().for_each(|remote| remote.needs_ping = true);
+    }
+
     pub(crate) fn fill_batches(&mut self, store: &mut Store, is_open: impl Fn(Slot) -> bool, now: Instant) {
         self.add_changes(store, now);
         if self.needs_review {

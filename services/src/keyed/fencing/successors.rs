@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use actix::prelude::*;
 use actix_memberlist::{Cluster, PeerMessage};
 use futures_util::future::join_all;
 

@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, JoinError};
-use futures_util::FutureExt;
 
 use super::{Host, Source};
 use crate::keyed::clock;

@@ -111,19 +111,6 @@ impl Store {
         batch.push(slot, copy.history.last(), update, HISTORY_BYTES + copy.bytes());
     }
 
-    /// Returns the store that has confirmed every change of an owned slot.
-    pub(crate) fn complete_backup(&self, slot: Slot) -> Option<&HostId> {
-        let stored = self.at(slot);
-        match &stored.active_tenure()?.protection {
-            Protection::Backup { store, is_complete: true, .. }
-                if stored.is_acknowledged(stored.copy.history.last()) =>
-            {
-                Some(store)
-            }
-            _ => None,
-        }
-    }
-
     /// Adds a slot's unsent changes to the batch for its backup.
     pub(crate) fn send_changes(&mut self, slot: Slot, batch: &mut Batch, now: Instant) {
         let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
