@@ -1,6 +1,6 @@
 //! The guarantees of `keep_state` under single faults. `bad_releases` combines the faults at random.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::panic::resume_unwind;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use actix_memberlist_services::{
     StateOrigin,
 };
 use futures_util::future::join_all;
+use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -19,10 +20,18 @@ use tokio::time::{Instant, sleep};
 use super::shop::counted_losses;
 use super::worker::both_modes;
 
+mod backups;
+mod leaves;
+mod lifetimes;
 mod limits;
 mod partitions;
+mod periodic;
+mod reads;
+mod stops;
+mod types;
 
 const KEYS: usize = 100;
+const HOUR: Duration = secs(3600);
 
 /// The result is the count afterwards.
 #[derive(Clone, Copy, Message, PeerMessage, Serialize, Deserialize)]
@@ -33,6 +42,7 @@ enum Step {
     AddLater(Duration),
     Grow(usize),
     BecomeUnencodable,
+    FillMap,
     Stop,
 }
 
@@ -46,6 +56,8 @@ struct Counter {
     text: String,
     /// JSON has no such keys.
     by_pair: BTreeMap<(u8, u8), u8>,
+    #[serde(default, skip_serializing_if = "HashMap::is_empty")]
+    amounts: HashMap<u8, u8>,
 }
 
 impl Actor for Counter {
@@ -65,6 +77,7 @@ impl Handler<Step> for Counter {
             Step::AddLater(time) => _ = ctx.run_later(time, |counter, _| counter.count += 1),
             Step::Grow(bytes) => self.text += &"x".repeat(bytes),
             Step::BecomeUnencodable => self.by_pair = [((1, 2), 3)].into(),
+            Step::FillMap => self.amounts = (0..16).map(|article| (article, 1)).collect(),
             Step::Stop => ctx.stop(),
         }
         self.count
@@ -122,6 +135,21 @@ async fn start_counted(
     cluster.start(replicas, app).await;
     sleep(secs(3)).await;
     assert_eq!(all(cluster, 0, Step::Add(1)).await, [1; KEYS]);
+}
+
+/// Returns the number of states that all replicas have ever counted as lost for `reason`.
+fn lost(cluster: &TestCluster, reason: &str) -> u64 {
+    let metrics =
+        cluster.all_replicas().into_iter().flat_map(|replica| replica.node().metrics().keyed.into_values());
+    metrics.filter_map(|keyed| keyed.lost_states.get(reason).copied()).sum()
+}
+
+/// Runs one replica of another release beside the others while `during` runs.
+async fn with_canary(cluster: &TestCluster, release: Configure, during: impl AsyncFnOnce()) {
+    cluster.start(1, app_with(&None, release)).await;
+    sleep(secs(3)).await;
+    during().await;
+    cluster.terminate(cluster.replicas().len() - 1, secs(10)).await;
 }
 
 fn in_both_modes(test: impl AsyncFn(TestCluster, Option<MemoryLeaseStore>)) {
@@ -218,22 +246,6 @@ fn changes_by_timers_get_a_backup_and_reads_cause_no_traffic() {
 }
 
 #[test]
-fn periodic_backups_lose_only_the_last_interval_in_a_crash_and_nothing_in_a_deploy() {
-    TestCluster::run(1, async |cluster| {
-        let periodic = || app_with(&None, |counters| counters.keep_state().back_up_every(secs(10)));
-        start_counted(&cluster, 2, periodic()).await;
-        cluster.deploy(&Deploy::default(), periodic()).await;
-        assert_eq!(all(&cluster, 0, Step::Add(1)).await, [2; KEYS]);
-        sleep(secs(11)).await;
-        assert_eq!(all(&cluster, 0, Step::Add(1)).await, [3; KEYS]);
-        cluster.kill(0).await;
-        sleep(secs(1)).await;
-        let counts = all(&cluster, 0, READ).await;
-        assert_eq!((counts.iter().min(), counts.iter().max()), (Some(&2), Some(&3)));
-    });
-}
-
-#[test]
 fn actor_that_panics_or_cannot_be_saved_continues_from_its_last_saved_state() {
     TestCluster::run(1, async |cluster| {
         start_counted(&cluster, 2, app(&None)).await;
@@ -247,22 +259,6 @@ fn actor_that_panics_or_cannot_be_saved_continues_from_its_last_saved_state() {
         }
         sleep(secs(1)).await;
         assert_eq!((total(&cluster, |stats| stats.failed_saves as usize), counted_losses(&cluster)), (2, 0));
-    });
-}
-
-#[test]
-fn release_that_cannot_read_the_states_refuses_their_keys_and_its_rollback_finds_them() {
-    in_both_modes(async |cluster, lease_store| {
-        start_counted(&cluster, 2, app(&lease_store)).await;
-        let as_text =
-            |counters: KeyedBuilder<Counter>| counters.keep_state_with(|_| String::new(), |_, _| {});
-        cluster.deploy(&Deploy::default(), app_with(&lease_store, as_text)).await;
-        for result in try_all(&cluster.app(0), KEYS, Step::Add(1)).await {
-            let is_refused = matches!(&result, Err(KeyedError::Never(NotHandled::Start(why))) if why.contains("cannot read"));
-            assert!(is_refused, "{result:?}");
-        }
-        cluster.deploy(&Deploy::default(), app(&lease_store)).await;
-        assert_eq!((all(&cluster, 0, READ).await, counted_losses(&cluster)), (vec![1; KEYS], 0));
     });
 }
 
@@ -309,24 +305,5 @@ fn loss_of_both_copies_is_reported_to_the_actors_and_to_operators() {
         counts.dedup();
         assert_eq!(counts, [1, MAYBE_LOST]);
         assert!((100..250).contains(&total(&cluster, |stats| stats.lost_slots as usize)));
-    });
-}
-
-#[test]
-fn states_that_a_release_cannot_read_do_not_expire_while_callers_ask_for_them() {
-    TestCluster::run(1, async |cluster| {
-        let good = || app_with(&None, |counters| counters.keep_state().idle(secs(120)));
-        let bad = app_with(&None, |counters| {
-            counters.keep_state_with(|_| String::new(), |_, _| {}).idle(secs(120))
-        });
-        start_counted(&cluster, 2, good()).await;
-        cluster.deploy(&Deploy::default(), bad).await;
-        for _ in 0..15 {
-            let results = try_all(&cluster.app(0), KEYS, READ).await;
-            assert!(results.iter().all(Result::is_err), "the states are gone: {results:?}");
-            sleep(secs(10)).await;
-        }
-        cluster.deploy(&Deploy::default(), good()).await;
-        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
     });
 }

@@ -1,5 +1,7 @@
 //! The limits on keys and bytes, and hosts with many keys.
 
+use actix_memberlist::Config;
+
 use super::*;
 
 #[test]
@@ -80,5 +82,25 @@ fn crowded_host_unloads_quiet_actors_but_not_those_with_timers() {
         sleep(ms(300)).await;
         let restarts = counters.stats().unwrap().started as usize - MANY - 1;
         assert!((1_900..=2_100).contains(&restarts), "{restarts}");
+    });
+}
+
+#[test]
+fn state_that_fills_its_slot_is_refused_before_its_neighbours() {
+    TestCluster::run(1, async |cluster| {
+        cluster.configure(|builder| builder.config(Config { max_message_size: 400_000, ..Config::lan() }));
+        cluster.start(1, app(&None)).await;
+        let counters = cluster.app::<Keyed>(0);
+        let large = counters.at("large");
+        assert_eq!(large.ask(&Step::Grow(74_000), secs(5)).await, Ok(0));
+        let error = large.ask(&Step::Grow(1000), secs(5)).await.unwrap_err().to_string();
+        assert!(error.contains("state too large") && error.contains("max 75000"), "{error}");
+
+        // These keys share the slot of the large state.
+        for key in ["491", "1683"] {
+            assert_eq!(counters.at(key).ask(&Step::Grow(5000), secs(5)).await, Ok(0));
+        }
+        assert_eq!(large.ask(&Step::Add(1), secs(5)).await, Ok(1));
+        assert!(large.ask(&Step::Grow(1), secs(5)).await.is_err());
     });
 }

@@ -49,7 +49,7 @@ fn majority_wins_each_conflict_and_only_the_losing_states_are_counted() {
 }
 
 #[test]
-fn two_replicas_both_continue_and_the_later_request_wins() {
+fn two_replicas_both_continue_and_the_later_change_wins() {
     TestCluster::run(1, async |cluster| {
         start_counted(&cluster, 2, app(&None)).await;
         cluster.partition(&[0], &[1]);

@@ -1,0 +1,55 @@
+//! Where an owner keeps its backups, and how long it waits for them.
+
+use std::cell::Cell;
+
+use actix_memberlist::network::memory::Link;
+
+use super::*;
+
+#[test]
+fn slow_owner_fails_no_request() {
+    for round_trip in [ms(400), ms(600), ms(800)] {
+        TestCluster::run(1, async |cluster| {
+            start_counted(&cluster, 3, app(&None)).await;
+            let slow = Link { latency: round_trip / 2..round_trip / 2, ..Link::default() };
+            cluster.network().set_outward(cluster.replica(0).addr(), Some(slow.clone()));
+            cluster.network().set_inward(cluster.replica(0).addr(), Some(slow));
+
+            for count in 2..12 {
+                let began = Instant::now();
+                assert_eq!(all(&cluster, 1, Step::Add(1)).await, [count; KEYS]);
+                assert!(began.elapsed() < round_trip * 8, "{:?}", began.elapsed());
+            }
+        });
+    }
+}
+
+#[test]
+fn six_replicas_on_three_machines_survive_the_loss_of_one_machine() {
+    in_both_modes(async |cluster, lease_store| {
+        let started = Cell::new(0);
+        cluster.configure(move |builder| {
+            builder.machine(format!("machine-{}", started.replace(started.get() + 1) / 2))
+        });
+        start_counted(&cluster, 6, app(&lease_store)).await;
+
+        for replica in &cluster.replicas()[..2] {
+            cluster.network().unplug(replica.addr());
+        }
+        cluster.kill(0).await;
+        cluster.kill(0).await;
+        sleep(secs(45)).await;
+        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+        assert_eq!(total(&cluster, |stats| stats.lost_slots as usize), 0);
+    });
+}
+
+#[test]
+fn replicas_on_one_machine_still_back_each_other_up() {
+    TestCluster::run(1, async |cluster| {
+        cluster.configure(|builder| builder.machine("laptop"));
+        start_counted(&cluster, 2, app(&None)).await;
+        sleep(secs(1)).await;
+        assert_eq!(total(&cluster, |stats| stats.backups), KEYS);
+    });
+}

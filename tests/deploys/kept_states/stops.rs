@@ -1,0 +1,235 @@
+//! What the different ways to stop an actor mean for its state.
+
+use std::cell::Cell;
+
+use actix_memberlist_services::{KeyedActor, KeyedContext};
+
+use super::*;
+
+thread_local! {
+    static DATABASE_IS_DOWN: Cell<bool> = const { Cell::new(false) };
+    static TEST_START: Cell<Option<Instant>> = const { Cell::new(None) };
+    static CLOSINGS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Adds a bid, and then does what the variant says. The result is the number of bids.
+#[derive(Clone, Copy, Debug, Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u32")]
+pub(super) enum Bid {
+    Only,
+    Stop,
+    StopInFuture,
+    StopInWait,
+    ListenFor(Duration),
+    CloseAt(Duration),
+    Delete,
+}
+
+/// Adds a bid after a delay.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u32")]
+pub(super) struct SlowBid {
+    pub(super) delay: Duration,
+    pub(super) stops: bool,
+}
+
+#[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+pub(super) struct Auction {
+    bids: u32,
+    /// The time since the start of the test.
+    closes_at: Option<Duration>,
+}
+
+impl Auction {
+    fn set_timer(&self, ctx: &mut Context<Self>) {
+        let Some(due) = self.closes_at else { return };
+        ctx.run_later(due.saturating_sub(TEST_START.get().unwrap().elapsed()), |auction, ctx| {
+            CLOSINGS.set(CLOSINGS.get() + 1);
+            auction.closes_at = None;
+            auction.bids += 100;
+            ctx.save_and_stop();
+        });
+    }
+}
+
+impl Actor for Auction {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        if DATABASE_IS_DOWN.get() {
+            ctx.stop();
+        }
+        self.set_timer(ctx);
+    }
+}
+
+impl StreamHandler<()> for Auction {
+    fn handle(&mut self, (): (), _: &mut Context<Self>) {}
+}
+
+impl Handler<Bid> for Auction {
+    type Result = u32;
+
+    fn handle(&mut self, bid: Bid, ctx: &mut Context<Self>) -> u32 {
+        self.bids += 1;
+        let stop = fut::ready(()).map(|(), _: &mut Self, ctx| ctx.stop());
+        match bid {
+            Bid::Only => {}
+            Bid::Stop => ctx.stop(),
+            Bid::StopInFuture => _ = ctx.spawn(stop),
+            Bid::StopInWait => ctx.wait(stop),
+            Bid::ListenFor(time) => _ = ctx.add_stream(futures_util::stream::once(sleep(time))),
+            Bid::CloseAt(due) => {
+                self.closes_at = Some(due);
+                self.set_timer(ctx);
+            }
+            Bid::Delete => ctx.delete_and_stop(),
+        }
+        self.bids
+    }
+}
+
+impl Handler<SlowBid> for Auction {
+    type Result = ResponseActFuture<Self, u32>;
+
+    fn handle(&mut self, SlowBid { delay, stops }: SlowBid, _: &mut Context<Self>) -> Self::Result {
+        Box::pin(sleep(delay).into_actor(self).map(move |(), auction, ctx| {
+            auction.bids += 1;
+            if stops {
+                ctx.stop();
+            }
+            auction.bids
+        }))
+    }
+}
+
+type Options = fn(KeyedBuilder<Auction>) -> KeyedBuilder<Auction>;
+
+const KEPT: Options = |auctions| auctions.keep_state().keep_for(HOUR * 24);
+
+pub(super) fn auctions(options: Options) -> impl AsyncFn(Cluster) -> Keyed {
+    async move |node| {
+        let services = Services::start(&node).await.unwrap();
+        let builder =
+            services.keyed("auction", async |_| Ok(Auction::default())).handles::<Bid>().handles::<SlowBid>();
+        let auctions = options(builder).start().unwrap();
+        node.add_readiness_check(&auctions);
+        auctions
+    }
+}
+
+pub(super) fn lot(cluster: &TestCluster) -> KeyedActor {
+    cluster.app::<Keyed>(0).at("lot")
+}
+
+pub(super) async fn bid(cluster: &TestCluster, bid: Bid) -> Result<u32, KeyedError> {
+    lot(cluster).ask(&bid, secs(30)).await
+}
+
+pub(super) fn owner(cluster: &TestCluster) -> usize {
+    let id = lot(cluster).node().unwrap();
+    cluster.replicas().iter().position(|replica| replica.node().view().local().id == id).unwrap()
+}
+
+#[test]
+fn failed_start_deletes_no_state() {
+    let releases: [Options; 4] = [
+        KeyedBuilder::keep_state,
+        |auctions| auctions.keep_state().resume_after_move(),
+        |auctions| auctions.hand_over(std::mem::take, |auction, saved| *auction = saved),
+        KEPT,
+    ];
+    for options in releases {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(2, auctions(options)).await;
+            assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+            DATABASE_IS_DOWN.set(true);
+            cluster.deploy(&Deploy::default(), auctions(options)).await;
+            assert!(matches!(bid(&cluster, Bid::Only).await, Err(KeyedError::Never(NotHandled::Start(_)))));
+
+            DATABASE_IS_DOWN.set(false);
+            assert_eq!(bid(&cluster, Bid::Only).await, Ok(2));
+        });
+    }
+}
+
+#[test]
+fn change_before_a_stop_has_its_backup_when_the_response_arrives() {
+    for (request, next) in
+        [(Some(Bid::Stop), 3), (Some(Bid::StopInFuture), 3), (None, 3), (Some(Bid::Delete), 1)]
+    {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(3, auctions(KEPT)).await;
+            assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+            let owner = owner(&cluster);
+            let local = cluster.app::<Keyed>(owner).at("lot");
+            let result = match request {
+                Some(request) => local.ask(&request, secs(5)).await,
+                None => local.ask(&SlowBid { delay: ms(10), stops: true }, secs(5)).await,
+            };
+            assert_eq!(result, Ok(2), "{request:?}");
+
+            cluster.kill(owner).await;
+            sleep(secs(1)).await;
+            assert_eq!(bid(&cluster, Bid::Only).await, Ok(next), "{request:?}");
+        });
+    }
+}
+
+#[test]
+fn end_of_a_stream_stops_only_the_actor_and_fails_no_request() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        for bids in 1..=20 {
+            assert_eq!(bid(&cluster, Bid::ListenFor(ms(10))).await, Ok(bids));
+            sleep(ms(10)).await;
+        }
+        sleep(secs(1)).await;
+        assert_eq!(total(&cluster, |stats| stats.unsaved_stops as usize), 20);
+    });
+}
+
+#[test]
+fn change_that_a_stop_leaves_unsaved_is_not_acknowledged() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+        let error = bid(&cluster, Bid::StopInWait).await.unwrap_err();
+        assert!(error.is_outcome_unknown() && error.to_string().contains("save_and_stop"), "{error}");
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(2));
+    });
+}
+
+#[test]
+fn auction_closes_on_time_after_a_deploy_and_then_stays_stopped() {
+    TestCluster::run(1, async |cluster| {
+        TEST_START.set(Some(Instant::now()));
+        let release = || auctions(|auctions| KEPT(auctions).resume_after_move());
+        cluster.start(1, release()).await;
+        assert_eq!(bid(&cluster, Bid::CloseAt(HOUR)).await, Ok(1));
+        sleep(secs(11 * 60)).await;
+        cluster.deploy(&Deploy::default(), release()).await;
+
+        tokio::time::sleep_until(TEST_START.get().unwrap() + HOUR - secs(1)).await;
+        assert_eq!(CLOSINGS.get(), 0);
+        sleep(secs(30)).await;
+        assert_eq!((CLOSINGS.get(), total(&cluster, |stats| stats.started as usize)), (1, 1));
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(102));
+    });
+}
+
+#[test]
+fn async_handler_does_not_keep_its_actor_running() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(|auctions| KEPT(auctions).idle(secs(10)))).await;
+        for bids in 1..=2 {
+            assert_eq!(lot(&cluster).ask(&SlowBid { delay: ms(10), stops: false }, secs(5)).await, Ok(bids));
+            sleep(secs(11)).await;
+        }
+        assert_eq!(total(&cluster, |stats| stats.started as usize), 2);
+    });
+}

@@ -1,0 +1,156 @@
+//! Releases whose state types differ.
+
+use actix_memberlist::ClusterBuilder;
+
+use super::*;
+
+/// Requires a field that `Counter` lacks.
+#[derive(Serialize, Deserialize)]
+struct WithOwner {
+    count: u32,
+    owner: String,
+}
+
+const WITH_OWNER: Configure = |counters| {
+    counters.keep_state_with(
+        |counter| WithOwner { count: counter.count, owner: String::new() },
+        |counter, saved| counter.count = saved.count,
+    )
+};
+
+/// Lacks the field `by_pair`, and can read only an empty `text`.
+#[derive(Serialize, Deserialize)]
+struct Older {
+    count: u32,
+    text: Text,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Text {
+    #[serde(rename = "")]
+    Empty,
+}
+
+const OLDER: Configure = |counters| {
+    counters.keep_state_with(
+        |counter| Older { count: counter.count, text: Text::Empty },
+        |counter, saved| counter.count = saved.count,
+    )
+};
+
+#[test]
+fn release_that_cannot_read_the_states_refuses_their_keys_and_its_rollback_finds_them() {
+    in_both_modes(async |cluster, lease_store| {
+        start_counted(&cluster, 2, app(&lease_store)).await;
+        cluster.configure(ClusterBuilder::accept_unreadable_states);
+        let as_text =
+            |counters: KeyedBuilder<Counter>| counters.keep_state_with(|_| String::new(), |_, _| {});
+        cluster.deploy(&Deploy::default(), app_with(&lease_store, as_text)).await;
+        for result in try_all(&cluster.app(0), KEYS, Step::Add(1)).await {
+            let is_refused = matches!(&result, Err(KeyedError::Never(NotHandled::Start(why))) if why.contains("cannot read"));
+            assert!(is_refused, "{result:?}");
+        }
+        cluster.deploy(&Deploy::default(), app(&lease_store)).await;
+        assert_eq!((all(&cluster, 0, READ).await, counted_losses(&cluster)), (vec![1; KEYS], 0));
+    });
+}
+
+#[test]
+fn states_that_a_release_cannot_read_do_not_expire_while_callers_ask_for_them() {
+    TestCluster::run(1, async |cluster| {
+        let good = || app_with(&None, |counters| counters.keep_state().idle(secs(120)));
+        let bad = app_with(&None, |counters| {
+            counters.keep_state_with(|_| String::new(), |_, _| {}).idle(secs(120))
+        });
+        start_counted(&cluster, 2, good()).await;
+        cluster.configure(ClusterBuilder::accept_unreadable_states);
+        cluster.deploy(&Deploy::default(), bad).await;
+        for _ in 0..15 {
+            let results = try_all(&cluster.app(0), KEYS, READ).await;
+            assert!(results.iter().all(Result::is_err), "the states are gone: {results:?}");
+            sleep(secs(10)).await;
+        }
+        cluster.deploy(&Deploy::default(), good()).await;
+        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+    });
+}
+
+#[test]
+fn release_that_can_read_no_state_stays_unready_and_takes_no_keys() {
+    Log::during(|log| {
+        in_both_modes(async |cluster, lease_store| {
+            log.clear();
+            start_counted(&cluster, 2, app(&lease_store)).await;
+            let start = cluster.start(2, app_with(&lease_store, WITH_OWNER));
+            assert!(tokio::time::timeout(secs(30), start).await.is_err());
+
+            assert!(!cluster.replica(2).is_ready() && !cluster.replica(3).is_ready());
+            assert_eq!(all(&cluster, 0, Step::Add(1)).await, [2; KEYS]);
+            let warning = &log.with("MEMBERLIST_ACCEPT_UNREADABLE_STATES")[0].text;
+            assert!(warning.contains("missing field `owner`"), "{warning}");
+
+            let counters = cluster.app::<Keyed>(0);
+            join_all((0..KEYS).map(|key| counters.at(&key.to_string()).delete_state(secs(5)))).await;
+            sleep(secs(20)).await;
+            assert!(cluster.replica(2).is_ready() && cluster.replica(3).is_ready());
+        })
+    });
+}
+
+#[test]
+fn unreadable_state_names_its_field_and_can_be_deleted_while_users_retry() {
+    Log::during(|log| {
+        TestCluster::run(1, async |cluster| {
+            start_counted(&cluster, 2, app(&None)).await;
+            try_all(&cluster.app(0), KEYS / 2, Step::Grow(3)).await;
+            cluster.deploy(&Deploy::default(), app_with(&None, OLDER)).await;
+            assert!(!log.with("cannot read some kept states").is_empty());
+
+            let counter = cluster.app::<Keyed>(0).at("0");
+            let delete = async {
+                sleep(ms(50)).await;
+                counter.delete_state(secs(5)).await
+            };
+            let (refused, deleted) = tokio::join!(counter.ask(&READ, secs(5)), delete);
+            let error = refused.unwrap_err().to_string();
+            assert!(error.contains("`text`") && !error.contains("xxx"), "{error}");
+            assert_eq!((deleted, counter.ask(&READ, secs(5)).await), (Ok(true), Ok(0)));
+        })
+    });
+}
+
+#[test]
+fn change_that_erases_an_unknown_field_is_counted_and_logged() {
+    Log::during(|log| {
+        TestCluster::run(1, async |cluster| {
+            start_counted(&cluster, 2, app(&None)).await;
+            cluster.deploy(&Deploy::default(), app_with(&None, OLDER)).await;
+            for (step, erased) in [(READ, 0), (Step::Add(1), KEYS), (Step::Add(1), KEYS)] {
+                all(&cluster, 0, step).await;
+                sleep(secs(1)).await;
+                assert_eq!(total(&cluster, |stats| stats.erased_fields as usize), erased);
+            }
+            assert!(log.with("erased fields")[0].text.ends_with(": by_pair"));
+        })
+    });
+}
+
+#[test]
+fn migration_is_saved_by_a_read() {
+    TestCluster::run(1, async |cluster| {
+        let migrating: Configure = |counters| {
+            WITH_OWNER(counters)
+                .migrate_from(|Json(old): Json<Counter>| WithOwner { count: old.count, owner: String::new() })
+        };
+        start_counted(
+            &cluster,
+            2,
+            app_with(&None, |counters| counters.keep_state().state_kind(Counter::KIND)),
+        )
+        .await;
+        for release in [migrating, WITH_OWNER] {
+            cluster.deploy(&Deploy::default(), app_with(&None, release)).await;
+            assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+        }
+    });
+}
