@@ -306,7 +306,7 @@ groups:
         expr: max_over_time(memberlist:keyed_losses:recent[7m])
         labels: { severity: warning }
         annotations:
-          summary: "The keyed actors {{ $labels.name }} of {{ $labels.job }} have lost states because of {{ $labels.reason }}"
+          summary: "The keyed actors {{ $labels.name }} of {{ $labels.job }} {{ if match `^(unconfirmed|unsaved)$` $labels.reason }}may {{ end }}have lost states because of {{ $labels.reason }}"
           runbook: "memberlist actors, then read the replicas' warnings about keyed actors"
       - alert: MemberlistUnprotectedStates
         # Backups are restored within seconds of a deploy or a crash. A service of one replica cannot have any.

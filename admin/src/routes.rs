@@ -91,6 +91,7 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/sessions/end", "POST", to(data::end_sessions)))
         .service(path("/v1/actors", "GET", to(data::actors)))
         .service(path("/v1/actors/{name}", "GET", to(data::owner)))
+        .service(path("/v1/actors/{name}/delete", "POST", to(data::delete_state)))
         .service(path("/v1/topics", "GET", to(data::topics)));
 }
 

@@ -35,7 +35,7 @@ async fn start(cluster: &TestCluster, options: MapOptions) -> (Admin, [Plans; 2]
     (admin, [own, other])
 }
 
-async fn call(admin: &Admin, access: Access, request: TestRequest) -> (u16, String) {
+pub(crate) async fn call(admin: &Admin, access: Access, request: TestRequest) -> (u16, String) {
     let routes = init_service(App::new().service(admin.scope("", access))).await;
     let response = call_service(&routes, request.to_request()).await;
     (response.status().as_u16(), String::from_utf8(read_body(response).await.to_vec()).unwrap())
@@ -135,7 +135,8 @@ fn data_needs_the_token_and_contents_need_exposure() {
             "topics",
         ];
         let changes = ["maps/plans/set", "maps/plans/delete", "maps/plans/import", "sessions/end"];
-        let changes = changes.into_iter().chain(["jobs/a/run", "jobs/a/pause", "jobs/a/resume"]);
+        let changes =
+            changes.into_iter().chain(["jobs/a/run", "jobs/a/pause", "jobs/a/resume", "actors/a/delete"]);
         for (method, path) in
             reads.map(|path| (Method::GET, path)).into_iter().chain(changes.map(|path| (Method::POST, path)))
         {

@@ -523,6 +523,19 @@ tests:
               runbook: "memberlist actors, then read the replicas' warnings about keyed actors"
     promql_expr_test: [*one_alert, *is_over]
 
+  - name: an upper bound is reported as a possible loss
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_keyed_lost_states_total{job="m", instance="h1", name="cart", reason="unconfirmed"}', values: "_x5 500 stale" }
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MemberlistStatesLost
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: cart, reason: unconfirmed }
+            exp_annotations:
+              summary: "The keyed actors cart of m may have lost states because of unconfirmed"
+              runbook: "memberlist actors, then read the replicas' warnings about keyed actors"
+
   - name: slots that lose both copies count as lost states
     interval: 1m
     input_series:

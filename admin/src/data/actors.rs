@@ -1,9 +1,10 @@
 //! The keyed actors of all members.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use actix_memberlist::{Cluster, NodeId};
-use actix_memberlist_services::MAX_KEY;
+use actix_memberlist_services::{KeyedError, MAX_KEY, NotHandled};
 use serde::{Deserialize, Serialize};
 
 use super::error::DataError;
@@ -12,6 +13,9 @@ use super::survey::{Status, Survey, own_name, survey};
 
 /// The lease of a fenced job has the metrics of keyed actors, under a name with this prefix.
 const JOB_PREFIX: &str = "job/";
+
+/// Long enough for a key to move after a crash, and shorter than the CLI's timeout.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of a named group of keyed actors.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -26,7 +30,8 @@ pub struct ActorStatus {
     pub hosts: BTreeMap<String, u64>,
     /// The number of states that the crash of one host could lose, because they have no backup.
     pub states_at_risk: u64,
-    /// The number of states that the running hosts have lost since they started.
+    /// The number of states that the running hosts have lost since they started. It is an upper bound, because it
+    /// includes states whose survival a host could not confirm.
     pub lost_states: u64,
     /// The number of slots (of 1,024) that those hosts have opened without their states, because both copies were gone.
     pub lost_slots: u64,
@@ -80,5 +85,32 @@ impl ClusterData {
         }
         let owner = self.services()?.keys(name).at(key).node();
         owner.ok_or_else(|| DataError::NotFound(format!("no replica hosts keyed actors named {name:?}")))
+    }
+
+    /// Deletes the kept state of `key` in the group `name`, even if the state is unreadable, and stops its actor.
+    /// Returns whether the key had a state.
+    ///
+    /// # Errors
+    /// Returns the errors of [`owner_of`](Self::owner_of), [`DataError::Refused`] if the key's host did not execute the
+    /// request, and [`DataError::Incomplete`] if the outcome is unknown.
+    pub async fn delete_state(&self, name: &str, key: &str) -> Result<bool, DataError> {
+        // Without this check, a misspelt name would wait for a host until the timeout.
+        self.owner_of(name, key)?;
+
+        let actors = self.services()?.keys(name);
+        actors.at(key).delete_state(DELETE_TIMEOUT).await.map_err(deletion_error)
+    }
+}
+
+fn deletion_error(error: KeyedError) -> DataError {
+    match error {
+        KeyedError::Never(NotHandled::NoHandler { node, .. }) => DataError::Refused(format!(
+            "nothing was deleted: {} hosts these actors without `keep_state`, or runs version 0.1.4 or earlier",
+            node.name()
+        )),
+        KeyedError::Never(why) => DataError::Refused(format!("nothing was deleted: {why}")),
+        KeyedError::Unknown(why) => {
+            DataError::Incomplete(format!("the state may still exist, so repeat the command: {why}"))
+        }
     }
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use actix_memberlist::Name;
 use actix_memberlist::metrics::KeyedMetrics;
 
-use super::finding::{Finding, Kind, for_each_name};
+use super::finding::{Finding, Kind, finding, for_each_name};
+use super::recent::Counters;
 
 /// A cluster of one member cannot have backups, so it has no findings.
 pub(super) fn findings(keyed: &BTreeMap<Name, KeyedMetrics>, members: usize) -> Vec<Finding> {
@@ -13,6 +14,21 @@ pub(super) fn findings(keyed: &BTreeMap<Name, KeyedMetrics>, members: usize) -> 
         let states = Some(keyed.unprotected_states).filter(|states| *states > 0 && members > 1)?;
         Some(format!("has {states} {} without a backup", if states == 1 { "state" } else { "states" }))
     })
+}
+
+/// Returns the findings about states that another release has written.
+pub(super) fn recent_findings(increase: &Counters) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if increase.unreadable_states > 0 {
+        found.push(finding(Kind::UnreadableStates, "kept states could not be read in the last minute"));
+    }
+    if increase.erased_fields > 0 {
+        found.push(finding(
+            Kind::ErasedFields,
+            "unknown fields of kept states were erased in the last minute",
+        ));
+    }
+    found
 }
 
 #[cfg(test)]

@@ -64,6 +64,10 @@ pub(crate) enum Kind {
     JobPaused,
     /// States that `keep_state` should protect have no backup.
     UnprotectedStates,
+    /// Kept states do not match the state type of the reporting node.
+    UnreadableStates,
+    /// The reporting node has saved kept states without the fields that it does not know.
+    ErasedFields,
     /// Messages are refused because two nodes have different versions of their type.
     MessageTypes,
     /// A shared map cannot be saved.
@@ -199,6 +203,11 @@ impl Kind {
             Self::UnprotectedStates => {
                 "Host these actors with `keep_state` on a second replica that is reachable."
             }
+            Self::UnreadableStates => {
+                "The node's log names the field. Deploy a release that reads these states, or delete each with \
+                 `memberlist actors NAME KEY --delete`."
+            }
+            Self::ErasedFields => "The node's log names the fields. Deploy a release that knows them.",
             Self::MessageTypes => {
                 "Finish or roll back the deploy. To change a message type without failures, give it a new \
                  version and serve both versions."
@@ -256,6 +265,8 @@ mod tests {
             (Kind::JobCrashes, "job_crashes"),
             (Kind::JobPaused, "job_paused"),
             (Kind::UnprotectedStates, "unprotected_states"),
+            (Kind::UnreadableStates, "unreadable_states"),
+            (Kind::ErasedFields, "erased_fields"),
             (Kind::MessageTypes, "message_types"),
             (Kind::MapFile, "map_file"),
             (Kind::MapFull, "map_full"),

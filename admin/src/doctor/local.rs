@@ -160,6 +160,7 @@ pub(crate) fn findings(admin: &AdminState) -> Vec<Finding> {
     found.extend(network::findings(own, &metrics, &sources));
     found.extend(jobs::findings(&metrics.schedules, node.now()));
     found.extend(keyed::findings(&metrics.keyed, node.view().alive_count()));
+    found.extend(keyed::recent_findings(&counters));
     found.extend(maps::findings(&metrics.maps));
     found.extend(message_types::findings(node, own));
     found.extend(raft::findings(node));

@@ -34,15 +34,23 @@ pub(crate) struct Counters {
     pub(crate) file_failures: u64,
     /// Number of successful writes of the rejoin file.
     pub(crate) file_saves: u64,
+    /// Number of failed attempts to read a kept state.
+    pub(crate) unreadable_states: u64,
+    /// Number of writes that dropped unknown fields from a kept state.
+    pub(crate) erased_fields: u64,
 }
 
 impl Counters {
     pub(crate) fn of(metrics: &Metrics) -> Self {
+        let keyed_events =
+            |event: &str| metrics.keyed.values().filter_map(|keyed| keyed.events.get(event)).sum();
         Self {
             udp_lost: metrics.udp_lost,
             panics: metrics.restarts.values().sum(),
             file_failures: metrics.rejoin_failures,
             file_saves: metrics.rejoin_saves,
+            unreadable_states: keyed_events("unreadable_state"),
+            erased_fields: keyed_events("erased_fields"),
         }
     }
 }
@@ -144,6 +152,8 @@ impl Recent {
             panics: last.panics - first.panics,
             file_failures: if has_failed { last.file_failures } else { 0 },
             file_saves: last.file_saves,
+            unreadable_states: last.unreadable_states - first.unreadable_states,
+            erased_fields: last.erased_fields - first.erased_fields,
         }
     }
 }

@@ -191,6 +191,12 @@ pub(super) async fn owner(admin: Admin, name: Path<String>, query: Query<Key>) -
     answer(&admin, json!({ "name": *name, "key": query.key, "owner": owner.name() }))
 }
 
+pub(super) async fn delete_state(admin: Admin, name: Path<String>, asked: Json<Key>) -> Answer {
+    let outcome = admin.data.delete_state(&name, &asked.key).await;
+    let deleted = changed(format_args!("actors {name} --delete {}", asked.key), outcome)?;
+    answer(&admin, json!({ "name": *name, "key": asked.key, "deleted": deleted }))
+}
+
 pub(super) async fn topics(admin: Admin) -> Answer {
     listing(&admin, "topics", admin.data.topics().await)
 }

@@ -14,6 +14,7 @@ use memberlist_tests::http::{Response, try_http};
 use memberlist_tests::loopback::{WAIT_LIMIT, local};
 
 use crate::TOKEN;
+use crate::kept_states::{add, carts};
 use crate::real_time::agents::wait_until;
 
 /// Serves the routes of a new node on a background thread.
@@ -90,6 +91,25 @@ fn raft_shows_the_voters_and_replaces_one() {
     assert_eq!(ask("raft --group a&b"), (1, "no voter of group \"a&b\" responded\n".into()));
     assert_eq!(ask("raft replace old new"), (0, "new is a voter, old is no longer a voter\n".into()));
     assert_eq!(ask("raft add old"), (0, "old is a voter\n".into()));
+}
+
+#[test]
+fn actors_deletes_a_state_only_with_the_option_and_a_key() {
+    let addr = serve_beside(async |node| {
+        let carts = carts(node.clone()).await;
+        assert_eq!(add(&carts, "ann").await, Some(1));
+        assert_eq!(add(&carts, "-a/b?é").await, Some(1));
+        carts
+    });
+    let ask = |line: &str| command(addr, TOKEN, &line.split(' ').collect::<Vec<_>>());
+
+    assert_eq!(ask("actors cart ann"), (0, "inside\n".into()));
+    assert_eq!(ask("actors cart --delete").0, 2);
+    assert_eq!(ask("actors a/b ann --delete"), (1, "no replica hosts keyed actors named \"a/b\"\n".into()));
+
+    assert_eq!(ask("actors cart ann --delete"), (0, "deleted the state of \"ann\"\n".into()));
+    assert_eq!(ask("actors cart ann --delete"), (0, "nothing changed: \"ann\" has no state\n".into()));
+    assert_eq!(ask("actors cart --delete -- -a/b?é"), (0, "deleted the state of \"-a/b?é\"\n".into()));
 }
 
 #[test]

@@ -41,6 +41,7 @@ pub(crate) struct Addresses {
 #[peer_message(kind = "test.Touch/1")]
 struct Touch;
 
+#[derive(Serialize, Deserialize)]
 struct Cart;
 
 impl Actor for Cart {
@@ -69,7 +70,8 @@ pub(crate) fn start(directory: &Path) -> Addresses {
             job.start(async move |_: Run| result.map_err(std::io::Error::other)).await.unwrap().detach();
         }
 
-        let carts = services.keyed("cart", async |_| Ok(Cart)).handles::<Touch>().start().unwrap();
+        let carts = services.keyed("cart", async |_| Ok(Cart)).handles::<Touch>();
+        let carts = carts.keep_state().keep_for(Duration::from_secs(3600)).start().unwrap();
         carts.at("ann").ask(&Touch, WAIT_LIMIT).await.unwrap();
         let (recipient, inbox) = channel::<TopicEvent<Touch>>();
         let subscription = services.topic::<Touch>("news").subscribe(recipient).unwrap();

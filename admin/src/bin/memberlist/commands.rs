@@ -141,13 +141,8 @@ pub(crate) enum NodeCommand {
         #[command(subcommand)]
         end: Option<data::End>,
     },
-    /// Count the keyed actors, or show which replica has a key
-    Actors {
-        /// Show only the actors with this name
-        name: Option<String>,
-        /// Show the replica that owns this key
-        key: Option<String>,
-    },
+    /// Count the keyed actors, show which replica has a key, or delete a key's state
+    Actors(data::Actors),
     /// List the busiest topics, and the replicas that miss messages
     Topics,
 }
@@ -264,7 +259,7 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         NodeCommand::Maps(command) => maps::run(&node, command, json).await,
         NodeCommand::Jobs(command) => jobs::run(&node, command, json).await,
         NodeCommand::Sessions { end } => data::sessions(&node, end, json).await,
-        NodeCommand::Actors { name, key } => data::actors(&node, name, key, json).await,
+        NodeCommand::Actors(options) => data::actors(&node, options, json).await,
         NodeCommand::Topics => data::topics(&node, json).await,
         NodeCommand::Label { label } => {
             let answer = node.post("/v1/label", &json!({ "label": label })).await?;

@@ -1,6 +1,6 @@
 //! The commands `sessions`, `actors` and `topics`, and the output that they share with `maps` and `jobs`.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::escaped;
@@ -86,16 +86,27 @@ pub(super) async fn sessions(node: &Client, end: Option<End>, json: bool) -> Res
     })
 }
 
-pub(super) async fn actors(
-    node: &Client,
+#[derive(Args)]
+pub(crate) struct Actors {
+    /// Show only the actors with this name
     name: Option<String>,
+    /// Show the replica that owns this key. Put -- before a key that starts with a hyphen
     key: Option<String>,
-    json: bool,
-) -> Result<(), Failure> {
+    /// Delete the key's kept state and its backup, and stop its actor. This cannot be undone
+    #[arg(long, requires = "key")]
+    delete: bool,
+}
+
+pub(super) async fn actors(node: &Client, options: Actors, json: bool) -> Result<(), Failure> {
+    let Actors { name, key, delete } = options;
     if let (Some(name), Some(key)) = (&name, key) {
+        if delete {
+            return delete_state(node, name, &key, json).await;
+        }
         let answer = node.get(&format!("/v1/actors/{}?key={}", escaped(name), escaped(&key))).await?;
         return print_object(&answer, json, |answer| text(&answer["owner"]));
     }
+
     let mut answer = node.get("/v1/actors").await?;
     name.map_or(Ok(()), |name| keep_named(&mut answer, "actors", &name))?;
     print_object(&answer, json, |answer| {
@@ -109,6 +120,17 @@ pub(super) async fn actors(
             };
             [text(&group["name"]), keys, at_risk, lost, by_member(&group["hosts"])]
         })
+    })
+}
+
+async fn delete_state(node: &Client, name: &str, key: &str, json: bool) -> Result<(), Failure> {
+    let answer = node.post(&format!("/v1/actors/{}/delete", escaped(name)), &json!({ "key": key })).await?;
+    print_object(&answer, json, |answer| {
+        if answer["deleted"] == true {
+            format!("deleted the state of {key:?}")
+        } else {
+            format!("nothing changed: {key:?} has no state")
+        }
     })
 }
 
