@@ -33,6 +33,7 @@ use tower_sessions::{Session, SessionManagerLayer};
 const ASK_TIMEOUT: Duration = Duration::from_secs(15);
 
 const JOB_PERIOD: Duration = Duration::from_secs(10);
+const CART_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 type HttpResult<T> = Result<T, (StatusCode, String)>;
 
@@ -138,7 +139,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let services = Services::start(&node).await?;
     let carts = services.keyed_on_threads(1, |services| {
-        services.keyed("cart", async |_user| Ok(Cart::default())).handles::<CartRequest>().keep_state()
+        services
+            .keyed("cart", async |_user| Ok(Cart::default()))
+            .handles::<CartRequest>()
+            .keep_state()
+            .keep_for(CART_LIFETIME)
     })?;
     node.add_readiness_check(&carts);
     services.schedule("report", Schedule::every(JOB_PERIOD)).start_on_thread(report).await?.detach();

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::shop::{ASK_TIMEOUT, http_error};
 
 /// A cart is dropped after this time without a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The total length of a cart's items. The whole cart is sent to its backup after each change.
 const MAX_BYTES: usize = 256 << 10;
@@ -71,8 +71,8 @@ impl Carts {
             .keyed("cart", async |_user| Ok(Cart::default()))
             .handles::<AddItem>()
             .handles::<ListItems>()
-            .idle(IDLE_TIMEOUT)
             .keep_state()
+            .keep_for(LIFETIME)
             // The release that had no backups has handed carts off under this KIND.
             .state_kind("shop.Cart/1")
             .max_keys(MAX_CARTS)

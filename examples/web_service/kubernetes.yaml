@@ -43,6 +43,8 @@ spec:
           env:
             - { name: MEMBERLIST_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: MEMBERLIST_BIND, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            # A cart's backup prefers a replica on another machine.
+            - { name: MEMBERLIST_MACHINE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: MEMBERLIST_JOIN, value: "web-service-peers:7946" }
             - { name: MEMBERLIST_KEY, valueFrom: { secretKeyRef: { name: web-service, key: key } } }
             - { name: MEMBERLIST_SHUTDOWN_DEADLINE, value: 15s }

@@ -78,7 +78,8 @@ async fn host(options: &Options) -> Result<bool, Error> {
     let node = builder.seeds(options.case.clone()).start().await?;
     let services = Services::start(&node).await?;
     let counters = |name| services.keyed(name, async |_| Ok(Counter(0))).handles::<Add>();
-    let (kept, plain) = (counters(KEPT).keep_state().start()?, counters(PLAIN).start()?);
+    let kept = counters(KEPT).keep_state().keep_for(Duration::from_secs(3600)).start()?;
+    let plain = counters(PLAIN).start()?;
     let _serving = node.serve(handler_fn(async move |GetStatus| {
         let (kept, plain) = (kept.stats().unwrap_or_default(), plain.stats().unwrap_or_default());
         let is_settled = kept.is_ready && plain.is_ready && kept.unprotected_states == 0;

@@ -74,8 +74,8 @@ impl Rooms {
             .keyed("room", async |_| Ok(Room::default()))
             .handles::<Post>()
             .handles::<LinesFrom>()
-            .idle(Duration::from_secs(7 * 24 * 3600))
             .keep_state()
+            .keep_for(Duration::from_secs(7 * 24 * 3600))
             .start()?;
         node.add_readiness_check(&actors);
         Ok(Self { services, actors })

@@ -1,6 +1,7 @@
 //! The process of the handler or of the backup.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, handler_fn};
@@ -37,7 +38,7 @@ pub(crate) async fn run(operation: Operation, role: &str, seeds: Vec<SocketAddr>
         Operation::KeptState => {
             let services = Services::start(&node).await?;
             let actors = services.keyed(NAME, async |_| Ok(Entity::default())).handles::<Change>();
-            host(&node, actors.keep_state().start()?).await
+            host(&node, actors.keep_state().keep_for(Duration::from_secs(3600)).start()?).await
         }
         Operation::Topic => {
             let services = Services::start(&node).await?;
