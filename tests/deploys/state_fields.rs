@@ -1,4 +1,4 @@
-//! What a node reports about a state that another release has written.
+//! The errors and unknown fields of a state that another release has written.
 
 #![expect(dead_code, reason = "the types are only decoded")]
 

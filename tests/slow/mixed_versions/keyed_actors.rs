@@ -12,8 +12,6 @@ use super::replicas::{REPLICAS, Replicas, Version};
 /// both reply paths.
 const ACCOUNTS: usize = 200;
 
-const SLOTS: u64 = 1024;
-
 /// Longer than a new replica waits before claiming a job that appears to be free. After this delay, a replica
 /// that does not recognize the other version's claim would also be running the job.
 const JOB_CLAIM_DELAY: Duration = Duration::from_millis(1500);
@@ -46,10 +44,7 @@ impl Bank {
     }
 
     pub fn check(&mut self) {
-        self.replicas.wait_until("each replica hosts its share of the slots", "open_slots", |open| {
-            open.iter().all(|slots| *slots != 0)
-                && open.iter().filter_map(Value::as_u64).sum::<u64>() == SLOTS
-        });
+        self.replicas.wait_for_slots();
         for number in self.replicas.running() {
             self.deposit_through(number);
             self.check_refusals_to(number);

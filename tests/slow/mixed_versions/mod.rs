@@ -48,6 +48,7 @@ mod registries;
 mod replicas;
 mod shared_values;
 mod shops;
+mod state_lifetimes;
 mod workers;
 
 /// Returns the path of a program that `tests/released/run` has built against a release.

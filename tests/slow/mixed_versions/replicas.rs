@@ -16,6 +16,8 @@ use super::{file, released};
 /// The numbers of the three replicas, which are also the Raft voters.
 pub const REPLICAS: [usize; 3] = [0, 1, 2];
 
+const SLOTS: u64 = 1024;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
     Released,
@@ -31,6 +33,7 @@ pub struct Replicas {
     /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
     has_json_state: bool,
+    idle_timeout: Option<Duration>,
 }
 
 impl Replicas {
@@ -49,6 +52,10 @@ impl Replicas {
         Self { has_json_state: true, ..self }
     }
 
+    pub fn with_idle_timeout(self, timeout: Duration) -> Self {
+        Self { idle_timeout: Some(timeout), ..self }
+    }
+
     pub fn running(&self) -> Vec<usize> {
         self.running.keys().copied().collect()
     }
@@ -64,6 +71,8 @@ impl Replicas {
         let dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
         let options = dir.iter().flat_map(|dir| ["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
         let options = options.chain(self.has_json_state.then_some(["--state", "json"]).into_iter().flatten());
+        let idle = self.idle_timeout.map(|timeout| timeout.as_secs().to_string());
+        let options = options.chain(idle.iter().flat_map(|seconds| ["--idle", seconds]));
         self.agents.start(number, &program, seed, &options.collect::<Vec<_>>());
         self.running.insert(number, version);
         println!("{} runs the version {version:?}", name(number));
@@ -109,6 +118,13 @@ impl Replicas {
         is_done: impl Fn(&[Value]) -> bool,
     ) -> Vec<Value> {
         poll(what, || self.call_all(command), |replies| is_done(replies))
+    }
+
+    pub fn wait_for_slots(&mut self) {
+        self.wait_until("each replica hosts its share of the slots", "open_slots", |open| {
+            open.iter().all(|slots| *slots != 0)
+                && open.iter().filter_map(Value::as_u64).sum::<u64>() == SLOTS
+        });
     }
 
     /// Waits until both Raft groups have a leader, and each running voter has the whole log. Returns the status

@@ -73,9 +73,12 @@ impl Handler<Deposit> for Account {
 /// Saves the balances as JSON, in the best way that the version offers.
 #[cfg(not(feature = "before_0_1_4"))]
 fn with_json_state(accounts: KeyedBuilder<Account>) -> KeyedBuilder<Account> {
-    accounts
+    let accounts = accounts
         .keep_state_with(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
-        .state_kind(Balance::KIND)
+        .state_kind(Balance::KIND);
+    #[cfg(not(feature = "before_0_1_5"))]
+    let accounts = accounts.keep_for(Duration::from_secs(3600));
+    accounts
 }
 
 #[cfg(all(feature = "before_0_1_4", not(feature = "before_0_1_3")))]
@@ -100,7 +103,8 @@ impl Accounts {
             }
             None => services.keyed("account", async move |key| Account::open(&key, &host, None)),
         };
-        let builder = builder.handles::<Deposit>().idle(Duration::from_secs(3600));
+        let idle_seconds = option("--idle").map_or(Ok(3600), |seconds| seconds.parse())?;
+        let builder = builder.handles::<Deposit>().idle(Duration::from_secs(idle_seconds));
         let builder = match option("--state") {
             Some(_) => with_json_state(builder),
             None => builder
@@ -109,13 +113,22 @@ impl Accounts {
         Ok(Self(builder.start()?))
     }
 
-    async fn ask_all(&self, prefix: &str, count: usize) -> Vec<std::result::Result<Receipt, KeyedError>> {
-        let ask = |number| self.0.at(&format!("{prefix}-{number}")).ask(&Deposit { amount: 1 }, TIMEOUT);
+    async fn ask_all(
+        &self,
+        prefix: &str,
+        count: usize,
+        amount: u64,
+    ) -> Vec<std::result::Result<Receipt, KeyedError>> {
+        let ask = |number| self.0.at(&format!("{prefix}-{number}")).ask(&Deposit { amount }, TIMEOUT);
         join_all((0..count).map(ask)).await
     }
 
     pub async fn deposit(&self, accounts: usize) -> Result<Vec<Receipt>> {
-        self.ask_all("account", accounts).await.into_iter().map(|receipt| Ok(receipt?)).collect()
+        self.ask_all("account", accounts, 1).await.into_iter().map(|receipt| Ok(receipt?)).collect()
+    }
+
+    pub async fn balances(&self, accounts: usize) -> Result<Vec<u64>> {
+        self.ask_all("account", accounts, 0).await.into_iter().map(|receipt| Ok(receipt?.balance)).collect()
     }
 
     /// Asks accounts that fail to start. Returns each error message, which is the name of the account's host.
@@ -125,7 +138,11 @@ impl Accounts {
             Err(other) => Err(other.into()),
             Ok(_) => Err("a broken account has started".into()),
         };
-        self.ask_all("broken", accounts).await.into_iter().map(host).collect()
+        self.ask_all("broken", accounts, 1).await.into_iter().map(host).collect()
+    }
+
+    pub fn keys(&self) -> usize {
+        self.0.stats().map_or(0, |stats| stats.keys)
     }
 
     pub fn open_slots(&self) -> usize {
