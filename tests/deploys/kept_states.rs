@@ -144,7 +144,7 @@ fn lost(cluster: &TestCluster, reason: &str) -> u64 {
     metrics.filter_map(|keyed| keyed.lost_states.get(reason).copied()).sum()
 }
 
-/// Runs one replica of another release beside the others while `during` runs.
+/// Runs one replica of another release beside the existing replicas while `during` runs.
 async fn with_canary(cluster: &TestCluster, release: Configure, during: impl AsyncFnOnce()) {
     cluster.start(1, app_with(&None, release)).await;
     sleep(secs(3)).await;

@@ -21,6 +21,7 @@ fn last_copies_are_passed_on_while_their_next_owner_waits_for_a_lease() {
         }
 
         sleep(secs(200)).await;
+        assert_eq!(total(&cluster, |stats| stats.lost_slots as usize), 0);
         assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
     });
 }

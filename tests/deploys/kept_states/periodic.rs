@@ -1,4 +1,4 @@
-//! What `back_up_every` loses, and how that is counted.
+//! The changes that `back_up_every` loses, and how they are counted.
 
 use super::stops::{Bid, SlowBid, auctions, bid, lot, owner};
 use super::*;

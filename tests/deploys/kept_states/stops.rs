@@ -1,4 +1,4 @@
-//! What the different ways to stop an actor mean for its state.
+//! The ways to stop an actor, and their effects on its state.
 
 use std::cell::Cell;
 

@@ -40,7 +40,7 @@ const MAX_REQUESTS_PER_POLL: usize = 64;
 pub(crate) type Begin<A> =
     fn(&Pump<A>, &mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> Begun;
 
-/// What the pumps of one thread share.
+/// The handlers and settings that the pumps of one thread share.
 pub(crate) struct Handlers<A: Actor<Context = Context<A>>> {
     by_index: Vec<Begin<A>>,
     pub(crate) saving: Saving<A>,

@@ -1,4 +1,4 @@
-//! What all activations of a host share.
+//! The settings and counters of a host that its actors use.
 
 use std::sync::Arc;
 use std::time::Duration;

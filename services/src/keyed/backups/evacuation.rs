@@ -127,7 +127,8 @@ impl Evacuation {
     }
 
     fn unconfirmed(&self, store: &Store) -> impl Iterator<Item = Slot> {
-        (0..SLOTS).filter(|slot| store.has_states(*slot) && !self.is_confirmed(store, *slot))
+        // An empty copy matters too, because its slot would otherwise count as lost.
+        (0..SLOTS).filter(|slot| store.has_copy(*slot) && !self.is_confirmed(store, *slot))
     }
 
     fn is_confirmed(&self, store: &Store, slot: Slot) -> bool {

@@ -16,6 +16,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a recovery waits for a store that may exist, but that is not in the local registry yet.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Replaces `DISCOVERY_TIMEOUT` if no known store has a copy. A silent member can hold up the registry for 5 s.
+const EMPTY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(12);
+
 /// The host's knowledge of the other nodes.
 pub(crate) struct Surroundings<'h> {
     /// The writer ID of the local store.
@@ -94,6 +97,17 @@ impl Recovery {
         }
     }
 
+    /// Forgets the stores that are gone, and starts again with a higher epoch if another owner has claimed the slot.
+    fn drop_outdated_reports(&mut self, store: &Store, around: &Surroundings<'_>) {
+        self.reports.retain(|host, _| around.stores.iter().any(|(known, _)| known == host));
+        let promises = self.reports.values().map(|(report, _)| report.promised);
+        let highest = promises.fold(store.promised(self.slot), Epoch::max);
+        if highest > self.epoch {
+            self.epoch = highest.next(around.me);
+            self.reports.clear();
+        }
+    }
+
     /// Takes the slot over if all is known. `is_handed_off` means that the previous owner has released the slot.
     pub(crate) fn advance(
         &mut self,
@@ -102,12 +116,7 @@ impl Recovery {
         is_handed_off: bool,
         now: Instant,
     ) -> Progress {
-        self.reports.retain(|host, _| around.stores.iter().any(|(known, _)| known == host));
-        let promises = self.reports.values().map(|(report, _)| report.promised);
-        let highest = promises.fold(store.promised(self.slot), Epoch::max);
-        if highest > self.epoch {
-            (self.epoch, self.reports) = (highest.next(around.me), BTreeMap::new());
-        }
+        self.drop_outdated_reports(store, around);
         let own = store.report(&self.claim(false));
         let reports =
             || self.reports.iter().map(|(host, (report, _))| (Some(host), report)).chain([(None, &own)]);
@@ -129,7 +138,9 @@ impl Recovery {
         let mut claims: Vec<_> = silent.map(|host| (host.clone(), self.claim(false))).collect();
         let may_appear = !is_certain && around.may_miss_stores || missing.is_some() && !is_handed_off;
         let has_enough = claims.is_empty() || is_certain && waited >= SILENCE_TIMEOUT;
-        if !has_enough || may_appear && waited < DISCOVERY_TIMEOUT {
+        let may_miss_all_copies = needed.is_empty() && around.may_miss_stores;
+        let timeout = if may_miss_all_copies { EMPTY_DISCOVERY_TIMEOUT } else { DISCOVERY_TIMEOUT };
+        if !has_enough || may_appear && waited < timeout {
             return Progress::Needs(claims);
         }
 
