@@ -15,11 +15,14 @@ fn slow_owner_fails_no_request() {
             cluster.network().set_outward(cluster.replica(0).addr(), Some(slow.clone()));
             cluster.network().set_inward(cluster.replica(0).addr(), Some(slow));
 
-            for count in 2..12 {
-                let began = Instant::now();
-                assert_eq!(all(&cluster, 1, Step::Add(1)).await, [count; KEYS]);
-                assert!(began.elapsed() < round_trip * 8, "{:?}", began.elapsed());
-            }
+            let counters = &cluster.app::<Keyed>(1);
+            let requests = (0..10 * KEYS).map(async |number| {
+                sleep(ms(30) * number as u32).await;
+                counters.at(&(number % KEYS).to_string()).ask(&Step::Add(1), round_trip * 8).await
+            });
+            let failures: Vec<_> = join_all(requests).await.into_iter().filter_map(Result::err).collect();
+            assert_eq!(failures.first(), None, "{} failed at {round_trip:?}", failures.len());
+            assert_eq!(all(&cluster, 1, READ).await, [11; KEYS]);
         });
     }
 }
