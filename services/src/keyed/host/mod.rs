@@ -50,11 +50,11 @@ use crate::registry::registration::Registration;
 
 mod actors;
 mod backups;
-mod busy_keys;
-mod by_lease;
-mod by_view;
+mod best_effort_placement;
+mod fenced_placement;
 mod handoff;
 mod keys;
+mod late_states;
 mod leaving;
 mod offer;
 mod releases;
