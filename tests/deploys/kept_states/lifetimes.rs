@@ -100,3 +100,28 @@ fn deletion_stops_the_actor_and_survives_a_crash() {
         assert_eq!(all(&cluster, 0, READ).await, [[0; KEYS / 2], [1; KEYS / 2]].concat());
     });
 }
+
+#[test]
+fn canary_that_is_cut_off_does_not_apply_its_shorter_lifetime() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 1, app(&None)).await;
+        // After a deletion in its slot, a merge could take an expired state for a deleted one.
+        let counters = cluster.app::<Keyed>(0);
+        for step in [Step::Add(1), Step::Stop] {
+            join_all((0..500).map(|key| counters.at(&format!("other-{key}")).ask(&step, secs(5)))).await;
+        }
+
+        with_canary(
+            &cluster,
+            |counters| counters.keep_state().keep_for(secs(10)),
+            async || {
+                cluster.partition(&[0], &[1]);
+                sleep(secs(60)).await;
+                cluster.heal();
+                sleep(secs(60)).await;
+            },
+        )
+        .await;
+        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+    });
+}

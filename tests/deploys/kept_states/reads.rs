@@ -105,3 +105,30 @@ fn reads_of_unknown_keys_leave_room_for_real_states_also_after_a_deploy() {
         assert!(total(&cluster, |stats| stats.evicted_states as usize) > 0);
     });
 }
+
+#[test]
+fn save_that_builds_a_hash_map_causes_a_warning() {
+    Log::during(|log| {
+        TestCluster::run(1, async |cluster| {
+            let warnings = async || {
+                sleep(secs(1)).await;
+                log.with("reads count as changes").len()
+            };
+            cluster.start(1, app(&None)).await;
+            all(&cluster, 0, Step::FillMap).await;
+            assert_eq!(warnings().await, 0);
+
+            let unstable: Configure = |counters| {
+                counters.keep_state_with(
+                    |counter| Counter {
+                        amounts: counter.amounts.clone().into_iter().collect(),
+                        ..Counter::default()
+                    },
+                    |counter, saved| *counter = saved,
+                )
+            };
+            with_canary(&cluster, unstable, async || _ = all(&cluster, 0, READ).await).await;
+            assert_eq!(warnings().await, 1);
+        })
+    });
+}

@@ -9,6 +9,7 @@ use super::*;
 thread_local! {
     static DATABASE_IS_DOWN: Cell<bool> = const { Cell::new(false) };
     static TEST_START: Cell<Option<Instant>> = const { Cell::new(None) };
+    static FLUSHES_ONCE: Cell<bool> = const { Cell::new(false) };
     static CLOSINGS: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -55,6 +56,14 @@ impl Auction {
 
 impl Actor for Auction {
     type Context = Context<Self>;
+
+    fn stopping(&mut self, ctx: &mut Context<Self>) -> Running {
+        if !FLUSHES_ONCE.take() {
+            return Running::Stop;
+        }
+        ctx.run_later(ms(100), |_, ctx| ctx.stop());
+        Running::Continue
+    }
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         if DATABASE_IS_DOWN.get() {
@@ -104,6 +113,36 @@ impl Handler<SlowBid> for Auction {
     }
 }
 
+/// Stops the actor, and then adds a bid in an `AtomicResponse`, which stops it again.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct LastBid;
+
+impl Handler<LastBid> for Auction {
+    type Result = AtomicResponse<Self, ()>;
+
+    fn handle(&mut self, _: LastBid, ctx: &mut Context<Self>) -> Self::Result {
+        ctx.stop();
+        AtomicResponse::new(Box::pin(fut::ready(()).map(|(), auction: &mut Self, ctx| {
+            auction.bids += 1;
+            ctx.stop();
+        })))
+    }
+}
+
+/// Starts a plain actor that calls `delete_and_stop`.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct RunChild;
+
+impl Handler<RunChild> for Auction {
+    type Result = ResponseFuture<()>;
+
+    fn handle(&mut self, _: RunChild, _: &mut Context<Self>) -> Self::Result {
+        Box::pin(async { _ = Self::default().start().send(Bid::Delete).await })
+    }
+}
+
 type Options = fn(KeyedBuilder<Auction>) -> KeyedBuilder<Auction>;
 
 const KEPT: Options = |auctions| auctions.keep_state().keep_for(HOUR * 24);
@@ -111,8 +150,12 @@ const KEPT: Options = |auctions| auctions.keep_state().keep_for(HOUR * 24);
 pub(super) fn auctions(options: Options) -> impl AsyncFn(Cluster) -> Keyed {
     async move |node| {
         let services = Services::start(&node).await.unwrap();
-        let builder =
-            services.keyed("auction", async |_| Ok(Auction::default())).handles::<Bid>().handles::<SlowBid>();
+        let builder = services
+            .keyed("auction", async |_| Ok(Auction::default()))
+            .handles::<Bid>()
+            .handles::<SlowBid>()
+            .handles::<LastBid>()
+            .handles::<RunChild>();
         let auctions = options(builder).start().unwrap();
         node.add_readiness_check(&auctions);
         auctions
@@ -231,5 +274,57 @@ fn async_handler_does_not_keep_its_actor_running() {
             sleep(secs(11)).await;
         }
         assert_eq!(total(&cluster, |stats| stats.started as usize), 2);
+    });
+}
+
+#[test]
+fn deletion_stands_if_the_actor_delays_its_stop() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+        FLUSHES_ONCE.set(true);
+        assert_eq!(bid(&cluster, Bid::Delete).await, Ok(2));
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+    });
+}
+
+#[test]
+fn unsaved_change_between_two_stops_is_not_acknowledged() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+        FLUSHES_ONCE.set(true);
+        assert!(lot(&cluster).ask(&LastBid, secs(5)).await.unwrap_err().is_outcome_unknown());
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(2));
+    });
+}
+
+#[test]
+fn child_actor_cannot_delete_the_state_of_its_parent() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+        assert_eq!(lot(&cluster).ask(&RunChild, secs(5)).await, Ok(()));
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(2));
+    });
+}
+
+#[test]
+fn deletion_that_has_stopped_a_busy_actor_outlasts_its_caller() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, auctions(KEPT)).await;
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
+
+        let busy = lot(&cluster).ask(&SlowBid { delay: secs(5), stops: false }, secs(10));
+        let delete = async {
+            sleep(secs(1)).await;
+            lot(&cluster).delete_state(secs(1)).await
+        };
+        let (bids, deleted) = tokio::join!(busy, delete);
+        assert_eq!((bids, deleted.unwrap_err().is_outcome_unknown()), (Ok(2), true));
+        assert_eq!(bid(&cluster, Bid::Only).await, Ok(1));
     });
 }

@@ -18,6 +18,11 @@ const WITH_OWNER: Configure = |counters| {
     )
 };
 
+const MIGRATING: Configure = |counters| {
+    WITH_OWNER(counters)
+        .migrate_from(|Json(old): Json<Counter>| WithOwner { count: old.count, owner: String::new() })
+};
+
 /// Lacks the field `by_pair`, and can read only an empty `text`.
 #[derive(Serialize, Deserialize)]
 struct Older {
@@ -138,19 +143,51 @@ fn change_that_erases_an_unknown_field_is_counted_and_logged() {
 #[test]
 fn migration_is_saved_by_a_read() {
     TestCluster::run(1, async |cluster| {
-        let migrating: Configure = |counters| {
-            WITH_OWNER(counters)
-                .migrate_from(|Json(old): Json<Counter>| WithOwner { count: old.count, owner: String::new() })
-        };
         start_counted(
             &cluster,
             2,
             app_with(&None, |counters| counters.keep_state().state_kind(Counter::KIND)),
         )
         .await;
-        for release in [migrating, WITH_OWNER] {
+        for release in [MIGRATING, WITH_OWNER] {
             cluster.deploy(&Deploy::default(), app_with(&None, release)).await;
             assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
         }
+    });
+}
+
+#[test]
+fn read_of_a_new_key_on_a_canary_does_not_block_the_key() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(2, app(&None)).await;
+        with_canary(&cluster, OLDER, async || _ = all(&cluster, 0, READ).await).await;
+        assert_eq!(all(&cluster, 0, Step::Add(1)).await, [1; KEYS]);
+    });
+}
+
+#[test]
+fn host_that_can_read_nothing_gives_its_keys_back_when_a_good_host_returns() {
+    TestCluster::run(1, async |cluster| {
+        start_counted(&cluster, 1, app(&None)).await;
+        let start = cluster.start(1, app_with(&None, WITH_OWNER));
+        assert!(tokio::time::timeout(secs(10), start).await.is_err());
+        cluster.terminate(0, secs(10)).await;
+
+        cluster.start(1, app(&None)).await;
+        sleep(secs(10)).await;
+        assert_eq!(all(&cluster, 1, READ).await, [1; KEYS]);
+    });
+}
+
+#[test]
+fn migrated_state_that_never_changed_is_still_evicted() {
+    TestCluster::run(1, async |cluster| {
+        cluster.start(1, app_with(&None, |counters| counters.keep_state().state_kind(Counter::KIND))).await;
+        all(&cluster, 0, READ).await;
+        cluster
+            .deploy(&Deploy::default(), app_with(&None, |counters| MIGRATING(counters).max_keys(KEYS)))
+            .await;
+        all(&cluster, 0, READ).await;
+        assert_eq!(cluster.app::<Keyed>(0).at("new").ask(&Step::Add(1), secs(5)).await, Ok(1));
     });
 }

@@ -70,6 +70,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
             // A migration is a change, so that a later release can drop it.
             if let Saving::Always(keeping) = &self.handlers.saving
                 && !saved.is_migrated
+                && !activation.starts_untouched.load()
             {
                 baseline = keeping.baseline(&actor, state.as_deref(), &self.handlers.state_types);
             }
@@ -148,6 +149,9 @@ impl<A: Actor<Context = Context<A>>> Life<A> {
                 self.requests.wants_save.set(true);
                 polled = self.actor.poll(cx);
             }
+        }
+        if polled.is_pending() && self.requests.final_save.get() == FinalSave::AfterOwnStop {
+            self.requests.final_save.set(FinalSave::None);
         }
         self.requests.failure.take().map_or(polled, |why| Poll::Ready(Err(why.into())))
     }

@@ -1,7 +1,10 @@
 //! The methods with which a keyed actor stops itself, and decides what becomes of its state.
 
+use std::sync::Arc;
+
 use actix::{Actor, ActorContext, Context};
 
+use super::Activation;
 use super::nested::current_activation;
 
 /// How an actor has asked to be stopped.
@@ -16,6 +19,8 @@ pub(super) enum OwnStop {
 
 /// Methods for the context of a keyed actor with [`keep_state`](crate::KeyedBuilder::keep_state). For any other actor,
 /// both work like `ctx.stop()`.
+///
+/// `stopping` can delay such a stop for [a limited time](crate::KeyedBuilder::stop_within), but cannot cancel it.
 ///
 /// ```
 /// # use {actix::prelude::*, actix_memberlist_services::prelude::*, std::time::Duration};
@@ -41,7 +46,7 @@ pub trait KeyedContext {
     /// With [`keep_for`](crate::KeyedBuilder::keep_for), `ctx.stop()` also saves first if it is called in a request's
     /// handler or in its `ResponseActFuture`. Anywhere else, such as in a timer, a stream, an `ActorResponse` or an
     /// `AtomicResponse`, actix gives no further access to the actor. The last saved state then stays, and the
-    /// requests in progress fail with an unknown outcome. Use this method there.
+    /// requests in progress fail with an unknown outcome. Use this method there, and in `StreamHandler::finished`.
     fn save_and_stop(&mut self);
 
     /// Stops the actor and deletes its state. The current request is answered once the backup is deleted too.
@@ -50,8 +55,7 @@ pub trait KeyedContext {
 
 impl<A: Actor<Context = Self>> KeyedContext for Context<A> {
     fn save_and_stop(&mut self) {
-        let Some(activation) = current_activation().filter(|activation| activation.host.copies.is_some())
-        else {
+        let Some(activation) = own_activation() else {
             return self.stop();
         };
         // An earlier deletion stands.
@@ -60,9 +64,16 @@ impl<A: Actor<Context = Self>> KeyedContext for Context<A> {
     }
 
     fn delete_and_stop(&mut self) {
-        if let Some(activation) = current_activation() {
+        if let Some(activation) = own_activation() {
             activation.own_stop.store(OwnStop::Delete);
+            activation.limit_end();
         }
         self.stop();
     }
+}
+
+/// Returns `None` if the calling actor has no kept state.
+fn own_activation() -> Option<Arc<Activation>> {
+    current_activation()
+        .filter(|activation| activation.host.copies.is_some() && !activation.is_in_tasks.load())
 }

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::internal;
 
-use super::Activation;
 use super::runner::LocalTask;
 use super::shared::HostShared;
+use super::{Activation, MAX_DRAIN_TIME};
 use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
@@ -139,12 +139,15 @@ impl Keys {
     }
 
     /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it can.
-    pub(crate) fn push(&mut self, slot: Slot, key: &Arc<str>, envelope: Envelope) -> &KeyState {
+    pub(crate) fn push(&mut self, slot: Slot, key: &Arc<str>, mut envelope: Envelope) -> &KeyState {
         let entry = self.get_or_add(slot, key);
         if envelope.is_deletion()
             && let Some(activation) = &entry.activation
         {
             activation.stop(StopReason::Deleted);
+            // The deletion has now begun, so it continues even if its caller gives up.
+            envelope.caller.has_begun = true;
+            envelope.expires += activation.host.limits.stop_within.unwrap_or(MAX_DRAIN_TIME);
         }
         entry.queue.push(envelope);
         match (&entry.task, &entry.activation) {

@@ -25,7 +25,7 @@ use self::unloading::Unloading;
 use super::fencing::permit::Permit;
 use super::fencing::token::FencingToken;
 use super::handoff::busy_keys::late_state::LateState;
-use super::key::{ActorKey, StopReason};
+use super::key::{ActorKey, StateOrigin, StopReason};
 use super::reporting::loss::Loss;
 use super::routing::queue::Queue;
 use super::saved_state::HandedState;
@@ -63,6 +63,9 @@ const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 /// was too busy to poll the actor in time. Three polls are needed: one to run the handlers, one to collect
 /// their results, and one to save the state.
 const FINAL_POLLS: u8 = 3;
+
+const STOPPED_WITH_STATE: &str =
+    "the actor stopped before its first message; its state stays unless it calls `delete_and_stop`";
 
 /// The future that starts and runs an actor or job. An error describes a failed start or a panic.
 pub(crate) type Body = LocalBoxFuture<'static, Result<(), String>>;
@@ -110,6 +113,10 @@ pub(crate) struct Activation {
     /// Whether the start is complete. An actor that stops itself before that has failed to start.
     has_run: AtomicCell<bool>,
     own_stop: AtomicCell<OwnStop>,
+    /// Whether the handlers' tasks are being polled. They may include other actors.
+    is_in_tasks: AtomicCell<bool>,
+    /// Whether the state is new or has never changed, and the actor has not finished `started`.
+    pub(crate) starts_untouched: AtomicCell<bool>,
     /// Whether the actor has passed its idle timeout, and is to stop unless it has work of its own.
     is_idle: AtomicCell<bool>,
     /// The number of requests that the actor has started handling but has not answered yet.
@@ -171,6 +178,8 @@ impl Activation {
             has_run: AtomicCell::new(false),
             own_stop: AtomicCell::new(OwnStop::Plain),
             is_idle: AtomicCell::new(false),
+            is_in_tasks: AtomicCell::new(false),
+            starts_untouched: AtomicCell::new(false),
             unanswered: AtomicCell::new(0),
             last_active: AtomicCell::new(clock::now()),
             unanswered_bytes: AtomicCell::new(0),
@@ -357,6 +366,12 @@ impl Activation {
         ending
     }
 
+    fn keeps_state_after_failed_start(&self) -> bool {
+        self.host.copies.is_some()
+            && self.key.state_origin() == StateOrigin::Restored
+            && self.own_stop.load() != OwnStop::Delete
+    }
+
     fn ending(&self, result: Result<(), String>) -> Ending {
         let was_expected =
             self.key.stop_reason().is_some() || self.is_resumed.load() && self.is_started.load();
@@ -365,6 +380,7 @@ impl Activation {
             Ok(()) if self.has_begun.load() || self.has_run.load() || self.key.stop_reason().is_some() => {
                 Ending::Stopped
             }
+            Ok(()) if self.keeps_state_after_failed_start() => Ending::Failed(STOPPED_WITH_STATE.into()),
             Ok(()) => Ending::Failed("the actor stopped before its first message".into()),
             Err(_) if is_unsaved && self.key.stop_reason() == Some(StopReason::Replaced) => Ending::Stopped,
             Err(why) if is_unsaved && (self.has_begun.load() || was_expected) => Ending::Unsaved(why),

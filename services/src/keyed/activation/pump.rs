@@ -81,6 +81,8 @@ where
     let untyped: &mut dyn Any = &mut response;
     let runs_in_context =
         untyped.is::<ResponseActFuture<A, M::Result>>() || untyped.is::<ActorResponse<A, M::Result>>();
+    let is_opaque =
+        untyped.is::<ActorResponse<A, M::Result>>() || untyped.is::<AtomicResponse<A, M::Result>>();
     if let Some(response) = untyped.downcast_mut::<ResponseActFuture<A, M::Result>>()
         && pump.outlives_actor()
     {
@@ -106,6 +108,9 @@ where
         Err(TryRecvError::Empty) => {
             if runs_in_context {
                 pump.requests.own_futures.exclude_one();
+            }
+            if is_opaque {
+                pump.requests.has_opaque_response.set(true);
             }
             Begun::Pending(Box::pin(result.map(|result| outcome(result.ok()))))
         }
@@ -180,10 +185,11 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
 
     /// Records what a poll of the pump proves: `started` has finished, and any `ctx.stop()` was cancelled by `stopping`.
     fn record_running(&self, actor: &A) {
-        let Requests { activation, is_new, baseline, final_save, .. } = &*self.requests;
-        if is_new.take()
+        let Requests { activation, baseline, final_save, .. } = &*self.requests;
+        if activation.starts_untouched.load()
             && let Saving::Always(keeping) = &self.handlers.saving
         {
+            activation.starts_untouched.store(false);
             baseline.replace(keeping.baseline(actor, None, &self.handlers.state_types));
         }
         if activation.is_resumed.load() {
@@ -191,9 +197,6 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         }
 
         final_save.set(FinalSave::None);
-        if activation.own_stop.load() == OwnStop::Delete {
-            activation.own_stop.store(OwnStop::Plain);
-        }
     }
 
     /// Saves the changes of the handlers now, if a stop could prevent the save at the end of this poll.
@@ -207,12 +210,12 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
     }
 
     fn save_if_stopped(&self, actor: &A, ctx: &Context<A>, cx: &mut Task<'_>) {
-        let activation = &self.requests.activation;
-        if ctx.state().stopping()
-            && activation.own_stop.load() != OwnStop::Delete
-            && !activation.has_failed_to_save.load()
-        {
-            self.save(actor, cx);
+        if !ctx.state().stopping() || self.requests.activation.has_failed_to_save.load() {
+            return;
+        }
+        self.save(actor, cx);
+        // `stopping` may let such a response run after this save.
+        if !self.requests.has_opaque_response.get() {
             self.requests.final_save.set(FinalSave::AfterOwnStop);
         }
     }
@@ -220,6 +223,11 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
     fn save(&self, actor: &A, cx: &mut Task<'_>) {
         let Saving::Always(keeping) = &self.handlers.saving else { return };
         let Requests { activation, unsaved, baseline, failure, .. } = &*self.requests;
+        // The responses must wait for the deletion.
+        if activation.own_stop.load() == OwnStop::Delete {
+            return;
+        }
+
         self.requests.collect_results(cx);
         if let Err(why) = keeping.save(
             actor,

@@ -18,7 +18,7 @@ use super::saving::{Baseline, Saving, commit, send_responses};
 use crate::keyed::backups::store::Responses;
 use crate::keyed::backups::store::writes::Change;
 use crate::keyed::clock;
-use crate::keyed::key::{StateOrigin, StopReason};
+use crate::keyed::key::StopReason;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::routing::queue::Caller;
@@ -67,8 +67,8 @@ pub(super) struct Requests {
     /// The outcomes that wait for the actor's state to be saved.
     pub(super) unsaved: RefCell<Responses>,
     pub(super) baseline: RefCell<Option<Box<Baseline>>>,
-    /// Whether the actor has no earlier state, and is still in `started`.
-    pub(super) is_new: Cell<bool>,
+    /// Whether a pending response may change and stop the actor without a save.
+    pub(super) has_opaque_response: Cell<bool>,
     is_periodic: bool,
     /// Whether the actor has ever suspended its context.
     pub(super) has_waited: Cell<bool>,
@@ -89,7 +89,7 @@ impl Requests {
     ) -> Self {
         let is_periodic = matches!(saving, Saving::Always(keeping) if keeping.interval.is_some());
         Self {
-            is_new: Cell::new(activation.key.state_origin() != StateOrigin::Restored),
+            has_opaque_response: Cell::new(false),
             activation,
             unanswered: RefCell::default(),
             unsaved: RefCell::default(),
@@ -172,7 +172,9 @@ impl Requests {
     pub(crate) fn poll_tasks(&self, cx: &mut Task<'_>) -> bool {
         self.collect_results(cx);
         if let Some(unanswered) = &mut *self.unanswered.borrow_mut() {
+            self.activation.is_in_tasks.store(true);
             let _ = unanswered.tasks.poll_unpin(cx);
+            self.activation.is_in_tasks.store(false);
         }
         // tokio catches a task's panic. The only sign of the panic is a result channel that closes while the
         // tasks run.
@@ -200,6 +202,7 @@ impl Requests {
         }
         if activation.unanswered.load() == 0 {
             activation.latest_deadline.store(None);
+            self.has_opaque_response.set(false);
         }
         is_interrupted
     }

@@ -39,7 +39,7 @@ pub(crate) enum Saving<A> {
 /// until the actor changes.
 pub(super) struct Baseline {
     text: Box<[u8]>,
-    is_new: bool,
+    is_untouched: bool,
     /// The stored fields that the first change erases.
     dropped_fields: Vec<String>,
 }
@@ -57,7 +57,7 @@ impl<A> Keeping<A> {
         Self { encode, format: Arc::new(format), interval, saves: Cell::new(0) }
     }
 
-    /// Returns the baseline of an actor that was restored from `stored`, or that is new.
+    /// Returns the baseline of an actor that was restored from `stored`, or whose state is untouched.
     pub(super) fn baseline(
         &self,
         actor: &A,
@@ -70,11 +70,25 @@ impl<A> Keeping<A> {
             if stored.is_none_or(|stored| stored.bytes != text) {
                 let dropped_fields =
                     stored.map(|stored| types.dropped_fields(&stored.bytes, text)).unwrap_or_default();
-                baseline =
-                    Some(Box::new(Baseline { text: text.into(), is_new: stored.is_none(), dropped_fields }));
+                baseline = Some(Box::new(Baseline {
+                    text: text.into(),
+                    is_untouched: stored.is_none(),
+                    dropped_fields,
+                }));
             }
         });
         baseline
+    }
+
+    fn check_stability(&self, actor: &A, text: &[u8], activation: &Activation) {
+        let _ = (self.encode)(actor, &mut |again| {
+            if again != text {
+                activation.host.notices.add(
+                    Notice::UnstableText,
+                    "build only sorted maps and sets in `save`, and read no clock",
+                );
+            }
+        });
     }
 
     /// Saves the actor's state, and sends the `responses` as soon as it is safe. After an error, the actor has
@@ -96,6 +110,7 @@ impl<A> Keeping<A> {
             let state = State { format: &self.format, bytes, is_initial, last_request };
             if count < FIRST_CHECKS || count.is_multiple_of(CHECK_INTERVAL) {
                 committed = types.check(&to_state(state));
+                self.check_stability(actor, bytes, activation);
             }
             if committed.is_ok() {
                 committed = commit(activation, Change::Ran(state), responses).map_err(|why| why.to_string());
@@ -109,9 +124,9 @@ impl<A> Keeping<A> {
             activation.set_has_state(false);
         }
 
-        // The store now has the text of a new state.
-        let ended =
-            baseline.take_if(|baseline| !is_initial || baseline.is_new && activation.late.get().is_none());
+        // The store now has the text of an untouched state.
+        let ended = baseline
+            .take_if(|baseline| !is_initial || baseline.is_untouched && activation.late.get().is_none());
         if let Some(baseline) = ended.filter(|baseline| !baseline.dropped_fields.is_empty()) {
             activation.host.notices.add(Notice::ErasedFields, &baseline.dropped_fields.join(", "));
         }

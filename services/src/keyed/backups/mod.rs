@@ -23,7 +23,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use self::evacuation::Evacuation;
 use self::replication::Replication;
@@ -90,9 +90,8 @@ impl Backups {
     }
 
     pub(crate) fn follow_hosts(&mut self, hosts: &Hosts, me: &HostId, now: Instant) {
-        let lifetimes = hosts.stores.iter().filter_map(|store| store.profile).map(|profile| profile.lifetime);
         let mut store = self.server.copies.lock();
-        store.set_lifetime(lifetimes.fold(self.server.profile.lifetime, Duration::max));
+        store.follow_lifetimes(&hosts.stores, now);
         self.replication.follow_hosts(&mut store, hosts, me, self.server.profile.machine, now);
     }
 }

@@ -101,7 +101,7 @@ impl Sampling {
         Some(take_sample(clients, types.clone()))
     }
 
-    /// Returns whether the host has just turned out to be unable to read the states.
+    /// Returns whether the host is unable to read the states.
     pub(crate) fn receive(
         &mut self,
         sample: &Sample,
@@ -110,7 +110,6 @@ impl Sampling {
         reporter: &mut Reporter,
     ) -> bool {
         self.is_in_flight = false;
-        let was_unreadable = self.finding == Finding::Unreadable;
         sample.errors.iter().for_each(|why| notices.add(Notice::UnreadableState, why));
 
         if sample.readable > 0 || accepts_unreadable_states(node) {
@@ -125,7 +124,7 @@ impl Sampling {
         }
 
         self.retry_at = self.holds_back().then(|| clock::now() + RETRY_INTERVAL);
-        self.finding == Finding::Unreadable && !was_unreadable
+        self.finding == Finding::Unreadable
     }
 }
 

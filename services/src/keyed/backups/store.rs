@@ -9,6 +9,7 @@ use actix_memberlist::internal::{drop_in_background, lock};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use self::lifetimes::Lifetimes;
 use self::summary::Summary;
 use super::copy::{Entry, SlotCopy, Usage};
 use super::history::{Epoch, History, Version};
@@ -20,6 +21,7 @@ use crate::keyed::slot_table::SlotTable;
 use crate::placement::hashing::{HostId, SLOTS, Slot};
 
 pub(crate) mod expiry;
+mod lifetimes;
 pub(crate) mod limits;
 pub(crate) mod outbox;
 mod serving;
@@ -44,6 +46,7 @@ impl Copies {
         let store = Store {
             slots: SlotTable::new(SLOTS),
             budget,
+            lifetimes: Lifetimes::new(budget.lifetime),
             usage: Usage::default(),
             evictions: 0,
             reserved: BTreeSet::new(),
@@ -96,6 +99,7 @@ pub(crate) struct Budget {
 pub(crate) struct Store {
     slots: SlotTable<StoredSlot, Summary>,
     budget: Budget,
+    lifetimes: Lifetimes,
     /// The states in all copies.
     usage: Usage,
     /// The number of evicted states that the host has not reported yet.

@@ -11,6 +11,7 @@ use crate::keyed::activation::unloading::Unloading;
 use crate::keyed::activation::{Activation, Ending};
 use crate::keyed::backups::copy::Activity;
 use crate::keyed::backups::deletion::delete_if_requested;
+use crate::keyed::backups::store::Copies;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
@@ -69,6 +70,7 @@ impl Host {
         is_resumed: bool,
     ) -> Result<(Option<HandedState>, StateOrigin), Rejection> {
         if let Some(copies) = &self.keys.shared.copies {
+            self.drop_if_untouched_and_unreadable(copies, slot, key);
             let store = &mut copies.lock();
             if !store.contains(slot, key) {
                 let is_busy =
@@ -95,6 +97,14 @@ impl Host {
         let state = self.slots.at(slot).started(key);
         let origin = if state.is_some() { StateOrigin::Restored } else { StateOrigin::New };
         Ok((state, origin))
+    }
+
+    /// Keeps a mere read on a release with another state type from blocking its key.
+    fn drop_if_untouched_and_unreadable(&self, copies: &Copies, slot: Slot, key: &Arc<str>) {
+        let state = copies.lock().untouched_state(slot, key);
+        if state.is_some_and(|state| self.settings.state_types.check(&state).is_err()) {
+            copies.lock().remove_untouched(slot, key);
+        }
     }
 
     fn start_actor(
@@ -138,6 +148,9 @@ impl Host {
         activation.set_has_state(state.is_some() && self.copies().is_none());
         *lock(&activation.state) = state.map(Box::new);
         activation.is_resumed.store(is_resumed);
+        activation
+            .starts_untouched
+            .store(self.copies().is_some_and(|copies| !copies.lock().has_changed(slot, key)));
         if self.copies().is_some() && !self.settings.resumes_after_move {
             activation.unloading.store(Unloading::Allowed);
         }

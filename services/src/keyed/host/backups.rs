@@ -79,8 +79,8 @@ impl Host {
             &self.keys.shared.notices,
             &mut self.reporter.borrow_mut(),
         );
-        if has_failed {
-            // The host may have made its offer before it knew of its peers.
+        if has_failed && !self.hosts.competitors(&self.slots.me.node()).is_empty() {
+            // The host may have made its offer while it knew of no other.
             self.set_offer(None);
         }
         self.advance_soon();

@@ -45,7 +45,10 @@ impl Host {
         self.keys.shared.notices.report(&mut reporter);
         if evictions > 0 {
             reporter.stats.evicted_states += evictions;
-            reporter.warn("untouched states of keyed actors were evicted", &"the host has reached a limit");
+            reporter.warn(
+                "untouched states of keyed actors were evicted",
+                &"the host has reached a limit, or cannot read them",
+            );
         }
         for slot in self.slots.unless_settled_mut().iter_mut().filter(|slot| !slot.losses.is_empty()) {
             let details = || {

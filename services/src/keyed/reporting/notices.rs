@@ -12,6 +12,7 @@ pub(crate) enum Notice {
     UnsavedStop,
     UnreadableState,
     ErasedFields,
+    UnstableText,
 }
 
 /// For each kind of notice, the number since the last report and the details of the first.
@@ -27,18 +28,23 @@ impl Notices {
         let notices = std::mem::take(&mut *lock(&self.0));
         for (notice, (count, details)) in notices {
             let stats = &mut reporter.stats;
-            let (counter, message) = match notice {
+            let message = match notice {
+                Notice::UnsavedStop => {
+                    stats.unsaved_stops += count;
+                    "a keyed actor may have lost its last change"
+                }
                 Notice::UnreadableState => {
-                    (&mut stats.unreadable_states, "this release cannot read some kept states")
+                    stats.unreadable_states += count;
+                    "this release cannot read some kept states"
                 }
                 Notice::ErasedFields => {
-                    (&mut stats.erased_fields, "a change has erased fields that this release does not know")
+                    stats.erased_fields += count;
+                    "a change has erased fields that this release does not know"
                 }
-                Notice::UnsavedStop => {
-                    (&mut stats.unsaved_stops, "a keyed actor may have lost its last change")
+                Notice::UnstableText => {
+                    "an unchanged keyed actor is saved as another text each time, so reads count as changes"
                 }
             };
-            *counter += count;
             reporter.warn(message, &details);
         }
     }

@@ -67,7 +67,7 @@ pub struct KeyedStats {
     pub failed_saves: u64,
     /// The number of slots that this node has opened without their states, because both copies were gone.
     pub lost_slots: u64,
-    /// The number of untouched states and backups that were dropped to make room for new keys.
+    /// The number of untouched states and backups that were dropped to make room for new keys, or as unreadable.
     pub evicted_states: u64,
     /// The number of actors with `keep_for` that stopped themselves where their state could not be saved. See
     /// [`save_and_stop`](crate::KeyedContext::save_and_stop).

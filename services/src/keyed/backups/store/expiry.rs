@@ -7,9 +7,9 @@ use actix_memberlist::internal::let_waiters_lock;
 
 use super::{Copies, Store, StoredSlot};
 use crate::keyed::backups::copy::Entry;
-use crate::keyed::clock::MAX_DURATION;
 use crate::keyed::saved_state::MIN_EXPIRY_INTERVAL;
 use crate::placement::hashing::{SLOTS, Slot};
+use crate::placement::stores::ListedStore;
 
 /// The number of states that are checked for expiry before the node's thread may use the store.
 const MAX_CHECKED_PER_LOCK: usize = 8192;
@@ -22,6 +22,7 @@ impl Copies {
     /// Removes the expired states of the owned slots for which `may_expire` returns `true`.
     pub(crate) fn expire(&self, may_expire: impl Fn(Slot) -> bool, now: Instant) {
         let mut store = self.lock();
+        store.update_lifetime(now);
         if !store.may_expire(now) {
             return;
         }
@@ -44,14 +45,20 @@ impl Store {
         self.budget.lifetime
     }
 
-    pub(crate) fn set_lifetime(&mut self, lifetime: Duration) {
+    pub(crate) fn follow_lifetimes(&mut self, stores: &[ListedStore], now: Instant) {
+        self.lifetimes.follow(stores, now);
+        self.update_lifetime(now);
+    }
+
+    fn update_lifetime(&mut self, now: Instant) {
+        let lifetime = self.lifetimes.longest(now);
         if lifetime < self.budget.lifetime {
             self.slots
                 .iter_mut()
                 .flat_map(|slot| &mut slot.tenure)
                 .for_each(|tenure| tenure.next_expiry = None);
         }
-        self.budget.lifetime = lifetime.min(MAX_DURATION);
+        self.budget.lifetime = lifetime;
     }
 
     /// Updates the age of a state, unless it is precise enough.

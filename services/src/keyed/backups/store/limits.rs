@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Budget, Store};
 use crate::keyed::backups::copy::{Activity, Amount, Entry};
+use crate::keyed::saved_state::HandedState;
 use crate::placement::hashing::{SLOTS, Slot};
 
 /// The number of states that one new key may evict. A store that is far above its limit shrinks in such steps.
@@ -90,7 +91,15 @@ impl Store {
         true
     }
 
-    pub(super) fn remove_untouched(&mut self, slot: Slot, key: &Arc<str>) {
+    pub(crate) fn untouched_state(&self, slot: Slot, key: &str) -> Option<HandedState> {
+        self.entry(slot, key).filter(|entry| entry.is_untouched()).map(Entry::to_state)
+    }
+
+    pub(crate) fn remove_untouched(&mut self, slot: Slot, key: &Arc<str>) {
+        if self.has_changed(slot, key) {
+            return;
+        }
+
         self.evictions += 1;
         if self.owns(slot) {
             self.record(slot, key, |_| None);

@@ -107,6 +107,10 @@ impl Store {
             .map(|(key, _)| key)
     }
 
+    pub(crate) fn has_changed(&self, slot: Slot, key: &str) -> bool {
+        self.entry(slot, key).is_some_and(|entry| !entry.is_untouched())
+    }
+
     pub(crate) fn contains(&self, slot: Slot, key: &str) -> bool {
         self.entry(slot, key).is_some()
     }
@@ -135,7 +139,8 @@ impl Store {
             (Some(_), Change::Deleted) => self.remove(slot, key, now),
             (Some(_), Change::Expired) => self.record(slot, key, |_| None),
             (Some(old), Change::Ran(new))
-                if new.is_initial || *old.bytes == *new.bytes && old.format == *new.format =>
+                if new.is_initial && !old.is_untouched()
+                    || *old.bytes == *new.bytes && old.format == *new.format =>
             {
                 new.last_request.into_iter().for_each(|at| self.touch(slot, key, at));
             }
