@@ -100,8 +100,8 @@ impl Keyed {
 /// peers. [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
-        let (route, description) =
-            (keyed.route.clone(), format!("the keyed actors {:?}", &*keyed.route.name));
+        let route = keyed.route.clone();
+        let description = format!("the keyed actors {:?}", &*keyed.route.name);
         let Some(host) = keyed.host.clone() else {
             return Self::new(description, move || route.owner(0).is_some());
         };

@@ -43,7 +43,8 @@ fn suspended() -> Duration {
         static SAMPLED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     }
     let read = |clock: ClockId| clock.now().map_or(Duration::ZERO, Duration::from);
-    let (boot, known) = (read(ClockId::CLOCK_BOOTTIME), MILLISECONDS.load(Relaxed));
+    let boot = read(ClockId::CLOCK_BOOTTIME);
+    let known = MILLISECONDS.load(Relaxed);
     // A suspension advances the boot time, so none has happened since a sample that is this recent.
     if boot < SAMPLED.get() + Duration::from_millis(1) {
         return Duration::from_millis(known);

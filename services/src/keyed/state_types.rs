@@ -70,7 +70,8 @@ impl StateTypes {
     pub(crate) fn set_kept<S: DeserializeOwned + 'static>(&mut self) {
         let decode = |bytes: &[u8]| decode_value(bytes).map(|Json::<S>(state)| Box::new(state) as AnyState);
         self.ignored_fields = Some(unknown_fields::<S>);
-        let (id, name) = (TypeId::of::<S>(), type_name::<S>());
+        let id = TypeId::of::<S>();
+        let name = type_name::<S>();
         self.current = Some(StateType { id, name, decode, ..StateType::of::<Json<KeptState>>() });
     }
 

@@ -314,7 +314,8 @@ impl Activation {
     /// Runs the actor until it ends or is no longer allowed to run.
     pub(crate) async fn run(self: Arc<Self>, mut body: Body) -> Ending {
         let mut timer = pin!(sleep(START_TIMEOUT));
-        let (mut armed, mut waker) = (None, Waker::noop().clone());
+        let mut armed = None;
+        let mut waker = Waker::noop().clone();
         let mut this = Some(self.clone());
         let ending = poll_fn(|cx| {
             let is_new_waker = !waker.will_wake(cx.waker());
@@ -348,7 +349,8 @@ impl Activation {
             }
             self.poll_began.store(began);
             let was_started = self.is_started.load();
-            let (outer, was_stopping) = (CURRENT.replace(this.take()), self.is_stopping());
+            let outer = CURRENT.replace(this.take());
+            let was_stopping = self.is_stopping();
             let polled = catch(|| body.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)));
             this = CURRENT.replace(outer);
             self.has_seen_stop.store(was_stopping);

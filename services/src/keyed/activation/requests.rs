@@ -183,7 +183,8 @@ impl Requests {
 
     /// Returns whether a handler has ended without a result.
     pub(super) fn collect_results(&self, cx: &mut Task<'_>) -> bool {
-        let (activation, mut is_interrupted) = (&self.activation, false);
+        let activation = &self.activation;
+        let mut is_interrupted = false;
         let mut unanswered = self.unanswered.borrow_mut();
         let Some(unanswered) = unanswered.as_mut().filter(|_| activation.unanswered.load() > 0) else {
             return false;

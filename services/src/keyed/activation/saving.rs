@@ -135,7 +135,8 @@ impl<A> Keeping<A> {
 }
 
 fn to_state(State { format, bytes, last_request, .. }: State<'_>) -> HandedState {
-    let (kind, description) = (format.kind.clone(), format.description.clone());
+    let kind = format.kind.clone();
+    let description = format.description.clone();
     HandedState { kind, bytes: Bytes::copy_from_slice(bytes), description, last_request }
 }
 
@@ -164,7 +165,8 @@ pub(super) fn commit(
         copies.has_work.notify_one();
         return Ok(());
     }
-    let (changed, now) = (store.changed.len(), clock::from_monotonic(activation.poll_began.load()));
+    let changed = store.changed.len();
+    let now = clock::from_monotonic(activation.poll_began.load());
     store.commit((activation.slot, activation.key.text()), change, responses, now)?;
     if store.changed.len() > changed {
         copies.has_work.notify_one();

@@ -26,8 +26,8 @@ impl Activation {
         if self.unloading.load() == Unloading::Never {
             return idle_at;
         }
-        let (quiet_at, is_crowded) =
-            (self.last_active.load() + QUIET_TIME, self.host.running.load() > MAX_LOADED);
+        let quiet_at = self.last_active.load() + QUIET_TIME;
+        let is_crowded = self.host.running.load() > MAX_LOADED;
         self.unloading.store(if is_crowded && quiet_at <= now { Unloading::Due } else { Unloading::Allowed });
         if is_crowded {
             idle_at.min(if now < quiet_at { quiet_at } else { now + QUIET_TIME })

@@ -139,7 +139,8 @@ mod tests {
     #[test]
     fn joined_history_covers_both_sides_of_a_partition() {
         let base = continued(&History::default(), 1, 9);
-        let (mut left, right) = (continued(&base.up_to(Some(5)), 2, 3), continued(&base, 3, 4));
+        let mut left = continued(&base.up_to(Some(5)), 2, 3);
+        let right = continued(&base, 3, 4);
         let before = left.clone();
         left.join(right.clone());
         assert!(left.covers(&before) && left.covers(&right));

@@ -128,7 +128,8 @@ mod tests {
     fn write(copy: &mut SlotCopy, key: &str, text: &'static str, at: Instant, is_from_minority: bool) {
         let written = copy.history.advance();
         let created = copy.entries().get(key).map_or(written, |entry| entry.created);
-        let (format, bytes) = (Arc::default(), text.as_bytes().into());
+        let format = Arc::default();
+        let bytes = text.as_bytes().into();
         let entry = Entry {
             format,
             bytes,
@@ -150,13 +151,15 @@ mod tests {
 
     #[test]
     fn merge_keeps_each_change_that_only_one_side_has_and_the_majority_wins_the_rest() {
-        let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(1));
+        let now = Instant::now();
+        let later = Instant::now() + Duration::from_secs(1);
         let mut base = fork(&SlotCopy::default(), 1);
         for key in ["both", "minority", "same", "stopped", "used"] {
             write(&mut base, key, "0", now, false);
         }
         let sides = || {
-            let (mut majority, mut minority) = (fork(&base, 2), fork(&base, 3));
+            let mut majority = fork(&base, 2);
+            let mut minority = fork(&base, 3);
             for (key, text) in [("both", "1"), ("stopped", ""), ("used", "")] {
                 write(&mut majority, key, text, now, false);
             }
@@ -174,12 +177,14 @@ mod tests {
 
     #[test]
     fn key_that_one_side_has_let_expire_stays_if_the_other_side_has_used_it() {
-        let (start, minute) = (Instant::now(), Duration::from_secs(60));
+        let start = Instant::now();
+        let minute = Duration::from_secs(60);
         let mut base = fork(&SlotCopy::default(), 1);
         for key in ["read", "unused"] {
             write(&mut base, key, "0", start, false);
         }
-        let (mut unplugged, mut serving) = (fork(&base, 2), fork(&base, 3));
+        let mut unplugged = fork(&base, 2);
+        let mut serving = fork(&base, 3);
         unplugged.set(&"read".into(), None);
         unplugged.set(&"unused".into(), None);
         serving.get_mut("read").unwrap().last_request = start + minute * 2;
@@ -189,7 +194,8 @@ mod tests {
     #[test]
     fn copy_that_started_empty_removes_no_key_and_wins_only_with_a_later_change() {
         let now = Instant::now();
-        let (mut old, mut empty) = (fork(&SlotCopy::default(), 1), fork(&SlotCopy::default(), 2));
+        let mut old = fork(&SlotCopy::default(), 1);
+        let mut empty = fork(&SlotCopy::default(), 2);
         for key in ["a", "b"] {
             write(&mut old, key, "0", now, false);
         }

@@ -131,8 +131,8 @@ impl Recovery {
         let is_writer =
             |(host, id): &(HostId, u32)| *id == latest.epoch.writer && self.reports.contains_key(host);
         let has_writer = latest.epoch.writer == around.me || around.stores.iter().any(is_writer);
-        let (is_certain, waited) =
-            (has_writer && missing.is_none(), now.saturating_duration_since(self.began));
+        let is_certain = has_writer && missing.is_none();
+        let waited = now.saturating_duration_since(self.began);
         let silent =
             around.stores.iter().map(|(host, _)| host).filter(|host| !self.reports.contains_key(host));
         let mut claims: Vec<_> = silent.map(|host| (host.clone(), self.claim(false))).collect();
@@ -158,7 +158,8 @@ impl Recovery {
         if !claims.is_empty() {
             return Progress::Needs(claims);
         }
-        let (keeps_own, has_copy) = (holders.len() < needed.len(), !needed.is_empty());
+        let keeps_own = holders.len() < needed.len();
+        let has_copy = !needed.is_empty();
         let is_lost = missing.is_some() && !is_handed_off;
         let copies = holders.iter().filter_map(|host| self.reports.remove(host)?.1).collect();
         let conflicts = store.take_over(self.slot, self.epoch, keeps_own, copies, is_lost, now);

@@ -179,7 +179,8 @@ impl Replication {
 
     /// Adds the changes that responses wait for to the batches.
     fn add_changes(&mut self, store: &mut Store, now: Instant) {
-        let (mut changed, max_bytes) = (std::mem::take(&mut store.changed), store.max_slot_bytes());
+        let mut changed = std::mem::take(&mut store.changed);
+        let max_bytes = store.max_slot_bytes();
         changed.retain(|slot| {
             let is_done = self.update(store, *slot, true, max_bytes, now);
             is_done.then(|| store.unmark(*slot)).is_none()

@@ -228,7 +228,8 @@ pub(crate) fn peer_view<'a>(
     hosts: &'a Hosts,
     is_in_touch: bool,
 ) -> PeerView<'a> {
-    let (mut unreachable, mut is_abandoned) = (0, true);
+    let mut unreachable = 0;
+    let mut is_abandoned = true;
     for Offer { host, .. } in placement.listed() {
         let node = host.node();
         match view.get(node.name()).map(|member| (member.state, member.id == node)) {

@@ -304,7 +304,8 @@ mod tests {
     fn hosts_propose_in_turn_and_a_minority_waits_two_leases() {
         let start = Instant::now();
         let first_proposal = |me: usize, ready: &[usize], unreachable| {
-            let (mut lease, offers) = (granted(start), offers(ready.iter().copied()));
+            let mut lease = granted(start);
+            let offers = offers(ready.iter().copied());
             let peer_view = PeerView {
                 offers: &offers,
                 unreachable,

@@ -49,7 +49,8 @@ struct LeaveDeadlines {
 
 impl LeaveDeadlines {
     fn new(now: Instant, within: Duration) -> Self {
-        let (deadline, sending) = (now + within, (within / 5).min(MAX_SENDING_TIME));
+        let deadline = now + within;
+        let sending = (within / 5).min(MAX_SENDING_TIME);
         Self {
             suspend: now + within / 3,
             stop_actors: deadline - sending,

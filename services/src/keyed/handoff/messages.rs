@@ -50,7 +50,8 @@ pub(crate) struct TypedReleases {
 
 impl From<Releases> for TypedReleases {
     fn from(releases: Releases) -> Self {
-        let (mut descriptions, mut types) = (Vec::new(), Vec::new());
+        let mut descriptions = Vec::new();
+        let mut types = Vec::new();
         for state in releases.0.iter().flat_map(|released| released.handoff.states.values()) {
             let known = descriptions.iter().position(|known| *known == state.description);
             types.push(known.unwrap_or(descriptions.len()));

@@ -284,7 +284,8 @@ impl Slots {
         max_bytes: usize,
         now: Instant,
     ) -> Vec<Released> {
-        let (mut released, mut bytes) = (Vec::new(), 0);
+        let mut released = Vec::new();
+        let mut bytes = 0;
         for &slot in slots {
             let state = self.all.get_mut(usize::from(slot));
             let Some(state) = state.filter(|state| state.may_release(self.mode, to)) else { continue };

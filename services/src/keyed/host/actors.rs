@@ -85,7 +85,8 @@ impl Host {
             self.slots.at(slot).started(key);
             return Ok(state);
         }
-        let (running, max) = (self.keys.shared.running.load(), self.settings.max_keys);
+        let running = self.keys.shared.running.load();
+        let max = self.settings.max_keys;
         // The published number is an upper bound that saves the exact count.
         let may_be_full = running + self.reporter.borrow().stats.states >= max;
         if may_be_full
@@ -142,7 +143,8 @@ impl Host {
         };
         let (state, origin) =
             self.take_state(slot, key, is_resumed).inspect_err(|why| self.refuse_key(&queue, why)).ok()?;
-        let (actor_key, shared) = (ActorKey::new(key.clone(), origin), self.keys.shared.clone());
+        let actor_key = ActorKey::new(key.clone(), origin);
+        let shared = self.keys.shared.clone();
         let activation =
             Arc::new(Activation::new((slot, actor_key), token, queue, self.permit.clone(), shared));
         activation.set_has_state(state.is_some() && self.copies().is_none());
@@ -156,7 +158,8 @@ impl Host {
         }
         self.keys.shared.running.fetch_add(1);
         self.reporter.borrow_mut().stats.started += 1;
-        let (host, ended) = (ctx.address(), key.clone());
+        let host = ctx.address();
+        let ended = key.clone();
         let report = EndReport::new(move |ending| host.do_send(ActivationEnded { slot, key: ended, ending }));
         let task = self.settings.runner.start(activation.clone(), report);
         let entry = self.keys.get_or_add(slot, key);

@@ -27,7 +27,8 @@ impl Host {
     pub(super) fn follow_lease_store(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         self.expire_lease(now, ctx);
         let Source::Lease(by_lease) = &mut self.source else { return };
-        let (lease, has_lease) = (by_lease.lease.length, by_lease.lease.end.is_some());
+        let lease = by_lease.lease.length;
+        let has_lease = by_lease.lease.end.is_some();
         let oldest = by_lease.lease.oldest(now);
         let placement = &by_lease.lease.placement;
         for slot in self.slots.unless_settled_mut() {
@@ -100,7 +101,9 @@ impl Host {
             return;
         };
         let Source::Lease(by_lease) = &mut self.source else { return };
-        let (me, offers, lease) = (&self.slots.me, &self.hosts.offers, &mut by_lease.lease);
+        let me = &self.slots.me;
+        let offers = &self.hosts.offers;
+        let lease = &mut by_lease.lease;
         let has_successor = |next: &Placement| next.listed().next().is_some();
         let proposal = match &self.leaving {
             Some(leaving) => {

@@ -62,7 +62,8 @@ impl Host {
         // The previous owner is reachable, so wait for it however long its slots take to drain.
         let owners = self.slots.iter_mut().flat_map(|slot| &mut slot.previous_owners);
         owners.filter(|owner| owner.period.host == *host).for_each(|owner| owner.is_precaution = false);
-        let (mut refused, mut received) = (0, BTreeSet::new());
+        let mut refused = 0;
+        let mut received = BTreeSet::new();
         let winner =
             self.settings.state_types.has_state().then(|| match self.partitions.winner(&host.node()) {
                 // The slots are paused only when the contact resumes.
@@ -70,7 +71,8 @@ impl Host {
                 winner => winner,
             });
         for released in releases.0 {
-            let (slot, generation) = (released.slot, released.handoff.generation);
+            let slot = released.slot;
+            let generation = released.handoff.generation;
             let drop_unreadable = |handoff: &mut HandoffState| {
                 let is_fresh = handoff.is_fresh;
                 handoff.states.retain(|_, state| {

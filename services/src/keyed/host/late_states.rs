@@ -90,7 +90,8 @@ impl Handler<Collect> for Host {
     type Result = MessageResult<Collect>;
 
     fn handle(&mut self, Collect(keys): Collect, _: &mut Context<Self>) -> Self::Result {
-        let (mut room, now) = (MAX_SLOT_STATES / 4, clock::now());
+        let mut room = MAX_SLOT_STATES / 4;
+        let now = clock::now();
         let collected = keys.into_iter().map(|(key, receipt)| self.collect(key, receipt, &mut room, now));
         let collected = collected.collect();
         self.advance_soon();

@@ -149,7 +149,8 @@ impl Host {
     ) -> Result<(Context<Self>, Self), ServicesError> {
         let HostSettings { name, hosting, fencing, served, on_leave, .. } = &**settings;
         let mut ctx = Context::new();
-        let (addr, mut handlers) = (ctx.address(), Vec::new());
+        let addr = ctx.address();
+        let mut handlers = Vec::new();
         let entry =
             Registration::enter(inner, hosting.record(name), Arc::new(|| true), None, |node, number| {
                 if *on_leave == OnLeave::HandOver {
@@ -158,7 +159,8 @@ impl Host {
                 handlers = Self::serve(node, number, &addr, served)?;
                 Ok(None)
             })?;
-        let (me, now) = (HostId::new(&entry.entry.node, entry.number()), clock::now());
+        let me = HostId::new(&entry.entry.node, entry.number());
+        let now = clock::now();
         ctx.spawn(fut::wrap_future(entry.ended()).map(|_, _, ctx: &mut Context<Self>| ctx.stop()));
         let mut stop = stop.subscribe();
         let stop_requested = async move { _ = stop.wait_for(|is_requested| *is_requested).await };
@@ -305,8 +307,8 @@ impl Host {
         let HostSettings { name, hosting, .. } = &*self.settings;
         self.hosts_changed.mark_unchanged();
         let state = self.inner.read();
-        let (hosts, other_mode) =
-            (Hosts::read(&state, name, &[*hosting]), hosting.with_other_mode(&state, name));
+        let hosts = Hosts::read(&state, name, &[*hosting]);
+        let other_mode = hosting.with_other_mode(&state, name);
         drop(state);
         match &mut self.source {
             Source::Lease(_) if hosts.offers == self.hosts.offers => {}

@@ -36,7 +36,8 @@ struct Requester {
 impl Host {
     fn release(&mut self, request: Release, requester: Requester, ctx: &mut Context<Self>) -> Releases {
         let Release { from, number, mut slots, max_bytes } = request;
-        let (now, wanted) = (clock::now(), slots.len());
+        let now = clock::now();
+        let wanted = slots.len();
         self.learn_number(number);
         if let Source::View(by_view) = &mut self.source {
             by_view.announced = None;

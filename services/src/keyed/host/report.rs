@@ -37,7 +37,8 @@ impl Host {
     /// Reports the actor states that were lost since the last call, and updates the host's statistics and
     /// metrics.
     pub(super) fn publish(&mut self) {
-        let (states, is_standing_by) = (self.held_states(), self.is_standing_by());
+        let states = self.held_states();
+        let is_standing_by = self.is_standing_by();
         let is_ready = (is_standing_by || self.has_its_slots()) && !self.is_held_back();
         let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
         let evictions = self.copies().map_or(0, |copies| std::mem::take(&mut copies.lock().evictions));

@@ -79,7 +79,8 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
 impl Host {
     /// Adds a request to its key's queue, or rejects the request.
     fn receive(&mut self, request: Incoming, ctx: &mut Context<Self>) -> Admission {
-        let (slot, now) = (slot_of(&request.key), now());
+        let slot = slot_of(&request.key);
+        let now = now();
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
         let admitted = self.admit(slot, &request, clock::from_monotonic(now));
         let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {
@@ -102,7 +103,8 @@ impl Host {
                 Runner::Threads(_) => Admission::HeldForWorker(outlet, load.clone()),
             },
             None => {
-                let (node, budget) = (self.inner.node.clone(), load.answer_budget.clone());
+                let node = self.inner.node.clone();
+                let budget = load.answer_budget.clone();
                 outlet.connect(move |outcome| {
                     answer(&node, budget, &from, Answer { ticket, outcome }, deadline)
                 });

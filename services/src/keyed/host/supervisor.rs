@@ -141,12 +141,14 @@ pub(crate) fn on_arbiter<T: Send + 'static>(
 }
 
 async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
-    let (mut next, mut backoff) = (Ok(first), Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1));
+    let mut next = Ok(first);
+    let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
     loop {
         let began = now();
         let cause = match next {
             Ok((ctx, host)) => {
-                let (presence, mut host) = (host.permit.presence.clone(), Running::new(ctx, host));
+                let presence = host.permit.presence.clone();
+                let mut host = Running::new(ctx, host);
                 match poll_fn(|cx| host.poll(cx)).await {
                     Err(panic) => panic,
                     Ok(()) if presence.has_hung() => "its thread was blocked".into(),
@@ -159,7 +161,8 @@ async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
         let delay = backoff.restart_delay(now() - began);
         // The log subscriber may be what panics.
         let _ = catch(|| {
-            let (node, name) = (setup.inner.read().id.clone(), &*setup.settings.name);
+            let node = setup.inner.read().id.clone();
+            let name = &*setup.settings.name;
             tracing::error!(
                 node = node.name(),
                 name,

@@ -92,8 +92,9 @@ impl Reporter {
     /// lost states.
     pub(crate) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
         self.written_off.store(0, Relaxed);
-        let (published, metrics, written_off) =
-            (self.published.clone(), self.metrics.clone(), self.written_off.clone());
+        let published = self.published.clone();
+        let metrics = self.metrics.clone();
+        let written_off = self.written_off.clone();
         move || {
             let states = std::mem::take(&mut published.lock().states) as u64;
             written_off.store(states, Relaxed);
@@ -119,7 +120,9 @@ impl Reporter {
                 continue;
             }
             self.next_loss_log = clock::now() + LOSS_LOG_INTERVAL;
-            let (node, name, reason) = (&*self.node, &*self.name, loss.label());
+            let node = &*self.node;
+            let name = &*self.name;
+            let reason = loss.label();
             tracing::warn!(
                 node,
                 name,
@@ -134,7 +137,8 @@ impl Reporter {
 
     pub(crate) fn publish(&mut self) {
         self.was_ready |= self.stats.is_ready;
-        let (new, old) = (self.stats, std::mem::replace(&mut *self.published.lock(), self.stats));
+        let new = self.stats;
+        let old = std::mem::replace(&mut *self.published.lock(), self.stats);
         if new != old {
             self.add_to_metrics(&new, &old);
         }

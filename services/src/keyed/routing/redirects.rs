@@ -134,7 +134,8 @@ impl Route {
     ) -> Result<Bytes, KeyedError> {
         let deadline = began + within;
         let last_try = deadline - margin(within);
-        let (mut named, mut no_handler_since) = (None, None);
+        let mut named = None;
+        let mut no_handler_since = None;
         loop {
             let was_named = named.is_some();
             let host = named.take().or_else(|| self.owner(slot));

@@ -35,8 +35,8 @@ impl Sent {
 
 impl Batch {
     fn push(&mut self, slot: Slot, version: Version, update: Update, bytes: usize) {
-        let (is_retirement, is_replacement) =
-            (matches!(update, Update::Retire(_)), matches!(update, Update::Replace(_)));
+        let is_retirement = matches!(update, Update::Retire(_));
+        let is_replacement = matches!(update, Update::Replace(_));
         self.sent.push(Sent { slot, version, is_retirement, is_replacement });
         self.message.updates.push((slot, update));
         self.bytes += bytes;
@@ -96,7 +96,8 @@ impl Store {
         let StoredSlot { copy, tenure: Some(tenure), .. } = self.at_mut(slot) else { return };
         // With a higher version, no delayed retirement can remove the new backup.
         let version = copy.history.advance();
-        let (store, sent) = (store.clone(), version.sequence);
+        let store = store.clone();
+        let sent = version.sequence;
         tenure.protection = Protection::Backup { store, sent, unsent: Vec::new(), is_complete: false };
         tenure.informed.clear();
         let update = Update::Replace(batch.message.formats.pack_copy(copy, now));
@@ -121,7 +122,8 @@ impl Store {
         };
         unsent.sort_unstable();
         unsent.dedup();
-        let (mut changes, mut bytes) = (Vec::with_capacity(unsent.len()), 0);
+        let mut changes = Vec::with_capacity(unsent.len());
+        let mut bytes = 0;
         for key in unsent.drain(..) {
             let entry = copy.entries().get(&key);
             bytes += Entry::size(&key, entry.map_or(&[], |entry| &entry.bytes));

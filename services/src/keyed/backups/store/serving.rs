@@ -100,7 +100,8 @@ impl Store {
             if bytes >= MAX_CLAIMED_BYTES.min(self.budget.max_slot_bytes) {
                 break;
             }
-            let (report, copy) = (self.report(&claim), &self.at(claim.slot).copy);
+            let report = self.report(&claim);
+            let copy = &self.at(claim.slot).copy;
             bytes += super::outbox::HISTORY_BYTES * 3 + if claim.wants_states { copy.bytes() } else { 0 };
             let copy = claim.wants_states.then(|| claimed.formats.pack_copy(copy, now));
             claimed.slots.push((claim.slot, report, copy));

@@ -128,7 +128,8 @@ impl Store {
         responses: &mut Responses,
         now: Instant,
     ) -> Result<(), Rejection> {
-        let (stored, has_ended) = (self.at(slot), !matches!(change, Change::Ran(_)));
+        let stored = self.at(slot);
+        let has_ended = !matches!(change, Change::Ran(_));
         let old = stored.copy.entries().get(key);
         let may_write = old.map_or_else(|| has_ended || self.reserved.contains(key), Entry::has_actor);
         if stored.tenure.is_none() || !may_write {
@@ -223,8 +224,8 @@ impl Store {
 
     fn put(&mut self, slot: Slot, key: &Arc<str>, state: HandedState, old: Option<&Entry>, now: Instant) {
         let HandedState { kind, bytes, description, last_request } = state;
-        let (format, is_from_minority) =
-            (self.intern(Arc::new(Format { kind, description })), self.is_in_minority);
+        let format = self.intern(Arc::new(Format { kind, description }));
+        let is_from_minority = self.is_in_minority;
         self.record(slot, key, |version| {
             let (created, written) = old.map_or((version, version), |old| (old.created, old.written));
             let last_request = last_request.unwrap_or(now);

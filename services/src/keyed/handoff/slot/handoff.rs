@@ -100,7 +100,8 @@ impl SlotState {
         now: Instant,
     ) -> Option<SlotAction> {
         self.previous_owners.retain(|owner| owner.period.host != *from);
-        let (is_open, hint) = (self.phase == Phase::Open, (from.clone(), handoff.generation));
+        let is_open = self.phase == Phase::Open;
+        let hint = (from.clone(), handoff.generation);
         // That host may have answered before it received the slot, so it is asked again.
         if let Some(next) = given_to.filter(|_| !is_open && !self.followed.contains(&hint)) {
             self.followed.push(hint);
@@ -179,7 +180,9 @@ impl SlotState {
             // If that host hands the slot back later, the handoff must not count as a duplicate.
             self.received.take_if(|(from, _)| from == to);
         }
-        let (generation, is_used, states) = (self.generation, self.is_used, self.states.clone());
+        let generation = self.generation;
+        let is_used = self.is_used;
+        let states = self.states.clone();
         Released { slot, handoff: HandoffState { generation, is_fresh, is_used, states }, given_to }
     }
 

@@ -122,7 +122,8 @@ impl SlotState {
         if self.phase != Phase::Open || self.next_expiry.is_some_and(|at| now < at) {
             return 0;
         }
-        let (before, mut oldest) = (self.states.len(), now);
+        let before = self.states.len();
+        let mut oldest = now;
         self.states.retain(|key, state| {
             let last_request = *state.last_request.get_or_insert(now);
             let is_idle = last_request + idle <= now;

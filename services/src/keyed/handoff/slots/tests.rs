@@ -58,7 +58,8 @@ fn end_with_state(slots: &mut Slots) {
 fn slot_is_released_only_after_its_last_actor_has_ended() {
     for mode in [PlacementMode::ByView, PlacementMode::Fenced] {
         let all = placements(&[0, 1]);
-        let (mut old, mut new) = (host_at(0, mode, &all, 1), host_at(1, mode, &all, 2));
+        let mut old = host_at(0, mode, &all, 1);
+        let mut new = host_at(1, mode, &all, 2);
         old.at(0).started("key");
         assert!(!ask(&mut new, &mut old), "the slot is open");
         apply(&mut old, &all, 2);
@@ -99,8 +100,8 @@ fn new_owner_waits_for_all_previous_owners() {
 #[test]
 fn state_is_dropped_if_a_later_owner_has_not_answered() {
     let all = placements(&[0, 1, 2]);
-    let (mut first, mut third) =
-        (host_at(0, PlacementMode::Fenced, &all, 1), host_at(2, PlacementMode::Fenced, &all, 3));
+    let mut first = host_at(0, PlacementMode::Fenced, &all, 1);
+    let mut third = host_at(2, PlacementMode::Fenced, &all, 3);
     first.at(0).started("key");
     apply(&mut first, &all, 3);
     end_with_state(&mut first);
@@ -160,9 +161,10 @@ fn slot_holds_4_mib_of_states_and_drops_the_largest() {
 
 #[test]
 fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
-    let (own, apart) = (placements(&[0]), placements(&[1, 0]));
-    let (mut owner, mut other) =
-        (host_at(0, PlacementMode::ByView, &own, 1), host_at(1, PlacementMode::ByView, &apart, 1));
+    let own = placements(&[0]);
+    let apart = placements(&[1, 0]);
+    let mut owner = host_at(0, PlacementMode::ByView, &own, 1);
+    let mut other = host_at(1, PlacementMode::ByView, &apart, 1);
     owner.at(0).started("key");
     owner.at(0).ended();
     other.at(0).started("key");
