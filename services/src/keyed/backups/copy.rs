@@ -42,12 +42,12 @@ pub(crate) enum Activity {
 
 /// A number of states, and their total size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Amount {
+pub(super) struct Volume {
     pub(super) states: usize,
     pub(super) bytes: usize,
 }
 
-impl Amount {
+impl Volume {
     pub(super) fn plus(self, other: Self) -> Self {
         Self { states: self.states + other.states, bytes: self.bytes + other.bytes }
     }
@@ -60,8 +60,8 @@ impl Amount {
 /// The states that count against the limits. States that are being evicted do not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
-    pub(super) changed: Amount,
-    pub(super) untouched: Amount,
+    pub(super) changed: Volume,
+    pub(super) untouched: Volume,
 }
 
 impl Usage {
@@ -69,15 +69,15 @@ impl Usage {
         let Some(entry) = entry.filter(|entry| entry.activity != Activity::Evicted) else {
             return Self::default();
         };
-        let amount = Amount { states: 1, bytes: Entry::size(key, &entry.bytes) };
+        let volume = Volume { states: 1, bytes: Entry::size(key, &entry.bytes) };
         if entry.is_untouched() {
-            Self { untouched: amount, ..Self::default() }
+            Self { untouched: volume, ..Self::default() }
         } else {
-            Self { changed: amount, ..Self::default() }
+            Self { changed: volume, ..Self::default() }
         }
     }
 
-    pub(super) fn total(self) -> Amount {
+    pub(super) fn total(self) -> Volume {
         self.changed.plus(self.untouched)
     }
 

@@ -9,7 +9,7 @@ use super::copy::{Entry, SlotCopy};
 const TIME_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The outcome for one key.
-struct Decision {
+struct KeyOutcome {
     theirs_wins: bool,
     /// Whether the losing side had a change that the winning side has never seen.
     loses_change: bool,
@@ -59,7 +59,7 @@ impl SlotCopy {
         other: &Self,
         theirs: Option<&Entry>,
         expired_before: Instant,
-    ) -> Decision {
+    ) -> KeyOutcome {
         let we_have = |entry: &Entry| self.history.includes_from(&other.history, entry.written);
         let they_have = |entry: &Entry| other.history.includes_from(&self.history, entry.written);
         // Beside a changed state, an untouched state counts as none.
@@ -68,23 +68,23 @@ impl SlotCopy {
         match (own, theirs) {
             (Some(entry), _) if weight(own) > weight(theirs) => {
                 let is_removed = other.has_removed(entry, self, theirs, expired_before);
-                Decision {
+                KeyOutcome {
                     theirs_wins: is_removed,
                     loses_change: is_removed && !they_have(entry) && !entry.is_untouched(),
                 }
             }
             (_, Some(entry)) if weight(theirs) > weight(own) => {
                 let is_removed = self.has_removed(entry, other, own, expired_before);
-                Decision {
+                KeyOutcome {
                     theirs_wins: !is_removed,
                     loses_change: is_removed && !we_have(entry) && !entry.is_untouched(),
                 }
             }
-            (Some(own), Some(theirs)) if !we_have(theirs) && !they_have(own) => Decision {
+            (Some(own), Some(theirs)) if !we_have(theirs) && !they_have(own) => KeyOutcome {
                 theirs_wins: rank(theirs) > rank(own),
                 loses_change: own.bytes != theirs.bytes && !own.is_untouched(),
             },
-            _ => Decision { theirs_wins: theirs.is_some_and(|entry| !we_have(entry)), loses_change: false },
+            _ => KeyOutcome { theirs_wins: theirs.is_some_and(|entry| !we_have(entry)), loses_change: false },
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Budget, Store};
-use crate::keyed::backups::copy::{Activity, Amount, Entry};
+use crate::keyed::backups::copy::{Activity, Entry, Volume};
 use crate::keyed::saved_state::HandedState;
 use crate::placement::hashing::{SLOTS, Slot};
 
@@ -40,7 +40,7 @@ impl Store {
         self.check_room(self.usage.changed, self.at(slot).copy.usage().changed.bytes)?;
 
         for _ in 0..MAX_EVICTIONS {
-            let used = self.usage.total().plus(Amount { states: self.reserved.len(), bytes: 0 });
+            let used = self.usage.total().plus(Volume { states: self.reserved.len(), bytes: 0 });
             let slots = match self.check_room(used, self.at(slot).copy.bytes()) {
                 Ok(()) => break,
                 Err(Rejection::FullSlot(_)) => 1,
@@ -54,7 +54,7 @@ impl Store {
         Ok(())
     }
 
-    fn check_room(&self, used: Amount, slot_bytes: usize) -> Result<(), Rejection> {
+    fn check_room(&self, used: Volume, slot_bytes: usize) -> Result<(), Rejection> {
         let Budget { max_keys, max_bytes, .. } = self.budget;
         // The rest of the slot is left for existing keys that grow.
         let max_slot_bytes = self.budget.max_slot_bytes / 8 * 7;
