@@ -46,4 +46,6 @@ mod scheduled_jobs;
 #[cfg(feature = "full")]
 mod service_registry;
 #[cfg(feature = "full")]
+mod state_faults;
+#[cfg(feature = "full")]
 mod timing;
