@@ -49,6 +49,7 @@ mod faults;
 mod ledger;
 mod plan;
 mod release;
+mod takeovers;
 
 use campaign::Campaign;
 use checks::{Check, Findings};
