@@ -201,6 +201,8 @@ fn from_env_and_the_guide_have_the_agents_variables() {
     .map(|path| variables(&read(&root().join(path))));
     // These configure the agent's own process, and not its node.
     agent.retain(|name| !["CONFIG", "HTTP", "LOG", "TOKEN"].contains(&name.as_str()));
+    // The agent hosts no keyed actors, so it has no use for these.
+    agent.extend(["ACCEPT_UNREADABLE_STATES", "MACHINE"].map(String::from));
     assert_eq!((&library, &guide), (&agent, &(&agent | &shutdown)));
 }
 
