@@ -31,7 +31,7 @@ pub(crate) use self::delegates::{AdmissionOrigin, SharedStateRegistration, ToDel
 pub(crate) use self::failure_detector::{AfterPing, ClosedStream, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
 pub(crate) use self::replicator::ToReplicator;
-pub(crate) use self::transport::{Answer, MemberCommand, OutboundUpload, PushPull, ToTransport};
+pub(crate) use self::transport::{Answer, JoinFailure, MemberCommand, OutboundUpload, PushPull, ToTransport};
 pub(crate) use crate::send_queues::link::ToLink;
 
 /// Asserts that the message enums stay small. Each inbox holds hundreds of messages while many nodes join, so

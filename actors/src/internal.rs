@@ -23,6 +23,7 @@ pub use crate::api::simulation::{is_clock_paused, simulation_rng};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;
+pub use crate::joining::decision::{Basis, Decision};
 pub use crate::metrics::topics::TopicCounters;
 use crate::metrics::{RateLimitMetrics, RegistryMetrics};
 pub use crate::public_types::handler_span::SavedSpan;
@@ -104,6 +105,11 @@ pub fn broadcast_now<M: PeerMessage>(node: &Cluster, msg: &M) -> Result<Broadcas
 pub fn stopped(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
     let mut done = node.node().done.follow();
     async move { _ = done.until(|done| *done).await }
+}
+
+/// Returns whether the node has found its cluster.
+pub fn join_decision(node: &Cluster) -> Decision {
+    node.node().attempts.decision()
 }
 
 /// Returns whether the node has become ready because its seeds were gone or by a bootstrap, and has not joined a peer

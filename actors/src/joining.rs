@@ -4,13 +4,14 @@
 pub(crate) mod absent;
 pub(crate) mod advertise;
 pub(crate) mod attempts;
+pub(crate) mod decision;
 pub mod discover;
-pub(crate) mod gone_seeds;
 pub(crate) mod join;
 pub(crate) mod lookup;
 mod peer_file;
 pub(crate) mod push_pull_now;
 pub(crate) mod resolve;
+mod search_result;
 pub(crate) mod seed;
 pub(crate) mod snapshot;
 
@@ -19,10 +20,11 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use memberlist_protocol::internal::{SortedSet, lock};
-use memberlist_protocol::membership::Name;
+use memberlist_protocol::membership::{Evidence, Name};
 use memberlist_protocol::sync::reconnect::Seeds;
 use tokio::sync::{Notify, watch};
 
+use crate::network::Network;
 use crate::node_context::NodeShared;
 
 use advertise::route::AutoAddress;
@@ -32,6 +34,7 @@ use resolve::Resolver;
 /// A node, together with the seeds and former members through which it can find peers.
 pub(crate) struct JoiningNode {
     pub(crate) node: Arc<NodeShared>,
+    network: Arc<dyn Network>,
     resolver: Arc<dyn Resolver>,
     /// The default port for seeds that do not specify a port.
     seed_port: u16,
@@ -65,12 +68,14 @@ impl Deref for JoiningNode {
 impl JoiningNode {
     pub(crate) fn new(
         node: Arc<NodeShared>,
+        network: Arc<dyn Network>,
         resolver: Arc<dyn Resolver>,
         seed_port: u16,
         address: Option<AutoAddress>,
     ) -> Self {
         Self {
             node,
+            network,
             resolver,
             seed_port,
             address,
@@ -89,5 +94,14 @@ impl JoiningNode {
 
     pub(crate) fn remembered(&self) -> MutexGuard<'_, SortedSet<Name>> {
         lock(&self.remembered)
+    }
+
+    /// Describes the address at which peers fail to reach this node. `port` is the port on which the node listens.
+    pub(crate) fn unreachable_address(&self, port: u16) -> Evidence {
+        let at = self.view.borrow().local().addr;
+        let interfaces = self.network.host().interfaces;
+        let here = interfaces.is_empty()
+            || interfaces.iter().any(|interface| interface.ip.to_canonical() == at.ip());
+        Evidence::Unreachable { at, here, port }
     }
 }

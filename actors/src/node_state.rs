@@ -30,7 +30,6 @@ use crate::actor_messages::{FailedProbe, ToDelegates, ToDetector, ToQueue, ToSta
 use crate::joining::JoiningNode;
 use crate::metrics::actor_names::STATE;
 use crate::metrics::{DropReason, up};
-use crate::network::Network;
 use crate::node_context::{NodeLocal, deref_to};
 use crate::public_types::NodeEvent;
 use crate::runtime::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
@@ -66,24 +65,17 @@ pub(crate) struct MembershipState {
     reconnect: Reconnect,
     /// Tracks whether peers can reach this node.
     reachability: Reachability,
-    network: Arc<dyn Network>,
     /// Tracks whether an attempt to reconnect to a missing member is in progress. The task that makes the
     /// attempt holds a clone of this `Rc`.
     attempt: Rc<()>,
 }
 
 impl MembershipState {
-    pub(crate) fn new(
-        members: Members,
-        network: Arc<dyn Network>,
-        rng: &mut Xoshiro256PlusPlus,
-        now: Instant,
-    ) -> Self {
+    pub(crate) fn new(members: Members, rng: &mut Xoshiro256PlusPlus, now: Instant) -> Self {
         Self {
             reconnect: Reconnect::new(members.config(), now, rng),
             attempt: Rc::default(),
             reachability: Reachability::new(members.config()),
-            network,
             published: members.version(),
             admission: AdmissionControl::new(members.config().admit_queue_depth),
             schedule: PushPullSchedule::new(members.config(), now, rng),

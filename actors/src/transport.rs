@@ -21,7 +21,7 @@ use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::actor_messages::{PushPull, ToDetector, ToTransport};
+use crate::actor_messages::{JoinFailure, PushPull, ToDetector, ToTransport};
 use crate::handlers::Handlers;
 use crate::joining::JoiningNode;
 use crate::metrics::DropReason;
@@ -44,6 +44,7 @@ mod accepting;
 mod backlog;
 mod error_backoff;
 pub(crate) mod former_instances;
+mod join_check;
 mod key_commands;
 mod other_keys;
 pub(crate) mod packet_streams;
@@ -56,6 +57,7 @@ mod uploads;
 use backlog::Backlog;
 use error_backoff::ErrorBackoff;
 use former_instances::FormerInstances;
+use join_check::{CheckTurns, JoinCheck};
 use packet_streams::{ReceivedPackets, StreamPacket};
 
 /// The state of Transport, which survives a restart of the actor.
@@ -105,6 +107,7 @@ pub(crate) struct TransportNode {
     pub(crate) former_instances: RefCell<FormerInstances>,
     /// Limits the memory used by push/pull replies that are being sent. Each permit represents 1 KiB.
     pub(crate) state_reply_memory: Semaphore,
+    pub(crate) check_turns: CheckTurns,
     /// Passes the packets that arrive on packet streams to the actor.
     pub(crate) stream_packets: mpsc::Sender<StreamPacket>,
 }
@@ -143,8 +146,8 @@ impl Transport {
                 let Some(permit) = self.permit() else { return };
                 let node = self.node.clone();
                 self.node.spawn("push/pull", async move {
-                    if let Err(error) = push_pull::push_pull(&node, permit, addr, why).await {
-                        let error = logs::text(error);
+                    if let Err(failure) = push_pull::push_pull(&node, permit, addr, why).await {
+                        let error = logs::text(failure.error);
                         log!(node, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
                     }
                 });
@@ -158,11 +161,22 @@ impl Transport {
             },
             ToTransport::Join { addr, whom, why, reply } => {
                 let Some(permit) = self.permit() else {
-                    return drop(reply.send(Err(JoinError::Busy)));
+                    return drop(reply.send(Err(JoinError::Busy.into())));
                 };
                 let node = self.node.clone();
                 self.node.spawn("join", async move {
-                    answer(reply, join(&node, permit, whom, addr, why)).await;
+                    let mut check = None;
+                    answer(reply, async {
+                        let (peer, due) = join(&node, permit, whom, addr, why).await?;
+                        check = due;
+                        Ok(peer)
+                    })
+                    .await;
+
+                    // The check runs after the reply, so that the deadline of the join does not cancel it.
+                    if let Some(check) = check {
+                        check.run().await;
+                    }
                 });
             }
         }
@@ -261,7 +275,7 @@ async fn join(
     whom: Option<Name>,
     addr: SocketAddr,
     why: PushPull,
-) -> Result<NodeId, JoinError> {
+) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
     let why = match why {
         PushPull::Rejoin if !node.config.wire.has_tentative_joins() => PushPull::Join,
         why => why,
@@ -270,7 +284,9 @@ async fn join(
         let (target, seq) = (NodeId::new(name.clone(), NodeId::ANY_RUN), node.rng.borrow_mut().random());
         let deadline = Instant::now() + node.config.tcp_timeout;
         if streams::ping(node, &permit, seq, target, addr, deadline).await != DialOutcome::Answered {
-            return Err(JoinError::Unreachable(addr, format!("{name} does not answer at this address")));
+            return Err(
+                JoinError::Unreachable(addr, format!("{name} does not answer at this address")).into()
+            );
         }
     }
     push_pull::push_pull(node, permit, addr, why).await

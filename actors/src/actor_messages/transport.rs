@@ -54,6 +54,21 @@ impl PushPull {
     }
 }
 
+/// The error of a join, and whether it proves that no node runs at the seed.
+#[derive(Clone, Debug)]
+pub(crate) struct JoinFailure {
+    pub(crate) error: JoinError,
+    /// Whether the port is closed, or the name does not exist. A timeout or an ICMP error proves nothing, because a
+    /// partition or a firewall causes the same errors.
+    pub(crate) is_absent: bool,
+}
+
+impl From<JoinError> for JoinFailure {
+    fn from(error: JoinError) -> Self {
+        Self { error, is_absent: false }
+    }
+}
+
 /// The answer to a [`MemberCommand`], or an error message.
 pub(crate) type Answer<T> = Result<T, String>;
 
@@ -108,7 +123,7 @@ messages! {
     "order" Command { member: Arc<Member>, command: MemberCommand },
     /// Starts a push/pull with the node at `addr`, in order to join or reconnect to a cluster. `whom` is the
     /// name that the remote node is required to have, if any.
-    "join" Join { addr: SocketAddr, whom: Option<Name>, why: PushPull, reply: Reply<Result<NodeId, JoinError>> },
+    "join" Join { addr: SocketAddr, whom: Option<Name>, why: PushPull, reply: Reply<Result<NodeId, JoinFailure>> },
 }
 
 impl Item for ToTransport {}

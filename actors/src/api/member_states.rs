@@ -58,8 +58,7 @@ impl HandleNode {
         };
 
         let state = self.attempts.state(view);
-        let (joined, cut_off) =
-            own_state(&state, view, self.attempts.expects_no_peers(view, self.config.count_refusals));
+        let (joined, cut_off) = own_state(&state, view, self.attempts.expects_no_peers(view));
         let local = view.local().id.shared_name();
         note("joined", local, joined);
         note("cut_off", local, cut_off);

@@ -141,7 +141,12 @@ pub(crate) async fn start(
     let seed_port = if chosen { DEFAULT_PORT } else { addr.port() };
     let address = advertised.choice.map(|choice| AutoAddress::new(plan.network.clone(), bind, choice));
     let is_address_automatic = address.is_some();
-    let joining = Arc::new(JoiningNode::new(shared.clone(), plan.resolver, seed_port, address));
+    let joining =
+        Arc::new(JoiningNode::new(shared.clone(), plan.network.clone(), plan.resolver, seed_port, address));
+    #[cfg(feature = "testing")]
+    if plan.network_kind == crate::api::simulation::NetworkKind::TestCluster {
+        joining.attempts.trust_names();
+    }
     if plan.bootstraps {
         joining.attempts.bootstrap();
     }
@@ -162,7 +167,7 @@ pub(crate) async fn start(
 
     // The state of each actor, which survives its restarts.
     let detector = Detector::new(plan.config.clone(), start, &mut rng);
-    let state = MembershipState::new(members, plan.network.clone(), &mut rng, start);
+    let state = MembershipState::new(members, &mut rng, start);
     let state = Rc::new(RefCell::new(state));
     let node = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
     let delegates = Rc::new(RefCell::new(DelegatesState::new(view, plan.admit)));

@@ -121,6 +121,7 @@ pub(super) fn start_actors(
         former_instances: RefCell::new(former_instances),
         state_reply_memory: Semaphore::new(node.config.max_state_size.div_ceil(1024)),
         stream_packets,
+        check_turns: Default::default(),
     });
     supervisor.supervise(TRANSPORT, 16, move || Transport::new(n.clone(), transport.clone()));
 

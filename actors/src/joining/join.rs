@@ -11,21 +11,20 @@ use memberlist_protocol::internal::{SortedSet, ignore_poison, lock, sort_by_key}
 use memberlist_protocol::membership::{MemberState, NodeId, View, canonical};
 use memberlist_protocol::snapshot::Peer;
 use memberlist_protocol::sync::reconnect::SeedIdentity;
-use rand::seq::SliceRandom;
+use rand::seq::{IteratorRandom, SliceRandom};
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::actor_messages::{PushPull, ToState, ToTransport};
+use crate::actor_messages::{JoinFailure, PushPull, ToState, ToTransport};
 use crate::joining::JoiningNode;
 use crate::joining::advertise::route;
-use crate::joining::attempts::{JoinRequester, is_refusal};
-use crate::joining::gone_seeds::is_closed_port;
+use crate::joining::attempts::JoinRequester;
 use crate::joining::lookup::look_up;
+use crate::joining::search_result::SearchResult;
 use crate::joining::seed::{Seed, names_no_port, parse};
 use crate::metrics::DropReason;
 use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
-use crate::user_messages::established::has_established_peer;
 
 /// Maximum number of seed addresses that one join operation dials concurrently.
 const MAX_CONCURRENT_ATTEMPTS: usize = 64;
@@ -43,9 +42,8 @@ const MAX_SLOW_ATTEMPTS: usize = 256;
 /// every member is unnecessary.
 const MAX_ADDRS: usize = 64;
 
-/// How long a join waits for slow addresses of a seed if it has reached only nodes that were never ready. A slow
-/// address may belong to the running cluster, and may refuse this node. The time allows for a lost SYN packet.
-const LATE_REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of members that a searching node checks in each search, in addition to its seeds.
+const MAX_CHECKED_MEMBERS: usize = 3;
 
 /// The state shared by all connection attempts of one join operation.
 struct Joining {
@@ -57,10 +55,8 @@ struct Joining {
     waiting: Semaphore,
     /// The addresses of current members. The join does not dial these addresses.
     known: SortedSet<SocketAddr>,
-    /// The addresses that the seeds have resolved to so far.
-    resolved: Mutex<SortedSet<SocketAddr>>,
-    /// The first refusal by one address of a seed whose other addresses were reached.
-    partial_refusal: Mutex<Option<(String, JoinError)>>,
+    deadline: Instant,
+    result: Mutex<SearchResult>,
     requester: JoinRequester,
 }
 
@@ -75,21 +71,22 @@ impl Joining {
             known.extend(others.map(|member| member.addr));
         }
         let [resolving, dialling] = [MAX_CONCURRENT_ATTEMPTS; 2].map(Semaphore::new);
-        let (waiting, resolved) = (Semaphore::new(MAX_SLOW_ATTEMPTS), Mutex::default());
+        let waiting = Semaphore::new(MAX_SLOW_ATTEMPTS);
+        let deadline = Instant::now() + node.config.join_timeout;
         Self {
             node,
             resolving,
             dialling,
             waiting,
             known,
-            resolved,
-            partial_refusal: Mutex::default(),
+            deadline,
+            result: Mutex::new(SearchResult::new()),
             requester,
         }
     }
 
     fn into_resolved(self) -> SortedSet<SocketAddr> {
-        ignore_poison(self.resolved.into_inner())
+        ignore_poison(self.result.into_inner()).listed
     }
 
     async fn seed(&self, seed: Seed) -> Result<Vec<NodeId>, JoinError> {
@@ -101,71 +98,50 @@ impl Joining {
             Seed::Member(name, addr) => {
                 let there = |view: &View| view.get(&name).is_some_and(|member| member.state.is_present());
                 if there(&self.node.view.borrow()) {
+                    self.note(addr, Ok(()));
                     return Ok(Vec::new());
                 }
                 (vec![addr], SeedIdentity::Member(name))
             }
         };
-        lock(&self.resolved).extend(addrs.iter().copied());
+
+        lock(&self.result).listed.extend(addrs.iter().copied());
         let all = addrs.len();
         addrs.retain(|addr| !self.known.contains(addr));
         let own = self.node.view.borrow().local().addr;
         if addrs.len() < all && addrs.iter().all(|addr| *addr == own) {
             return Ok(Vec::new());
         }
-        let refusal = Mutex::new(None);
+
         let attempt = async |addr: SocketAddr| {
-            let result = self.attempt(addr, &identity).await;
-            let is_listed = ![JoinRequester::Program, JoinRequester::REJOIN_FILE].contains(&self.requester);
-            if is_listed && result == Err(JoinError::Oneself) {
-                self.node.attempts.note_own_seed();
-            }
-            if let Some(error) = result.as_ref().err().filter(|error| is_refusal(error)) {
-                lock(&refusal).get_or_insert_with(|| (addr.to_string(), error.clone()));
-            }
-            result
+            let outcome = timeout_at(self.deadline, self.attempt(addr, &identity)).await;
+            let outcome = outcome.unwrap_or(Err(JoinError::Timeout.into()));
+            self.note(addr, outcome.clone().map(drop));
+            outcome
         };
-        let reached = any_reached(addrs.into_iter().map(&attempt), self.wait_for_slow_addresses()).await?;
-        if let Some(refusal) = lock(&refusal).take() {
-            lock(&self.partial_refusal).get_or_insert(refusal);
-        }
-        Ok(reached)
+        any_reached(addrs.into_iter().map(&attempt), self.wait_for_slow_addresses()).await
     }
 
-    /// Gives the remaining addresses of a seed time to respond, after one address has been reached.
+    fn note(&self, addr: SocketAddr, outcome: Result<(), JoinFailure>) {
+        lock(&self.result).outcomes.insert(addr, outcome);
+    }
+
+    /// Gives the remaining addresses of a seed time to respond, after one address has been reached. A searching node
+    /// waits for all of them, because a slow address may belong to the running cluster.
     async fn wait_for_slow_addresses(&self) {
         sleep(SLOW_ATTEMPT_THRESHOLD).await;
-        let deadline = Instant::now() + LATE_REFUSAL_TIMEOUT.min(self.node.config.join_timeout / 4);
-        if timeout_at(deadline, self.heeds_refusals()).await == Ok(true) {
-            sleep_until(deadline).await;
+        while self.requester != JoinRequester::Program && self.node.attempts.is_searching() {
+            sleep(SLOW_ATTEMPT_THRESHOLD).await;
         }
-    }
-
-    /// Returns true if a refusal would keep this node from counting as joined.
-    async fn heeds_refusals(&self) -> bool {
-        let attempts = &self.node.attempts;
-        if self.requester == JoinRequester::Program || attempts.is_cluster_established() {
-            return false;
-        }
-        let is_established = Box::pin(has_established_peer(&self.node)).await;
-        if is_established {
-            attempts.set_cluster_established();
-        }
-        !is_established
-    }
-
-    /// Records the outcome of the join. `found` is true if the node can stop searching, unless it was refused.
-    async fn record(&self, found: bool, mut failed: Vec<(String, JoinError)>) {
-        let (node, partial_refusal) = (&self.node, lock(&self.partial_refusal).take());
-        let is_refused = partial_refusal.is_some() || failed.iter().any(|(_, error)| is_refusal(error));
-        if is_refused && self.heeds_refusals().await {
-            failed.extend(partial_refusal);
-        }
-        node.attempts.record(node, self.requester, found, failed);
     }
 
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
-        let mut addrs = self.limited(&self.resolving, look_up(&self.node, host, port)).await??;
+        let lookup =
+            timeout_at(self.deadline, self.limited(&self.resolving, look_up(&self.node, host, port)));
+        let found = lookup.await.unwrap_or(Err(JoinError::Timeout.into()));
+        lock(&self.result).note_lookup(host, &found);
+
+        let mut addrs = found.map_err(|failure| failure.error)?;
         if addrs.len() > MAX_ADDRS {
             // Choose randomly, so that the same addresses are not skipped every time.
             let mut shared_rng = lock(&self.node.shared_rng);
@@ -176,12 +152,12 @@ impl Joining {
         Ok(addrs)
     }
 
-    async fn attempt(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinError> {
+    async fn attempt(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinFailure> {
         if addr == self.node.view.borrow().local().addr {
-            return Err(JoinError::Oneself);
+            return Err(JoinError::Oneself.into());
         }
         if !self.node.config.allows(addr.ip()) {
-            return Err(JoinError::NotAllowed(addr));
+            return Err(JoinError::NotAllowed(addr).into());
         }
         // Remember a fixed source's seeds before they respond. An address passed to an explicit join may be
         // wrong, so it is remembered only after it has responded.
@@ -204,7 +180,7 @@ impl Joining {
     }
 
     /// Runs a push/pull with the node that is expected at `addr`.
-    async fn push_pull(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinError> {
+    async fn push_pull(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinFailure> {
         let done = self.limited(&self.dialling, async {
             let (reply, answer) = oneshot::channel();
             let (whom, why) = match identity {
@@ -216,25 +192,29 @@ impl Joining {
                 InboxRefusal::Busy => JoinError::Busy,
                 InboxRefusal::Closed => JoinError::Stopped,
             })?;
-            answer.await.unwrap_or(Err(JoinError::Lost))
+            answer.await.unwrap_or(Err(JoinError::Lost.into()))
         });
-        done.await?
+        done.await
     }
 
     /// Acquires a permit from `permits` and runs `work`. If `work` turns out to be slow, the permit is
     /// released and `work` continues. If too many slow operations are already in flight, `work` is abandoned
     /// instead.
-    async fn limited<T>(&self, permits: &Semaphore, work: impl Future<Output = T>) -> Result<T, JoinError> {
+    async fn limited<T>(
+        &self,
+        permits: &Semaphore,
+        work: impl Future<Output = Result<T, JoinFailure>>,
+    ) -> Result<T, JoinFailure> {
         let permit = permits.acquire().await.map_err(|_| JoinError::Stopped)?;
         let mut work = pin!(work);
         // Raise the threshold on networks with long round trips.
         let slow = SLOW_ATTEMPT_THRESHOLD.max(self.node.config.probe_timeout / 2);
         if let Ok(done) = timeout(slow, &mut work).await {
-            return Ok(done);
+            return done;
         }
         let _waiting = self.waiting.try_acquire().map_err(|_| JoinError::Timeout)?;
         drop(permit);
-        Ok(work.await)
+        work.await
     }
 }
 
@@ -279,6 +259,22 @@ pub(crate) async fn retry_seeds(
     (outcomes.into_iter().flatten().flatten().flatten().collect(), joining.into_resolved())
 }
 
+/// Lets a searching node join a few members that are not seeds, because one of them may have found the cluster.
+pub(super) async fn check_members(node: &Arc<JoiningNode>) {
+    let view = node.view();
+    if view.alive_count() <= 1 || !node.attempts.is_searching() {
+        return;
+    }
+
+    let seeds = node.attempts.listed_addrs();
+    let others = view.alive().filter(|member| member.id != view.local().id && !seeds.contains(&member.addr));
+    let chosen = others.sample(&mut *lock(&node.shared_rng), MAX_CHECKED_MEMBERS);
+
+    // `Changing` prevents the addresses from being remembered as seeds.
+    let joining = Joining::new(node.clone(), JoinRequester::Changing(0));
+    join_all(chosen.into_iter().map(|member| joining.seed(Seed::Addr(member.addr)))).await;
+}
+
 /// Joins the members listed in a rejoin file. If a different node now uses a listed member's address, that
 /// node is not joined.
 pub(crate) async fn join_peers(
@@ -300,15 +296,13 @@ async fn join_parsed(
     if seeds.is_empty() {
         return Err(JoinError::NoSeeds);
     }
-    let deadline = Instant::now() + node.config.join_timeout;
     // A node that has left rejoins only at the application's request.
     if requester == JoinRequester::Program && parsed.iter().any(Result::is_ok) {
         rejoin(node).await?;
     }
-    let attempts = parsed.into_iter().map(|parsed| async move {
-        let attempt = async { joining.seed(parsed?).await };
-        timeout_at(deadline, attempt).await.unwrap_or(Err(JoinError::Timeout))
-    });
+
+    lock(&joining.result).unresolved += parsed.iter().filter(|seed| seed.is_err()).count();
+    let attempts = parsed.into_iter().map(|parsed| async move { joining.seed(parsed?).await });
     let outcomes = join_all(attempts).await;
     let (mut joined, mut oneself) = (Joined { reached: Vec::new(), failed: Vec::new() }, None);
     // A seed that is already a member counts as found.
@@ -326,9 +320,10 @@ async fn join_parsed(
     }
     sort_by_key(&mut joined.reached, NodeId::clone);
     joined.reached.dedup();
-    // If this node is itself a seed, it can stop searching, because its peers will contact it.
-    let searched = found || oneself.is_some() || joined.failed.is_empty();
-    joining.record(searched, joined.failed.clone()).await;
+
+    let result = SearchResult { failed: joined.failed.clone(), ..lock(&joining.result).clone() };
+    node.attempts.record(node, requester, result);
+
     // If all other seeds failed, report this node's own address too, because it may be listed by mistake.
     if !found
         && !joined.failed.is_empty()
@@ -381,7 +376,7 @@ async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
 /// If all attempts failed, returns the most informative error. Once one attempt has succeeded, the remaining
 /// attempts may run only until `grace_period` completes.
 async fn any_reached(
-    attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinError>>>,
+    attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinFailure>>>,
     grace_period: impl Future<Output = ()>,
 ) -> Result<Vec<NodeId>, JoinError> {
     let reached = Mutex::new(Vec::new());
@@ -404,14 +399,14 @@ async fn any_reached(
     // A refusal is more informative than an unreachable address. A closed port stands for the whole seed only if
     // all of its ports are closed.
     let mut errors: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
-    sort_by_key(&mut errors, |error| match error {
+    sort_by_key(&mut errors, |failure: &JoinFailure| match failure.error {
         JoinError::Refused(_) => 0,
         JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => 1,
         JoinError::Oneself => 4,
-        error if is_closed_port(error) => 3,
+        _ if failure.is_absent => 3,
         _ => 2,
     });
-    Err(errors.into_iter().next().unwrap_or(JoinError::NoSeeds))
+    Err(errors.into_iter().next().map_or(JoinError::NoSeeds, |failure| failure.error))
 }
 
 /// Waits until the readiness condition `until` holds, or until the timeout `within` elapses. Returns true if

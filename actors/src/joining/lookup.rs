@@ -10,6 +10,7 @@ use memberlist_protocol::sync::reconnect::SeedIdentity;
 use rand::seq::IndexedRandom;
 use tokio::time::timeout;
 
+use crate::actor_messages::JoinFailure;
 use crate::joining::JoiningNode;
 use crate::joining::resolve::NO_ADDRESS;
 use crate::joining::seed::MAX_QUOTED_CHARS;
@@ -20,7 +21,11 @@ use crate::supervisor::CatchPanic;
 /// join does, so that the error message can name the host that failed to resolve.
 const RESOLVE_TIMEOUT_FRACTION: f64 = 0.75;
 
-pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
+pub(crate) async fn look_up(
+    node: &JoiningNode,
+    host: &str,
+    port: u16,
+) -> Result<Vec<SocketAddr>, JoinFailure> {
     let limit = node.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
     // The resolver may be application code, which can panic.
     let answer = async { node.resolver.resolve(host, port).await };
@@ -31,14 +36,15 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
     let found = found
         .map_err(|_| failed(&format_args!("timed out after {limit:?}")))?
         .map_err(|panic| failed(&format_args!("the resolver panicked: {panic}")))?
-        .map_err(
-            |error| if error.kind() == ErrorKind::NotFound { failed(&NO_ADDRESS) } else { failed(&error) },
-        )?;
+        .map_err(|error| match error.kind() {
+            ErrorKind::NotFound => JoinFailure { error: failed(&NO_ADDRESS), is_absent: true },
+            _ => failed(&error).into(),
+        })?;
     let mut addrs: Vec<_> = found.into_iter().map(canonical).filter(|addr| addr.port() != 0).collect();
     addrs.sort_unstable();
     addrs.dedup();
     if addrs.is_empty() {
-        return Err(failed(&"no addresses found"));
+        return Err(failed(&"no addresses found").into());
     }
     node.seeds().looked_up(host, port, &addrs);
     Ok(addrs)
@@ -55,7 +61,7 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
 pub(crate) async fn resolve_seed_again(
     node: &JoiningNode,
     addr: SocketAddr,
-) -> Result<Option<(SocketAddr, Option<Name>)>, JoinError> {
+) -> Result<Option<(SocketAddr, Option<Name>)>, JoinFailure> {
     let identity = node.seeds().meant(addr).cloned();
     let (host, port) = match identity {
         Some(SeedIdentity::Anybody) => return Ok(Some((addr, None))),

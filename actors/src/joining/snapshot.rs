@@ -274,7 +274,6 @@ impl RestoredSnapshot {
         let rng = Xoshiro256PlusPlus::from_rng(&mut shared_rng);
         if !self.peers.is_empty() {
             let _ = joining.last_run.set(names(&self.peers));
-            joining.attempts.look_for_last_run();
             let source = discover::RunningSource::from_snapshot(self.peers, node.config.join_timeout);
             let requester = JoinRequester::REJOIN_FILE;
             joining.attempts.add_source(requester);

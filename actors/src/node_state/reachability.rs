@@ -3,13 +3,9 @@
 use std::time::Instant;
 
 use memberlist_protocol::membership::accusation::AccusationOutcome;
-use memberlist_protocol::membership::{Accusation, Evidence, Name, NodeId};
+use memberlist_protocol::membership::{Accusation, Name, NodeId};
 
-use crate::public_types::NodeEvent;
-use crate::public_types::display::Unreachable;
-use crate::runtime::{LogLine, log};
-
-use super::{MembershipState, NodeState};
+use super::NodeState;
 
 impl NodeState {
     /// Records that peers suspect this node of having failed. `id` is the suspected node, and the call does
@@ -43,39 +39,19 @@ impl NodeState {
         let id = state.members.local().id.clone();
         if state.members.is_leaving() {
             state.reachability.probed();
-            node.joining.attempts.set_unreachable(None);
+            node.joining.attempts.forget_missing_probes();
         } else if probed {
             if state.reachability.probed() {
-                node.joining.attempts.set_unreachable(None);
                 node.history().refuted(&id, now);
-                log!(node, LogLine::Reachable, info, "this node is reachable again");
-                node.node_events.publish(&NodeEvent::Reachable);
+                node.joining.attempts.set_missing_probes(node, None);
             }
         } else if state.reachability.on_time(now)
-            && let Some(why) = state.unreachable(node.endpoint.local_addr().port(), now)
+            && let Some((by, confirmed_by)) = state.reachability.witnesses().split_first()
         {
+            let evidence = node.joining.unreachable_address(node.endpoint.local_addr().port());
+            let why = Accusation { by: by.clone(), confirmed_by: confirmed_by.to_vec(), evidence, at: now };
             node.history().note(&id, &why, AccusationOutcome::Open);
-            node.joining.attempts.set_unreachable(Some(why.clone()));
-            log!(
-                node, LogLine::Unreachable, warn[Unreachable], addr = %state.members.local().addr,
-                "this node is unreachable: {}; check the advertised address and that UDP and TCP \
-                    traffic can reach it",
-                Unreachable(&why)
-            );
-            node.node_events.publish(&NodeEvent::Unreachable { why });
+            node.joining.attempts.set_missing_probes(node, Some(why));
         }
-    }
-}
-
-impl MembershipState {
-    /// Builds a report stating that peers cannot reach this node. `port` is the port on which this node
-    /// listens. Returns `None` if no member has declared this node dead.
-    fn unreachable(&self, port: u16, now: Instant) -> Option<Accusation> {
-        let at = self.members.local().addr;
-        let (by, confirmed_by) = self.reachability.witnesses().split_first()?;
-        let own = self.network.host().interfaces;
-        let here = own.is_empty() || own.iter().any(|one| one.ip.to_canonical() == at.ip());
-        let evidence = Evidence::Unreachable { at, here, port };
-        Some(Accusation { by: by.clone(), confirmed_by: confirmed_by.to_vec(), evidence, at: now })
     }
 }

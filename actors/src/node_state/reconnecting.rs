@@ -87,8 +87,8 @@ async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Optio
             log!(node, LogLine::Found, info, %member, %addr, "reconnected to a missing member");
             Some(())
         }
-        Err(error) => {
-            let error = logs::text(error);
+        Err(failure) => {
+            let error = logs::text(failure.error);
             log!(node, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
             None
         }

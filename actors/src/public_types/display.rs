@@ -125,8 +125,8 @@ impl Display for JoinState {
     }
 }
 
-/// Formats an explanation of why this node is unreachable. The text names the members that declared this node
-/// dead, and gives the evidence for that decision.
+/// Formats an explanation of why this node is unreachable. The text names the members that failed to reach
+/// this node, and the address that they tried.
 pub(crate) struct Unreachable<'a>(pub(crate) &'a Accusation);
 
 impl Display for Unreachable<'_> {
@@ -134,7 +134,7 @@ impl Display for Unreachable<'_> {
         let Accusation { by, confirmed_by, evidence, .. } = self.0;
         let all: Vec<_> = std::iter::once(by).chain(confirmed_by).map(|by| name(by)).collect();
         let noun = if all.len() == 1 { "member" } else { "members" };
-        write!(f, "{} {noun} declared this node dead ({}); {evidence}", all.len(), list(all.iter()))
+        write!(f, "{} {noun} failed to reach this node ({}); {evidence}", all.len(), list(all.iter()))
     }
 }
 
@@ -261,7 +261,7 @@ mod tests {
             (NodeEvent::Alone { failed }, "this node is alone: db: timed out"),
             (
                 NodeEvent::Unreachable { why: why("n3", &["n5", "n2"], misplaced) },
-                "peers cannot reach this node: 3 members declared this node dead (n3, n5 and n2); \
+                "peers cannot reach this node: 3 members failed to reach this node (n3, n5 and n2); \
                     peers try to reach it at 10.0.0.2:7946, which is not an address of this host",
             ),
             (NodeEvent::Reachable, "this node is reachable again"),

@@ -121,6 +121,10 @@ pub enum JoinError {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
+    /// The peer admits this node, but was never ready, and one of its own seeds refuses it. This error occurs only in
+    /// [`JoinState::Alone`](crate::JoinState::Alone).
+    #[error("a seed refuses this peer; see the peer's log")]
+    PeerIsRefused,
 }
 
 memberlist_protocol::debug_as_display!(JoinError);

@@ -232,8 +232,7 @@ pub enum NodeEvent {
     /// Peers repeatedly declare this node dead, and no member has reached it recently. Check that the
     /// advertised address is correct and that the network allows inbound UDP and TCP.
     Unreachable {
-        /// The peer that declared this node dead, and the address at which that peer tried to reach this
-        /// node.
+        /// The peers that failed to reach this node, and the address that they tried.
         why: Accusation,
     },
     /// A member has reached this node again.

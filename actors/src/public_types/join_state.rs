@@ -11,15 +11,15 @@ use crate::public_types::errors::JoinError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JoinState {
-    /// The first attempt to reach the [seeds](crate::ClusterBuilder::seeds) is still in progress.
+    /// The first attempt to reach the [seeds](crate::ClusterBuilder::seeds) is still in progress, or the node holds
+    /// most of its seeds and waits for up to 15 s before it founds the cluster.
     Joining,
-    /// The node sees other members. If seeds are configured, the node has also reached at least one of them.
+    /// The node has found its cluster, and sees other members.
     Joined,
-    /// The node is not part of its cluster, for one of these reasons:
+    /// The node is not part of a larger cluster, for one of these reasons:
     ///
     /// - The node sees no other member.
-    /// - The node sees other members, but has not reached any of its own seeds.
-    /// - A seed refuses the node, and none of the members that the node sees was ever ready.
+    /// - No member that the node sees was ever ready, and they hold too few of the seeds, or a seed refuses them.
     Alone {
         /// The seeds tried in the most recent join attempt, each with its error. The list is empty if the
         /// node has no seeds other than itself. Such a node is the first node of the cluster.
@@ -27,17 +27,15 @@ pub enum JoinState {
         /// Whether the node has seen other members before. If so, the node is either the last remaining
         /// member or cut off by a network partition.
         ///
-        /// With a [rejoin file](crate::ClusterBuilder::rejoin_file), this flag survives a restart, unless
-        /// running peers reject the node. The flag is also set after a
-        /// [bootstrap](crate::Cluster::bootstrap), if the node is a seed and no other seed has run for 15 s, and
-        /// if seeds fail that appeared long after the node had started as the only seed.
+        /// The flag is also set for any other node that is ready although its seeds fail: after a restart with a
+        /// [rejoin file](crate::ClusterBuilder::rejoin_file), after a [bootstrap](crate::Cluster::bootstrap), if no
+        /// other seed is running, and if the seeds appeared after the node had become ready.
         was_joined: bool,
     },
-    /// The node sees other members, but they repeatedly declare it dead because they cannot reach it. The
-    /// state clears as soon as a member reaches the node.
+    /// The node sees other members, but they could not dial it when it joined, or they repeatedly declare it dead.
+    /// The state clears as soon as a member reaches the node.
     Unreachable {
-        /// The peer that declared this node dead, and the address at which that peer tried to reach this
-        /// node.
+        /// The peers that failed to reach this node, and the address that they tried.
         why: Accusation,
     },
     /// The node has left.

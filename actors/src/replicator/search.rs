@@ -19,6 +19,7 @@ use super::job::Turn;
 use super::replication::{Fill, Replication};
 use super::transfer::PullError;
 use super::wire::Announce;
+use crate::joining::decision::Basis;
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{JoinState, MissingReason, ShareError, SyncState};
@@ -186,16 +187,18 @@ impl Replication {
     fn has_joined(&self) -> bool {
         let attempts = &self.node.joining.attempts;
         let view = self.node.view();
-        match attempts.state(&view) {
-            JoinState::Alone { .. } if attempts.is_founder() => true,
-            JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
-                !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
-            }
+        let state = attempts.state(&view);
+        if !matches!(state, JoinState::Alone { .. }) {
+            return state.is_ready();
+        }
+
+        match attempts.basis_of_lone_node() {
+            Some(Basis::NoSeeds | Basis::Bootstrap | Basis::OthersGone) => true,
+            Some(Basis::MostSeeds | Basis::ReadyPeer) => self.uptime() >= REDISCOVERY_TIME,
             // Unless its peers have left, this node may be partitioned from them.
-            JoinState::Alone { was_joined: true, .. } => {
-                view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0
+            Some(Basis::RejoinFile) | None => {
+                state.is_ready() && view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0
             }
-            state => state.is_ready(),
         }
     }
 

@@ -141,7 +141,6 @@ log_lines! {
     NoneJoined WARN "seed sources with no joinable seed"
     SeedNotJoined DEBUG "failed attempts to join a seed"
     OnlySelf WARN "seed sources that list only this node"
-    RefusedWithPeers WARN "refusals by a seed that keep the node from joining"
     Joined INFO "joins of the cluster"
     LeftAlone WARN "losses of all peers"
     Found INFO "reconnections to missing members"

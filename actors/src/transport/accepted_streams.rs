@@ -20,7 +20,7 @@ use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, MAX_PING, StreamError, count};
 use crate::transport::TransportNode;
 use crate::transport::push_pull::Joiner;
-use crate::transport::{key_commands, packet_streams, push_pull, uploads};
+use crate::transport::{join_check, key_commands, packet_streams, push_pull, uploads};
 
 /// Serves an incoming stream. If that fails, the error is logged. The error is also reported to the peer if
 /// the peer's protocol allows it.
@@ -97,12 +97,7 @@ async fn serve_kind(
 ) -> Result<(), StreamError> {
     let wire = node.config.wire;
     match stream.kind(permit).await? {
-        StreamKind::PushPull => {
-            if let Some(Joiner { id, addr, credentials }) = push_pull::serve(node, stream, from).await? {
-                key_commands::hand_over(node, &permit.0, id, addr, credentials);
-            }
-            Ok(())
-        }
+        StreamKind::PushPull => serve_push_pull(node, permit, stream, from).await,
         StreamKind::Link => node.link_service.serve(permit, stream, from).await,
         StreamKind::Upload => uploads::serve(node, permit, stream, from).await,
         StreamKind::Order => key_commands::serve(node, stream, from).await,
@@ -120,8 +115,11 @@ async fn serve_kind(
             let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
             let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
             stream.write(&[&bytes]).await?;
-            // A peer pings over a stream if its UDP pings were not answered, or if a connection has closed.
-            node.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
+            // A peer pings over a stream if its UDP pings were not answered, or if a connection has closed. The
+            // ping of a join check says nothing about UDP.
+            if !node.joining.attempts.awaits_report() {
+                node.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
+            }
             Ok(())
         }
         StreamKind::User => {
@@ -133,4 +131,25 @@ async fn serve_kind(
             Ok(())
         }
     }
+}
+
+async fn serve_push_pull(
+    node: &Rc<TransportNode>,
+    permit: &StreamPermit,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<(), StreamError> {
+    let Some(Joiner { id, addr, credentials }) = push_pull::serve(node, stream, from).await? else {
+        return Ok(());
+    };
+    if let Some(credentials) = credentials {
+        key_commands::hand_over(node, &permit.0, id.clone(), addr, credentials);
+    }
+
+    let has_checks = node.config.wire.has_version_5(node.view.borrow().local().versions);
+    if has_checks {
+        // The join has succeeded, and the joiner may close the stream at any time.
+        let _ = join_check::serve(node, permit, stream, id, addr).await;
+    }
+    Ok(())
 }

@@ -38,9 +38,8 @@ mod serving;
 
 use self::admission::{admit, is_of_former_cluster, member};
 pub(crate) use self::serving::{Joiner, serve};
-use crate::actor_messages::{PushPull, ToDelegates, ToState};
+use crate::actor_messages::{JoinFailure, PushPull, ToDelegates, ToState};
 use crate::joining::advertise::route;
-use crate::joining::gone_seeds::closed_port;
 use crate::metrics::{DropReason, up};
 use crate::network::fault::{TlsFault, TlsFaultKind};
 use crate::public_types::JoinError;
@@ -49,6 +48,7 @@ use crate::security::mismatch::{labelled, refused};
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
 use crate::transport::TransportNode;
+use crate::transport::join_check::JoinCheck;
 use crate::transport::other_keys;
 
 /// Number of member records that are read before yielding to other tasks.
@@ -58,13 +58,14 @@ const READ_PER_TURN: usize = 1024;
 const MAX_UNKNOWN_DEAD: usize = 256;
 
 /// Runs a push/pull with the node at `addr`, and returns that node's ID once its state is merged. If the peer
-/// rejects this node's current encryption key, this node tries its [other keys](other_keys).
-pub(crate) async fn push_pull(
+/// rejects this node's current encryption key, this node tries its [other keys](other_keys). A searching node must run
+/// the returned check.
+pub(super) async fn push_pull(
     node: &Rc<TransportNode>,
     permit: StreamPermit,
     addr: SocketAddr,
     why: PushPull,
-) -> Result<NodeId, JoinError> {
+) -> Result<(NodeId, Option<JoinCheck<'_>>), JoinFailure> {
     let (join, start) = (matches!(why, PushPull::Join | PushPull::Rejoin), Instant::now());
     up(&node.counters.states_dialled);
     let connection = dial(node, addr, node.config.tcp_timeout).await;
@@ -86,24 +87,25 @@ pub(crate) async fn push_pull(
     if peer.header.members as usize <= peer.namesakes().len() && node.config.wire.answers_while_starting() {
         // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
         // this node from an earlier attempt.
-        return Err(JoinError::Unreachable(addr, "the peer is still starting".into()));
+        return Err(JoinError::Unreachable(addr, "the peer is still starting".into()).into());
     }
     if peer.header.from == node.view.borrow().local().id {
-        return Err(JoinError::Oneself);
+        return Err(JoinError::Oneself.into());
     }
     let (id, user, versions) = (named(&peer, addr), peer.user.clone(), peer.header.versions);
     let advertised = peer.sender().ok().flatten().map(|sender| sender.alive.addr);
-    // Keep the stream open only if a confirmation must follow.
-    let open = tentative.then_some((stream, permit));
+
+    // Keep the stream open only if a confirmation or a check must follow.
+    let needs_check = join && node.joining.attempts.is_searching();
+    let mut open = (tentative || needs_check).then_some((stream, permit));
     let merged = merge(node, peer, addr, why, start).await?;
     node.counters.push_pull.observe(start.elapsed());
-    if let Some((mut stream, permit)) = open {
+    if tentative && let Some((stream, _)) = &mut open {
         let confirmation = merged.as_ref().err().map(|refusal| State::refuse(refusal.clone()));
         let sent = stream.write(&[confirmation.as_deref().unwrap_or_default()]).await;
         if let Err(failure) = sent {
             count(node, &failure);
         }
-        drop((stream, permit));
     }
     merged.map_err(|refusal| refusal_error(node, refusal, &id, addr, versions))?;
     merge_shared(node, id.clone(), join, user);
@@ -115,7 +117,9 @@ pub(crate) async fn push_pull(
         }
     }
     route::settle(&node.joining, chosen).await;
-    Ok(id)
+
+    let check = open.and_then(|(stream, permit)| JoinCheck::begin(node, stream, permit, &id, addr));
+    Ok((id, check))
 }
 
 /// Builds the first message that this node sends in a push/pull, as three byte buffers. The returned flag is
@@ -240,16 +244,19 @@ fn refusal_error(
 }
 
 /// Converts a failure to connect into a join error.
-fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
-    match failure {
+fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinFailure {
+    let is_absent =
+        matches!(&failure, StreamError::Broken(error) if error.kind() == ErrorKind::ConnectionRefused);
+    let error = match failure {
+        _ if is_absent => JoinError::Unreachable(addr, "connection refused".to_owned()),
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(ref fault) => {
             count(node, &failure);
             tls_error(addr, fault)
         }
-        StreamError::Broken(error) if error.kind() == ErrorKind::ConnectionRefused => closed_port(addr),
         failure => JoinError::Unreachable(addr, failure.to_string()),
-    }
+    };
+    JoinFailure { error, is_absent }
 }
 
 /// Converts a failure on an established connection into a join error.
@@ -334,7 +341,7 @@ fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Ref
             format!("key {}{candidate_keys}", key.id())
         }),
     };
-    let advice = if node.view.borrow().alive_count() > 1 {
+    let advice = if node.view.borrow().alive_count() > 1 && node.is_established.load(Relaxed) {
         "the other members accept this node, so correct the key or label of that peer"
     } else if node.is_established.load(Relaxed) {
         "correct the key or label of the node whose settings were changed last, or that has missed a rotation"

@@ -6,13 +6,12 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use actix::{Arbiter, ArbiterHandle};
-use actix_memberlist::internal::{SortedSet, lock, now, start_system, stopped};
+use actix_memberlist::internal::{SortedSet, join_decision, lock, now, start_system, stopped};
 use actix_memberlist::{BeforeLeave, Cluster, NodeId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use super::join_gate::refusal;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
 
@@ -80,7 +79,7 @@ impl NodeJobs {
     /// Stops the running jobs if a seed has rejected this node's join request. A job may start while no seed
     /// is reachable, so it can already be running when the rejection arrives.
     fn stop_if_refused(&self, node: &Cluster) {
-        if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
+        if !self.refusal.is_closed() && !join_decision(node).allows_work() {
             self.refusal.send_replace(());
         }
     }

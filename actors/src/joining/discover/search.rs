@@ -18,6 +18,7 @@ use super::{Discover, MAX_SEEDS};
 use crate::joining::JoiningNode;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::join;
+use crate::joining::search_result::SearchResult;
 use crate::joining::seed::each;
 use crate::metrics::{DropReason, up};
 use crate::node_context::NodeLocal;
@@ -181,7 +182,8 @@ async fn search(
     loop {
         // The node may have left during the delay.
         if due && Progress::of(&view.see()) != Progress::Left {
-            name_taken = search_once(node, source, requester).await;
+            let search = search_once(node, source, requester);
+            (name_taken, ()) = tokio::join!(search, join::check_members(node));
         }
         let progress = Progress::of(&view.see());
         let pause = pace.pause(match progress {
@@ -219,7 +221,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
             let peers: Vec<_> =
                 peers.iter().filter(|peer| !node.is_declared_gone(&peer.name)).cloned().collect();
             if peers.is_empty() {
-                node.attempts.record(node, requester, true, Vec::new());
+                node.attempts.record(node, requester, SearchResult::new());
                 return false;
             }
             join::join_peers(node.clone(), &peers, requester).await
@@ -298,8 +300,9 @@ fn report_source_error(
         ThreadError::Late(_) => LogLine::SourceLate,
         ThreadError::Panicked(_) => LogLine::SourcePanicked,
     };
-    let failed = (source.name.to_string(), JoinError::Source(trouble.to_string()));
-    node.attempts.record(node, requester, false, vec![failed]);
+    let result =
+        SearchResult::of_failed_source(source.name.to_string(), JoinError::Source(trouble.to_string()));
+    node.attempts.record(node, requester, result);
     let trouble = logs::text(trouble);
     log!(
         node, line.of(source.subject()), warn, source = %source.name, %trouble,
@@ -340,7 +343,7 @@ fn report_failed_join(
 ) -> bool {
     let line = if *error == JoinError::NoSeeds {
         // If the source lists no seeds, there is nothing to search for until the next query.
-        node.attempts.record(node, requester, true, Vec::new());
+        node.attempts.record(node, requester, SearchResult::new());
         LogLine::NoSeeds
     } else {
         LogLine::NoneJoined

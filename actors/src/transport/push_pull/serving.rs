@@ -38,7 +38,7 @@ const SHORT_RECORD: usize = 40;
 pub(crate) struct Joiner {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,
-    pub(crate) credentials: StreamCredentials,
+    pub(crate) credentials: Option<StreamCredentials>,
 }
 
 /// The membership state that a peer sent in a push/pull, after this node has replied to it.
@@ -52,8 +52,8 @@ struct Answered {
     chosen: Option<Route>,
 }
 
-/// Serves a push/pull that a peer has initiated. If the peer joined the cluster over an encrypted stream,
-/// returns its identity and credentials.
+/// Serves a push/pull that a peer has initiated. If the peer joined the cluster, returns its identity and
+/// the credentials of an encrypted stream.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -77,11 +77,7 @@ pub(crate) async fn serve(
         }
         node.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
     }
-    let joiner = stream.credentials().filter(|_| joining).map(|credentials| Joiner {
-        id: id.clone(),
-        addr: at,
-        credentials,
-    });
+    let joiner = joining.then(|| Joiner { id: id.clone(), addr: at, credentials: stream.credentials() });
     merge_shared(node, id, joining, user);
     route::settle(&node.joining, chosen).await;
     Ok(joiner)

@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, JoinError};
+use actix_memberlist::Cluster;
+use actix_memberlist::internal::{Decision, join_decision};
 
 use super::{Host, Source};
 use crate::keyed::clock;
@@ -16,7 +17,6 @@ use crate::keyed::reporting::loss::Loss;
 use crate::placement::hashing::HostId;
 use crate::placement::offers::Hosting;
 use crate::placement::versions::Placement;
-use crate::singleton::join_gate::refusal;
 
 impl Host {
     /// Performs the periodic work of fenced placement:
@@ -41,15 +41,13 @@ impl Host {
         // would then treat that node's slots as abandoned.
         let has_joined = match self.settings.hosting {
             Hosting::Job => self.leaving.is_some() || by_lease.join_gate.is_open(node, &self.settings.name),
-            _ => match refusal(&node.join_state()) {
-                Some(error @ JoinError::Refused(_)) => {
-                    self.reporter
-                        .borrow_mut()
-                        .warn("not hosting keyed actors while the cluster refuses this node", error);
-                    false
-                }
-                _ => true,
-            },
+            _ if join_decision(node) == Decision::Refused => {
+                let message =
+                    "not hosting keyed actors while the cluster refuses this node or cannot reach it";
+                self.reporter.borrow_mut().warn(message, node.join_state());
+                false
+            }
+            _ => true,
         };
         self.slots.open_ready(true, now);
 

@@ -1,0 +1,137 @@
+//! Keeps the reports that peers have sent in join checks.
+
+use std::net::SocketAddr;
+
+use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
+use memberlist_protocol::membership::{Accusation, Evidence, NodeId, View};
+
+use super::{Attempts, AttemptsState};
+use crate::joining::JoiningNode;
+use crate::joining::decision::{Contact, Dial, PeerReport, PeerStatus};
+use crate::public_types::JoinError;
+use crate::runtime::now;
+
+/// The reports and the running checks, by the address that this node has dialled.
+#[derive(Default)]
+pub(super) struct PeerReports {
+    received: SortedMap<SocketAddr, Received>,
+    due: SortedSet<SocketAddr>,
+}
+
+struct Received {
+    peer: NodeId,
+    report: PeerReport,
+    /// The explanation of a failed dial.
+    failure: Option<Accusation>,
+}
+
+/// A guard that delays the decision until a peer has reported.
+pub(crate) struct DueReport<'a> {
+    node: &'a JoiningNode,
+    addr: SocketAddr,
+}
+
+impl<'a> DueReport<'a> {
+    /// Returns `None` if the node needs no report, or is already waiting for one from `addr`.
+    pub(crate) fn new(node: &'a JoiningNode, addr: SocketAddr) -> Option<Self> {
+        let mut state = node.attempts.current();
+        if !state.is_searching() || !state.reports.due.insert(addr) {
+            return None;
+        }
+
+        state.update_peers();
+        Some(Self { node, addr })
+    }
+
+    /// Records the report. `evidence` is called if the peer could not dial this node.
+    pub(crate) fn receive(self, peer: NodeId, report: PeerReport, evidence: impl FnOnce() -> Evidence) {
+        let failure = (report.dial == Dial::Failed).then(|| Accusation {
+            by: peer.shared_name().clone(),
+            confirmed_by: Vec::new(),
+            evidence: evidence(),
+            at: now(),
+        });
+
+        let mut state = lock(&self.node.attempts.0);
+        let received = &mut state.reports.received;
+        // A peer that is too busy to dial does not withdraw its earlier failure.
+        let has_failed =
+            received.get(&self.addr).is_some_and(|earlier| earlier.peer == peer && earlier.failure.is_some());
+        if !(has_failed && report.dial == Dial::Unknown) {
+            received.insert(self.addr, Received { peer, report, failure });
+        }
+    }
+}
+
+impl Drop for DueReport<'_> {
+    fn drop(&mut self) {
+        let mut state = lock(&self.node.attempts.0);
+        state.reports.due.remove(&self.addr);
+        state.update_peers();
+        drop(state);
+        self.node.attempts.publish(self.node, &self.node.view());
+    }
+}
+
+impl Attempts {
+    /// Returns the status that this node reports to its peers. A refusal of another peer is not passed on, because
+    /// two nodes would then keep each other refused.
+    pub(crate) fn own_status(&self) -> PeerStatus {
+        let state = self.current();
+        if state.decision.is_found() {
+            PeerStatus::WasReady
+        } else if state.has_seeds() && state.known.has_contact(Contact::Refuses) {
+            PeerStatus::Refused
+        } else {
+            PeerStatus::Searching
+        }
+    }
+
+    /// Returns whether a dial by a peer with this `status` could change the decision.
+    pub(crate) fn needs_dial(&self, status: PeerStatus) -> bool {
+        let state = self.current();
+        let has_succeeded = state.known.dial_by(|_| true) == Dial::Succeeded;
+        state.is_searching() && (status == PeerStatus::WasReady || !has_succeeded)
+    }
+
+    pub(crate) fn has_ready_peer(&self) -> bool {
+        lock(&self.0).known.has_peer(PeerStatus::WasReady)
+    }
+
+    pub(crate) fn awaits_report(&self) -> bool {
+        lock(&self.0).known.awaits_report
+    }
+}
+
+impl AttemptsState {
+    fn update_peers(&mut self) {
+        self.known.peers = self.reports.received.values().map(|received| received.report).collect();
+        self.known.awaits_report = !self.reports.due.is_empty();
+    }
+
+    /// Forgets the reports of former members. A seed's failed dial lasts as long as its refusal would.
+    pub(super) fn forget_outdated_reports(&mut self, view: &View, count_refusals: bool) {
+        self.reports.received.retain(|addr, Received { peer, failure, .. }| {
+            let is_member =
+                view.get(peer.name()).is_some_and(|member| member.id == *peer && member.state.is_present());
+            let is_listed = || self.results.values().any(|(result, _)| result.may_run(*addr, count_refusals));
+            is_member || failure.is_some() && is_listed()
+        });
+        self.update_peers();
+    }
+}
+
+impl PeerReports {
+    pub(super) fn failed_dials(&self) -> Option<Accusation> {
+        let mut failures = self.received.values().filter_map(|received| received.failure.as_ref());
+        let first = failures.next()?.clone();
+        let confirmed_by = failures.map(|failure| failure.by.clone()).filter(|by| *by != first.by).collect();
+        Some(Accusation { confirmed_by, ..first })
+    }
+
+    pub(super) fn refused_peer(&self) -> Option<(String, JoinError)> {
+        let (addr, _) =
+            self.received.iter().find(|(_, received)| received.report.status == PeerStatus::Refused)?;
+        Some((addr.to_string(), JoinError::PeerIsRefused))
+    }
+}
