@@ -15,11 +15,10 @@ pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
 use crate::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::api::library_handlers::LibraryHandlers;
-pub use crate::api::readiness::{began_stopping, eligibility, is_stopping, readiness};
+pub use crate::api::readiness::{eligibility, is_stopping, phase_changed, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::relay::{Forwarder, Relayed, Waiting};
 pub use crate::api::shared_types::LocalCopy;
-pub use crate::api::simulation::{is_clock_paused, simulation_rng};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;
@@ -107,6 +106,17 @@ pub fn stopped(node: &Cluster) -> impl Future<Output = ()> + Send + use<> {
     async move { _ = done.until(|done| *done).await }
 }
 
+/// Returns a new generator that follows from the node's `rng_seed`, for values that are otherwise unpredictable.
+/// Returns `None` unless the node has a seed, an in-memory network and a paused clock.
+pub fn simulation_rng(node: &Cluster) -> Option<rand::rngs::Xoshiro256PlusPlus> {
+    Some(node.node().simulation_rng.as_ref()?.next_generator())
+}
+
+/// Returns whether the node runs in a test with a paused clock, which a new thread would not share.
+pub fn is_clock_paused(node: &Cluster) -> bool {
+    node.node().network_kind.is_clock_paused()
+}
+
 /// Returns whether the node has found its cluster.
 pub fn join_decision(node: &Cluster) -> Decision {
     node.node().attempts.decision()
@@ -120,7 +130,7 @@ pub fn is_presumed_alone(node: &Cluster) -> bool {
 
 /// Returns whether a graceful shutdown has begun. A plain [`Cluster::leave`] does not count.
 pub fn is_shutting_down(node: &Cluster) -> bool {
-    node.node().readiness.lost_before_shutdown().is_some()
+    node.node().life.borrow().shutdown.is_some()
 }
 
 /// Returns whether Ctrl-C has stopped a node without seeds and peers. The node then waits for no successor, and logs

@@ -130,7 +130,6 @@ mod user_messages;
 pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
-pub use self::api::leave::LeaveReport;
 pub use self::api::node::{
     ForceLeave, Join, Leave, Members, Node, Ping, SetMeta, SetPingPayload, SetTags, Shutdown, Subscribe,
 };
@@ -158,6 +157,7 @@ pub use self::public_types::events::{
     BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
 };
 pub use self::public_types::join_state::{Condition, JoinState, Joined, Until};
+pub use self::public_types::leave_report::LeaveReport;
 pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
 pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};

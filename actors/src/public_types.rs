@@ -6,6 +6,7 @@ pub(crate) mod events;
 pub(crate) mod handler_span;
 pub(crate) mod join_state;
 pub(crate) mod json;
+pub(crate) mod leave_report;
 pub(crate) mod link_observer;
 pub(crate) mod message_type;
 pub(crate) mod peer_message;

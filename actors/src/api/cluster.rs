@@ -16,9 +16,9 @@ use memberlist_protocol::membership::{NodeId, View};
 use tokio::sync::oneshot;
 
 use crate::api::handle::HandleNode;
-use crate::api::leave::LeaveReport;
 use crate::api::node::Node;
 use crate::metrics::Metrics;
+use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{AskError, Condition, MemberEvent, Stopped, UpdateError};
 
 mod joining;

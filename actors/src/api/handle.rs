@@ -1,17 +1,18 @@
 //! The state shared by all handles to a node.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Weak};
 
 use actix::{Addr, Recipient};
 use memberlist_protocol::internal::{SortedSet, lock};
-use memberlist_protocol::membership::MemberState;
+use memberlist_protocol::membership::{MemberState, Name};
 use tokio::sync::Notify;
 
 use crate::api::client_streams::ClientStreams;
-use crate::api::member_states::MemberStates;
-use crate::api::readiness::ReadinessState;
+use crate::api::life::{Life, Phase, ShutdownStart};
+use crate::api::readiness_checks::ReadinessChecks;
 use crate::api::relay::Relays;
 use crate::api::simulation::{NetworkKind, SimulationRng};
 use crate::api::state_settings::StateSettings;
@@ -21,7 +22,12 @@ use crate::network::{Endpoint, Network};
 use crate::peer_link::Inbounds;
 use crate::public_types::BeforeLeave;
 use crate::replicator::{Replicas, Replicator};
-use crate::runtime::Latest;
+use crate::runtime::{Latest, now};
+
+/// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
+/// is 1 while the member is in that state, and 0 afterwards. The gauge is not simply removed, because a
+/// metrics exporter would then keep reporting the last value.
+pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
 /// The state behind the application's `Cluster` handles. It wraps the running node's shared state, and adds
 /// the fields that only the handles use.
@@ -44,8 +50,8 @@ pub(crate) struct HandleNode {
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
     /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,
-    pub(super) network_kind: NetworkKind,
-    pub(super) simulation_rng: Option<SimulationRng>,
+    pub(crate) network_kind: NetworkKind,
+    pub(crate) simulation_rng: Option<SimulationRng>,
     /// The node's sockets. The reference is weak, because a handle must not keep the port of a stopped node.
     pub(super) endpoint: Weak<dyn Endpoint>,
     /// The actors to notify before the node leaves.
@@ -53,12 +59,13 @@ pub(crate) struct HandleNode {
     /// The links from peers, whose responses a leave delivers.
     pub(crate) inbounds: Arc<Inbounds>,
     pub(crate) relays: Arc<Relays>,
-    pub(crate) readiness: ReadinessState,
+    pub(crate) life: Latest<Life>,
+    pub(super) checks: ReadinessChecks,
     pub(crate) states: StateSettings,
     pub(crate) client_streams: ClientStreams,
     /// Set if the node belongs to a `TestCluster`.
     #[cfg(feature = "testing")]
-    pub(crate) simulated_signals: std::sync::OnceLock<super::shutdown::simulated::SimulatedSignals>,
+    pub(crate) simulated_signals: std::sync::OnceLock<super::shutdown_controls::SimulatedSignals>,
     /// Whether the node runs on a dedicated thread.
     pub(super) own_thread: bool,
     /// Signals the node to stop.
@@ -101,7 +108,8 @@ impl HandleNode {
             before_leave: Mutex::default(),
             inbounds: Arc::default(),
             relays: Arc::default(),
-            readiness: ReadinessState::default(),
+            life: Latest::new(Life::default()),
+            checks: ReadinessChecks::default(),
             states,
             client_streams: ClientStreams::new(),
             #[cfg(feature = "testing")]
@@ -121,6 +129,23 @@ impl HandleNode {
     /// calls return `None`. A concurrent call blocks until `connect` has returned.
     pub(super) fn take_replicator<R>(&self, connect: impl FnOnce(Addr<Replicator>) -> R) -> Option<R> {
         lock(&self.replicator).take().map(connect)
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        // Any part of the node may stop it, also parts that do not know the handle.
+        if self.is_stopped() { Phase::Stopped } else { self.life.borrow().phase }
+    }
+
+    /// Begins the shutdown. Returns the earlier start if it has begun before.
+    pub(super) fn begin_shutdown(&self) -> Option<ShutdownStart> {
+        let start = ShutdownStart { at: now(), lost_before: self.counters.keyed.state_counts() };
+        let mut earlier = None;
+        self.life.modify(|life| {
+            earlier = life.shutdown;
+            life.shutdown.get_or_insert(start);
+            life.advance(Phase::Draining);
+        });
+        earlier
     }
 
     /// Returns the current counters and queue lengths.

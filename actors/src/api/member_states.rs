@@ -5,14 +5,13 @@
 //! - the peers whose traffic this node is rejecting.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use memberlist_protocol::internal::{lock, sort_by_key};
 use memberlist_protocol::membership::{MemberState, Name, View};
 use memberlist_protocol::wire::state::Refusal;
 
-use crate::api::handle::HandleNode;
+use crate::api::handle::{HandleNode, MemberStates};
 use crate::public_types::{JoinError, JoinState};
 use crate::runtime::Subject;
 
@@ -36,11 +35,6 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(30);
 /// The metric label value shared by all rejected senders that are not members. A separate value for each
 /// sender could create an unlimited number of time series.
 const NON_MEMBER_LABEL: &str = "a stranger";
-
-/// The per-member gauges, keyed by member state (such as dead or flapping) and then by member name. A gauge
-/// is 1 while the member is in that state, and 0 afterwards. The gauge is not simply removed, because a
-/// metrics exporter would then keep reporting the last value.
-pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
 impl HandleNode {
     /// Updates and returns the gauges that report which members are in each state, such as dead or flapping.

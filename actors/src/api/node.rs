@@ -9,9 +9,9 @@ use bytes::Bytes;
 use memberlist_protocol::membership::{Tags, View};
 
 use crate::api::handle::HandleNode;
-use crate::api::leave::LeaveReport;
 use crate::api::registration::Registration;
 use crate::api::subscription::Subscription;
+use crate::public_types::leave_report::LeaveReport;
 use crate::public_types::{AskError, JoinError, Joined, MemberEvent, Replay, Stopped, UpdateError};
 use crate::supervisor::Child;
 

@@ -12,10 +12,14 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use self::system_stop::DeferredStop;
 use crate::api::cluster::{Cluster, WeakCluster};
-use crate::api::leave::LeaveReport;
+use crate::api::life::Phase;
 use crate::api::readiness;
-use crate::api::signals::{Signal, Signals};
+use crate::api::shutdown_controls::Controls;
+#[cfg(feature = "testing")]
+use crate::api::shutdown_controls::Run;
+use crate::api::signals::{DUPLICATE_WINDOW, Signal, Signals};
 use crate::public_types::Stopped;
+use crate::public_types::leave_report::LeaveReport;
 use crate::runtime::{Latest, now, thread};
 
 #[cfg(feature = "testing")]
@@ -86,22 +90,13 @@ const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 #[doc(alias = "SIGTERM", alias = "drain")]
 pub struct GracefulShutdown {
     node: Cluster,
-    progress: Arc<Latest<Progress>>,
+    controls: Arc<Latest<Controls>>,
     deadline: Duration,
     /// `None` for the default.
     drain_delay: Option<Duration>,
     /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
     /// dropped.
     _signal_thread: Option<Arc<oneshot::Sender<()>>>,
-}
-
-#[derive(Default)]
-struct Progress {
-    began: Option<Instant>,
-    is_hurried: bool,
-    should_stop_serving: bool,
-    #[cfg(feature = "testing")]
-    run: simulated::Run,
 }
 
 /// The error of a [`GracefulShutdown`].
@@ -163,7 +158,7 @@ impl GracefulShutdown {
         let shutdown = Self::manual(node);
         #[cfg(feature = "testing")]
         if let Some(signals) = node.node().simulated_signals.get() {
-            signals.listen(&shutdown.progress);
+            *memberlist_protocol::internal::lock(signals) = Arc::downgrade(&shutdown.controls);
             return Ok(shutdown);
         }
         let read =
@@ -171,7 +166,8 @@ impl GracefulShutdown {
         let shutdown = Self { drain_delay: read(variables::DRAIN_DELAY)?, ..shutdown }
             .deadline(read(variables::DEADLINE)?.unwrap_or(DEFAULT_DEADLINE));
         node.node().waits.can_skip.store(true, Relaxed);
-        let (node, progress) = (node.downgrade(), shutdown.progress.clone());
+        let node = node.downgrade();
+        let controls = shutdown.controls.clone();
         let ((report, listening), (keep_running, dropped)) = (mpsc::channel(), oneshot::channel());
         // A dedicated thread receives signals even while the application blocks or has no runtime.
         let listen = async move || match Signals::listen() {
@@ -180,7 +176,7 @@ impl GracefulShutdown {
                 drop(report.send(Ok(())));
                 tokio::select! {
                     _ = dropped => {}
-                    () = follow_signals(signals, &node, &progress) => {}
+                    () = follow_signals(signals, &node, &controls) => {}
                 }
             }
         };
@@ -192,10 +188,10 @@ impl GracefulShutdown {
 
     /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
     pub fn manual(node: &Cluster) -> Self {
-        node.node().readiness.expect_end_of_startup();
+        node.node().life.advance(Phase::Starting);
         Self {
             node: node.clone(),
-            progress: Arc::new(Latest::new(Progress::default())),
+            controls: Arc::new(Latest::new(Controls::default())),
             deadline: DEFAULT_DEADLINE,
             drain_delay: None,
             _signal_thread: None,
@@ -220,19 +216,19 @@ impl GracefulShutdown {
 
     /// Begins the shutdown, as a signal does. Further calls have no effect.
     pub fn begin(&self) {
-        begin(&self.node, &self.progress);
+        begin(&self.node);
     }
 
     /// Returns whether the shutdown has begun. From then on, answer HTTP requests with `Connection: close`, so that
     /// clients move their keep-alive connections to other replicas before the server stops.
     pub fn has_begun(&self) -> bool {
-        self.progress.borrow().began.is_some()
+        self.node.node().life.borrow().shutdown.is_some()
     }
 
     /// Returns a future that completes when the shutdown begins, or once this `GracefulShutdown` and all its clones
     /// have been dropped. Use it to stop taking new work, such as messages from a queue.
     pub fn begun(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.until(|progress| progress.began.is_some())
+        self.until(Phase::Draining)
     }
 
     /// Returns a future that completes when a WebSocket or an event stream should be closed. Call this once for each
@@ -259,7 +255,7 @@ impl GracefulShutdown {
     /// must stop accepting connections. It also completes once this `GracefulShutdown` and all its clones
     /// have been dropped.
     pub fn stop_serving(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.until(|progress| progress.should_stop_serving)
+        self.until(Phase::Closing)
     }
 
     /// Runs the server until the shutdown begins, performs all shutdown steps, and stops the node. If the
@@ -279,7 +275,7 @@ impl GracefulShutdown {
     ) -> Result<LeaveReport, ShutdownError> {
         readiness::begin_serving(&self.node);
         #[cfg(feature = "testing")]
-        self.progress.modify(|progress| progress.run = simulated::Run::InProgress);
+        self.controls.modify(|controls| controls.run = Run::InProgress);
         let mut system_stop = None;
         let served = self.serve(pin!(server.into_future()), &mut system_stop).await;
         self.node.node().client_streams.close_all();
@@ -288,7 +284,7 @@ impl GracefulShutdown {
         self.node.shutdown().await;
         drop(system_stop);
         #[cfg(feature = "testing")]
-        self.progress.modify(|progress| progress.run = simulated::Run::Ended(report.clone().ok()));
+        self.controls.modify(|controls| controls.run = Run::Ended(report.clone().ok()));
         served.transpose().map_err(ShutdownError::Server)?;
         report.map_err(|_| ShutdownError::Stopped)
     }
@@ -307,7 +303,7 @@ impl GracefulShutdown {
             _ = closing.until(|closing| *closing) => {}
             result = &mut server => return Some(result),
         }
-        let began = begin(&self.node, &self.progress);
+        let began = begin(&self.node);
         tokio::select! {
             biased;
             result = &mut server => {
@@ -317,7 +313,7 @@ impl GracefulShutdown {
             () = self.drain(began) => {}
         }
         *system_stop = DeferredStop::for_server::<S>();
-        self.progress.modify(|progress| progress.should_stop_serving = true);
+        self.node.node().life.advance(Phase::Closing);
         let stopped = async {
             match system_stop {
                 Some(system_stop) => system_stop.finish(server).await,
@@ -348,7 +344,7 @@ impl GracefulShutdown {
             let mut closing = node.closing.follow();
             tokio::select! {
                 biased;
-                () = self.until(|progress| progress.is_hurried) => {}
+                () = self.hurried() => {}
                 _ = closing.until(|closing| *closing) => {}
                 () = sleep_until((began + drain_delay).into()) => {}
             }
@@ -362,7 +358,7 @@ impl GracefulShutdown {
         let limit = (began + self.deadline).saturating_duration_since(now()) / 2;
         let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
         let hurried = async {
-            let mut hurried = pin!(self.until(|progress| progress.is_hurried));
+            let mut hurried = pin!(self.hurried());
             if timeout(SLOW_SERVER_THRESHOLD, &mut hurried).await.is_err() {
                 self.node.node().log_wait("the server's open requests and streams");
                 hurried.await;
@@ -373,52 +369,62 @@ impl GracefulShutdown {
     }
 
     async fn leave(&self) -> Result<LeaveReport, Stopped> {
-        let deadline = begin(&self.node, &self.progress) + self.deadline;
+        let deadline = begin(&self.node) + self.deadline;
         let remaining = || deadline.saturating_duration_since(now());
         // Allow some time to leave even if the deadline has passed, because leaving late is better than not
         // leaving.
         let minimum = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
         tokio::select! {
             biased;
-            () = self.until(|progress| progress.is_hurried) => {}
+            () = self.hurried() => {}
             report = self.node.leave(remaining().max(minimum)) => return report,
         }
         self.node.leave(remaining().clamp(minimum, HURRIED_LEAVE_TIMEOUT)).await
     }
 
-    fn until(&self, condition: fn(&Progress) -> bool) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let mut progress = self.progress.follow();
-        async move { _ = progress.until(condition).await }
+    /// Waits until the replica reaches `phase`, or until all clones of this shutdown have been dropped.
+    fn until(&self, phase: Phase) -> impl Future<Output = ()> + Send + 'static + use<> {
+        let mut life = self.node.node().life.follow();
+        let mut controls = self.controls.follow();
+        async move {
+            tokio::select! {
+                biased;
+                _ = life.until(|life| life.phase >= phase) => {}
+                _dropped = controls.until(|_| false) => {}
+            }
+        }
+    }
+
+    async fn hurried(&self) {
+        let _ = self.controls.follow().until(|controls| controls.is_hurried).await;
     }
 }
 
 /// Begins the shutdown if necessary, and returns the time at which it began.
-fn begin(node: &Cluster, progress: &Latest<Progress>) -> Instant {
-    let (mut began, mut is_first) = (now(), false);
-    progress.modify(|progress| {
-        // This happens under the lock, so that `has_begun` is true for any thread that sees the readiness end.
-        node.node().begin_shutdown();
-        node.node().replicas.begin_shutdown();
-        is_first = progress.began.is_none();
-        began = *progress.began.get_or_insert(began);
-    });
-    if is_first {
-        tracing::info!(node = node.view().local().name(), "graceful shutdown has begun");
+fn begin(node: &Cluster) -> Instant {
+    node.node().replicas.begin_shutdown();
+    if let Some(earlier) = node.node().begin_shutdown() {
+        return earlier.at;
     }
-    began
+
+    tracing::info!(node = node.view().local().name(), "graceful shutdown has begun");
+    now()
 }
 
-async fn follow_signals(mut signals: Signals, node: &WeakCluster, progress: &Latest<Progress>) {
+async fn follow_signals(mut signals: Signals, node: &WeakCluster, controls: &Latest<Controls>) {
     loop {
         let signal = signals.next().await;
-        if progress.borrow().began.is_none() {
-            let Some(node) = node.upgrade() else { return };
+        let Some(node) = node.upgrade() else { return };
+        // Another listener may just have begun the shutdown because of the same signal.
+        let has_begun =
+            node.node().life.borrow().shutdown.is_some_and(|start| start.at + DUPLICATE_WINDOW <= now());
+        if !has_begun {
             signal.note_if_alone(&node);
-            begin(&node, progress);
+            begin(&node);
             drop(node);
             signals.skip_duplicates().await;
         } else if signal == Signal::Interrupt {
-            progress.modify(|progress| progress.is_hurried = true);
+            controls.modify(|controls| controls.is_hurried = true);
         }
     }
 }

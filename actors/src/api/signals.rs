@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::api::cluster::Cluster;
-use crate::api::leave::LeaveReport;
 use crate::public_types::Stopped;
+use crate::public_types::leave_report::LeaveReport;
 use crate::runtime::{after, now, thread};
 
 /// The fraction of the shutdown timeout that is available for open requests to finish. The rest is reserved
@@ -18,7 +18,7 @@ const REQUEST_TIME_FRACTION: f64 = 0.75;
 
 /// A signal that arrives within this time of the first signal is a duplicate. For example, `timeout` signals
 /// both its child and the child's process group.
-const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
+pub(super) const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Signal {

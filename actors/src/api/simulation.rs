@@ -8,7 +8,6 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use siphasher::sip::SipHasher13;
 
-use crate::api::cluster::Cluster;
 #[cfg(feature = "testing")]
 use crate::network::memory::MemoryNetwork;
 use crate::network::{Network, SystemNetwork};
@@ -35,7 +34,7 @@ impl NetworkKind {
         if network == TypeId::of::<SystemNetwork>() { Self::System } else { Self::Custom }
     }
 
-    fn is_clock_paused(self) -> bool {
+    pub(crate) fn is_clock_paused(self) -> bool {
         match self {
             Self::System => false,
             #[cfg(feature = "testing")]
@@ -52,7 +51,7 @@ impl NetworkKind {
     }
 }
 
-/// The source of the generators that [`simulation_rng`] returns.
+/// The source of the generators that `internal::simulation_rng` returns.
 pub(crate) struct SimulationRng(Mutex<Xoshiro256PlusPlus>);
 
 impl SimulationRng {
@@ -64,16 +63,8 @@ impl SimulationRng {
             Self(Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed)))
         })
     }
-}
 
-/// Returns a new generator that follows from the node's `rng_seed`, for values that are otherwise unpredictable.
-/// Returns `None` unless the node has a seed, an in-memory network and a paused clock.
-pub fn simulation_rng(node: &Cluster) -> Option<Xoshiro256PlusPlus> {
-    let SimulationRng(source) = node.node().simulation_rng.as_ref()?;
-    Some(Xoshiro256PlusPlus::from_rng(&mut *lock(source)))
-}
-
-/// Returns whether the node runs in a test with a paused clock, which a new thread would not share.
-pub fn is_clock_paused(node: &Cluster) -> bool {
-    node.node().network_kind.is_clock_paused()
+    pub(crate) fn next_generator(&self) -> Xoshiro256PlusPlus {
+        Xoshiro256PlusPlus::from_rng(&mut *lock(&self.0))
+    }
 }

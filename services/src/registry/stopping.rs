@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use actix_memberlist::NodeId;
-use actix_memberlist::internal::{SortedSet, began_stopping, is_stopping};
+use actix_memberlist::internal::{SortedSet, is_stopping, phase_changed};
 
 use super::entry::{Ended, Entry, INELIGIBLE, Record, Role};
 use super::inner::Inner;
@@ -29,9 +29,9 @@ fn marks(state: &State) -> impl Iterator<Item = &Arc<Entry>> {
 /// Publishes the mark as soon as the node begins to stop.
 pub(super) async fn watch(inner: Arc<Inner>) {
     loop {
-        let Some(began) = inner.node.upgrade().map(|node| began_stopping(&node)) else { return };
-        began.await;
+        let Some(changed) = inner.node.upgrade().map(|node| phase_changed(&node)) else { return };
         update_mark(&inner);
+        changed.await;
     }
 }
 

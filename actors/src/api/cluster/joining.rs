@@ -1,6 +1,7 @@
 //! The methods of `Cluster` that join a cluster and report readiness.
 
 use super::Cluster;
+use crate::api::life::Phase;
 use crate::api::readiness;
 use crate::public_types::readiness::{Readiness, ReadinessCheck};
 use crate::public_types::{JoinError, JoinState, Joined};
@@ -64,8 +65,9 @@ impl Cluster {
         self.node().attempts.state(&self.view())
     }
 
-    /// Declares that this node and the members that it sees are the cluster, although its seeds are unreachable
-    /// or refuse it. The node and those members then become ready. Has no effect on a node that has joined.
+    /// Declares that this node and the members that it sees are the cluster, although its seeds are unreachable,
+    /// refuse it or cannot dial it. The node and those members then become ready. Has no effect on a node that has
+    /// joined.
     ///
     /// If the seeds belong to a running cluster, this founds a second cluster without the first one's sessions,
     /// shared values and keyed state, and both clusters run every job. The node keeps trying its seeds.
@@ -87,7 +89,7 @@ impl Cluster {
     /// Calling this method declares the application's [startup](crate::GracefulShutdown#startup) to be over.
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
-        self.node().readiness.end_startup();
+        self.node().life.advance(Phase::Started);
         readiness::readiness(self, false)
     }
 
@@ -110,6 +112,6 @@ impl Cluster {
     /// # }
     /// ```
     pub fn add_readiness_check(&self, check: impl Into<ReadinessCheck>) {
-        self.node().readiness.add(check.into());
+        self.node().checks.add(check.into());
     }
 }

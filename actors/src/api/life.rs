@@ -1,0 +1,130 @@
+//! The phases of a replica's life.
+//!
+//! ```text
+//!  New ──► Starting ──► Started ──► Serving ──► Draining ──► Closing ──► Stopped
+//!  └──────────────────┬───────────────────┘
+//!                  Leaving, and back
+//! ```
+//!
+//! A replica may skip any phase. An operator's drain is not a phase, but a tag that peers can see.
+
+use std::time::Instant;
+
+use crate::metrics::StateCounts;
+use crate::runtime::Latest;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    /// The application has not revealed whether its startup is over.
+    #[default]
+    New,
+    /// The application has created a `GracefulShutdown`, and so will report the end of its startup.
+    Starting,
+    Started,
+    /// `GracefulShutdown::run` has begun.
+    Serving,
+    /// At least one call of `leave` is in progress. Afterwards the node may join again.
+    Leaving {
+        calls: usize,
+    },
+    /// A shutdown has begun, and the server is still serving.
+    Draining,
+    /// The server stops, and then the node leaves for good.
+    Closing,
+    Stopped,
+}
+
+impl Phase {
+    pub(crate) fn is_ending(self) -> bool {
+        self > Self::Serving
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Life {
+    pub(crate) phase: Phase,
+    /// The furthest phase up to `Serving`, to which a leave returns. The startup may continue during a shutdown.
+    pub(crate) startup: Phase,
+    pub(crate) shutdown: Option<ShutdownStart>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct ShutdownStart {
+    pub(crate) at: Instant,
+    /// The actor states that the node had lost until then.
+    pub(crate) lost_before: StateCounts,
+}
+
+impl Life {
+    pub(super) fn advance(&mut self, phase: Phase) {
+        self.phase = self.phase.max(phase);
+        if !phase.is_ending() {
+            self.startup = self.startup.max(phase);
+        }
+    }
+}
+
+impl Latest<Life> {
+    /// Enters `phase`, unless the replica is already past it.
+    pub(crate) fn advance(&self, phase: Phase) {
+        // Every readiness probe comes here, and must not wake the followers.
+        let is_reached = self.borrow().startup >= phase;
+        if !is_reached {
+            self.modify(|life| life.advance(phase));
+        }
+    }
+
+    pub(super) fn begin_leave(&self) -> LeaveInProgress<'_> {
+        self.modify(|life| match &mut life.phase {
+            Phase::Leaving { calls } => *calls += 1,
+            _ => life.advance(Phase::Leaving { calls: 1 }),
+        });
+        LeaveInProgress(self)
+    }
+}
+
+/// A guard that keeps the replica in [`Phase::Leaving`].
+pub(super) struct LeaveInProgress<'a>(&'a Latest<Life>);
+
+impl Drop for LeaveInProgress<'_> {
+    fn drop(&mut self) {
+        self.0.modify(|life| match &mut life.phase {
+            Phase::Leaving { calls: 1 } => life.phase = life.startup,
+            Phase::Leaving { calls } => *calls -= 1,
+            _ => {}
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_of_two_leaves_returns_to_the_phase_that_the_startup_has_reached() {
+        let life = Latest::new(Life::default());
+        life.advance(Phase::Starting);
+        let first = life.begin_leave();
+        let second = life.begin_leave();
+        life.advance(Phase::Serving);
+
+        drop(first);
+        assert_eq!(life.borrow().phase, Phase::Leaving { calls: 1 });
+        drop(second);
+        assert_eq!(life.borrow().phase, Phase::Serving);
+    }
+
+    #[test]
+    fn neither_a_leave_nor_the_startup_undoes_a_shutdown() {
+        let life = Latest::new(Life::default());
+        let leave = life.begin_leave();
+        life.advance(Phase::Draining);
+        drop(leave);
+        drop(life.begin_leave());
+        life.advance(Phase::Started);
+        life.advance(Phase::Starting);
+
+        let Life { phase, startup, .. } = *life.borrow();
+        assert_eq!((phase, startup), (Phase::Draining, Phase::Started));
+    }
+}
