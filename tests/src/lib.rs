@@ -12,6 +12,7 @@ pub mod members;
 pub mod middlebox;
 pub mod moving_host;
 pub mod networks;
+pub mod one_way;
 #[cfg(feature = "full")]
 pub mod process;
 pub mod recorder;
