@@ -99,7 +99,7 @@ async fn dies(world: &World, i: usize, seen_by: usize) {
 }
 
 #[test]
-fn last_member_is_ready_after_a_crash_until_another_cluster_refuses_it() {
+fn last_member_is_ready_after_a_crash_even_if_another_cluster_refuses_it_later() {
     paused(async {
         let (mut world, store) = pair().await;
         sleep(secs(10)).await;
@@ -118,7 +118,8 @@ fn last_member_is_ready_after_a_crash_until_another_cluster_refuses_it() {
         // The node keeps looking for members, and finds a cluster that refuses it.
         world.nodes[1] = started(world.builder(1).label("new")).await;
         sleep(secs(30)).await;
-        assert!(!ready(&world), "{}", world.nodes[0].join_state());
+        let state = world.nodes[0].join_state();
+        assert!(state.is_ready() && state.to_string().contains("another label"), "{state}");
     });
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
 use actix_memberlist::discover::FromDns;
@@ -18,6 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 #[derive(Clone, Default)]
 pub(super) struct Names {
     hosts: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
+    /// Whether the name server fails.
+    pub(super) fails: Arc<AtomicBool>,
     running: Arc<AtomicUsize>,
     calls: Arc<AtomicUsize>,
 }
@@ -44,6 +46,7 @@ impl Resolver for Names {
     fn resolve(&self, name: &str, _: u16) -> Resolving {
         self.calls.fetch_add(1, SeqCst);
         match name {
+            _ if self.fails.load(SeqCst) => Box::pin(ready(Err(io::Error::other("the server failed")))),
             "panics" => panic!("a resolver of the test's own"),
             "hangs" => {
                 self.running.fetch_add(1, SeqCst);

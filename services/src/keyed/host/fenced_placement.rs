@@ -44,7 +44,7 @@ impl Host {
             _ if join_decision(node) == Decision::Refused => {
                 let message =
                     "not hosting keyed actors while the cluster refuses this node or cannot reach it";
-                self.reporter.borrow_mut().warn(message, node.join_state());
+                self.reporter.borrow_mut().warn(message, &node.join_state());
                 false
             }
             _ => true,
