@@ -209,6 +209,7 @@ impl NodeState {
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,
     ) -> bool {
         match self.decide(rule) {
+            Ok(decision) if decision.refutes() && self.node.is_withdrawn.load(Relaxed) => false,
             Ok(decision) => {
                 let refutes = decision.refutes();
                 self.carry_out(decision, now);

@@ -88,6 +88,9 @@ pub(crate) struct Core {
     pub(crate) pings: Publisher<Pinged>,
     /// Whether the node's join state has ever been ready. Such a node belongs to a cluster that may have data.
     pub(crate) is_established: AtomicBool,
+    /// Whether the node lets its peers declare it dead, because the running cluster cannot dial it. Peers would
+    /// otherwise wait for its responses. It then ignores probes, and refutes nothing.
+    pub(crate) is_withdrawn: AtomicBool,
     pub(crate) waits: Waits,
     pub(crate) intake: Intake,
     /// Set when the node starts to shut down.
@@ -126,6 +129,7 @@ impl Core {
             link_events: Publisher::default(),
             pings: Publisher::default(),
             is_established: AtomicBool::new(false),
+            is_withdrawn: AtomicBool::new(false),
             waits: Waits::default(),
             intake: Intake::default(),
             closing: Latest::new(false),

@@ -2,7 +2,7 @@
 
 use actix::spawn;
 use actix_memberlist::testing::memory::{Link, Sidecar};
-use actix_memberlist::{ClusterBuilder, Config, JoinState};
+use actix_memberlist::{ClusterBuilder, Config, JoinState, MemberState};
 use actix_memberlist_services::Services;
 use memberlist_tests::one_way::{Blocked, OneWayNetwork};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
@@ -41,12 +41,14 @@ fn replica_that_nobody_can_dial_is_unready_and_runs_no_job_until_its_firewall_op
 
             assert_eq!(world.wait_until(secs(120), is_ready).await, None);
             assert!(!job.is_finished());
+            assert_eq!(world.state(0, 3), Some(MemberState::Dead));
             let state = world.nodes[3].join_state();
             assert!(matches!(state, JoinState::Unreachable { .. }), "{state}");
             assert!(state.to_string().contains(&format!("peers try to reach it at {}", addr(3))), "{state}");
 
             network.block(addr(3), None);
             world.wait_until(secs(15), is_ready).await.unwrap();
+            world.wait_until(secs(2), |world| world.state(0, 3) == Some(MemberState::Alive)).await.unwrap();
             timeout(secs(60), job).await.unwrap().unwrap().unwrap();
         });
     }

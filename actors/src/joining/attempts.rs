@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::{SortedMap, SortedSet, lock};
 use memberlist_protocol::membership::{MemberState, View};
 
+use self::callers::UndialableCallers;
 use self::peer_reports::PeerReports;
 use self::reporting::Reported;
 use crate::joining::decision::{Basis, Contact, Decision, Knowledge, SEARCH_PERIOD, SeedList, decide};
 use crate::joining::discover::MAX_SOURCES;
 use crate::joining::search_result::SearchResult;
-use crate::runtime::{Core, now};
+use crate::node_context::NodeShared;
+use crate::runtime::now;
 
+mod callers;
 mod notices;
 pub(crate) mod peer_reports;
 mod reporting;
@@ -49,6 +52,7 @@ struct AttemptsState {
     /// The latest result of each requester, and the time at which that search ended.
     results: SortedMap<JoinRequester, (SearchResult, Instant)>,
     reports: PeerReports,
+    callers: UndialableCallers,
     has_exact_names: bool,
     searching_since: Option<Instant>,
     claiming_since: Option<Instant>,
@@ -85,9 +89,9 @@ impl Attempts {
     }
 
     /// Records the result of a search, and then publishes the new join state.
-    pub(super) fn record(&self, core: &Core, requester: JoinRequester, mut result: SearchResult) {
-        let view = core.view();
-        let count_refusals = core.config.count_refusals;
+    pub(super) fn record(&self, node: &NodeShared, requester: JoinRequester, mut result: SearchResult) {
+        let view = node.view();
+        let count_refusals = node.config.count_refusals;
         let began = result.began;
 
         let mut state = self.current();
@@ -99,12 +103,20 @@ impl Attempts {
         state.searching_since.get_or_insert_with(now);
 
         if !state.reported.was_joined {
-            state.update_seeds(&view, count_refusals);
+            state.update_seeds(began, count_refusals);
             state.forget_outdated_reports(&view, count_refusals);
             state.update_claim(began);
         }
         drop(state);
-        self.publish(core, &view);
+        self.publish(node, &view);
+    }
+
+    /// Records that this node has failed to dial a peer in that peer's join check.
+    pub(crate) fn note_undialable_caller(&self, addr: SocketAddr) {
+        let mut state = self.current();
+        if state.is_searching() {
+            state.callers.note(addr, now());
+        }
     }
 
     pub(crate) fn decision(&self) -> Decision {
@@ -153,11 +165,12 @@ impl Attempts {
         state.decision.is_found() && (state.known.is_bootstrapped || state.known.claim().is_some())
     }
 
-    /// Shortens the pause before a search, so that a claim is confirmed as soon as it has lasted long enough.
+    /// Shortens the pause before a search, so that a decision at the end of the search period has current knowledge.
     pub(crate) fn shorten_pause(&self, pause: Duration) -> Duration {
         let state = self.current();
         let is_final = state.decision.is_found() && state.decision != Decision::Found(Basis::RejoinFile);
-        let end = state.claiming_since.filter(|_| !is_final).map(|since| since + SEARCH_PERIOD);
+        let since = state.claiming_since.or(state.searching_since);
+        let end = since.filter(|_| !is_final).map(|since| since + SEARCH_PERIOD);
         end.filter(|end| now() < *end).map_or(pause, |end| pause.min(end.saturating_duration_since(now())))
     }
 }
@@ -176,10 +189,22 @@ impl AttemptsState {
             return;
         }
 
-        // A node does not give up while it waits to found the cluster.
-        let end = self.claiming_since.filter(|_| self.known.claim().is_some()).unwrap_or_else(now);
+        // One incomplete lookup can hide a refusal, so the wait begins anew when the refusal ends.
+        if self.decision == Decision::Refused {
+            self.searching_since = Some(now());
+        }
+
+        // A node does not give up while it waits to found the cluster, or before it has repeated a failed lookup.
+        let claiming_since = self.claiming_since.filter(|_| self.known.claim().is_some());
+        let end = claiming_since.or_else(|| self.failed_lookup()).unwrap_or_else(now);
         self.known.searched_for = end.saturating_duration_since(self.searching_since.unwrap_or(end));
         self.decision = decide(self.decision, &self.known);
+    }
+
+    /// Returns the end of the latest search if a lookup has failed in it, and will be repeated.
+    fn failed_lookup(&self) -> Option<Instant> {
+        let failed = self.seed_results().filter(|(result, _)| result.unresolved + result.unknown_names > 0);
+        failed.map(|(_, ended)| *ended).min().filter(|_| self.has_seeds())
     }
 
     /// Returns the results that count as the seed list. An explicit join is not repeated, so a refusal in its result
@@ -192,12 +217,12 @@ impl AttemptsState {
         self.results.iter().filter(move |(requester, _)| counts(**requester)).map(|(_, result)| result)
     }
 
-    fn update_seeds(&mut self, view: &View, count_refusals: bool) {
-        let members: SortedSet<_> = view.alive().map(|member| member.addr).collect();
+    fn update_seeds(&mut self, began: Instant, count_refusals: bool) {
+        let callers = self.callers.stuck(began);
         let of_seeds = self.seed_results().map(|(result, _)| result);
         let of_file = self.results.get(&JoinRequester::REJOIN_FILE).map(|(result, _)| result);
-        self.known.seeds = contacts(of_seeds, &members, count_refusals);
-        self.known.former_members = contacts(of_file, &members, count_refusals);
+        self.known.seeds = contacts(of_seeds, &callers, count_refusals);
+        self.known.former_members = contacts(of_file, &callers, count_refusals);
         self.known.has_untried_source = !self.untried.is_empty();
 
         let may_lag = self.results.iter().any(|(requester, (result, _))| match requester {
@@ -229,14 +254,14 @@ impl AttemptsState {
 /// Merges the results of several sources, so that each address counts once.
 fn contacts<'a>(
     results: impl IntoIterator<Item = &'a SearchResult>,
-    members: &SortedSet<SocketAddr>,
+    callers: &SortedSet<SocketAddr>,
     count_refusals: bool,
 ) -> Vec<Contact> {
     let mut by_addr = SortedMap::new();
     let mut contacts = Vec::new();
     for result in results {
         for (addr, contact) in result.contacts(count_refusals) {
-            let contact = if members.contains(&addr) { contact.min(Contact::OneWay) } else { contact };
+            let contact = if callers.contains(&addr) { contact.min(Contact::OneWay) } else { contact };
             let merged = by_addr.entry(addr).or_insert(contact);
             *merged = contact.min(*merged);
         }

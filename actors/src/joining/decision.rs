@@ -56,7 +56,7 @@ pub(crate) enum Contact {
     Admits,
     /// The port is closed, or the name does not exist.
     Gone,
-    /// A member has the address, but this node cannot dial it.
+    /// A searching node at the address dials this node, but nobody can dial it.
     OneWay,
     /// Something accepts connections, but does not complete a join. That may be a proxy without a backend, or
     /// HashiCorp's memberlist with another key.

@@ -165,6 +165,9 @@ pub(super) async fn serve(
         },
         None => Dial::Unknown,
     };
+    if dial == Dial::Failed {
+        node.joining.attempts.note_undialable_caller(addr);
+    }
     stream.write(&[&[dial as u8]]).await
 }
 

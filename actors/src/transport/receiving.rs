@@ -242,6 +242,7 @@ impl Transport {
     ) -> Result<(), ProbeDropReason> {
         let node = &self.node;
         match message {
+            Message::Ping(_) if node.is_withdrawn.load(Relaxed) => {}
             Message::Ping(ping) => {
                 let piggyback = self.check_ping(&ping, from, allowance)?;
                 pings.push((ping, piggyback));

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use memberlist_protocol::internal::{SortedSet, lock};
 use memberlist_protocol::membership::{Accusation, MemberState, View};
+use tokio::sync::oneshot;
 
 use super::notices::Notice;
 use super::{Attempts, AttemptsState, JoinRequester, SLOW_START_THRESHOLD};
-use crate::joining::decision::{Basis, Contact, Decision};
+use crate::actor_messages::ToState;
+use crate::joining::decision::{Basis, Contact, Decision, PeerStatus};
 use crate::joining::discover::pace::pause_alone;
+use crate::node_context::NodeShared;
 use crate::public_types::display::Unreachable;
 use crate::public_types::{JoinState, NodeEvent};
 use crate::runtime::{Core, LogLine, log};
@@ -57,7 +60,7 @@ impl Attempts {
     }
 
     /// Reports the changes of the join state to subscribers and to the log.
-    pub(crate) fn publish(&self, core: &Core, view: &View) {
+    pub(crate) fn publish(&self, node: &NodeShared, view: &View) {
         let mut state = lock(&self.0);
         let has_peers = view.alive_count() > 1 && !view.local().state.is_gone();
         // Fast path, because this function runs after every membership event, even in a large cluster.
@@ -70,9 +73,25 @@ impl Attempts {
         }
         drop(state);
 
-        self.publish_reachability(core);
-        self.log_notice(core, view);
-        self.publish_join_state(core, view);
+        self.update_withdrawal(node);
+        self.publish_reachability(node);
+        self.log_notice(node, view);
+        self.publish_join_state(node, view);
+    }
+
+    fn update_withdrawal(&self, node: &NodeShared) {
+        let state = self.current();
+        let withdraws = state.decision == Decision::Refused
+            && state.known.is_undialable()
+            && state.known.has_peer(PeerStatus::WasReady);
+        let was_withdrawn = node.is_withdrawn.swap(withdraws, Relaxed);
+        drop(state);
+
+        if was_withdrawn && !withdraws {
+            // An update raises the incarnation. If the inbox is full, the next push/pull leads to a refutation.
+            let (reply, _) = oneshot::channel();
+            let _ = node.mailboxes.state.command(ToState::Update { update: Box::default(), reply });
+        }
     }
 
     fn publish_reachability(&self, core: &Core) {
