@@ -100,21 +100,23 @@ fn deploy_reports_no_loss_to_subscribers_that_start_with_their_replica() {
         .into_iter()
         .flat_map(|count| [DeployOrder::StartFirst, DeployOrder::InPlace].map(|order| (count, order)))
     {
-        TestCluster::run(1, async |cluster| {
-            let (recorder, received) = subscriber::<Price>();
-            let app = async move |node| {
-                let topic = start(node).await.topic::<Price>("prices");
-                topic.subscribe(recorder.clone()).unwrap().detach();
-                topic.publish(&Price(1)).unwrap().await;
-            };
-            cluster.start(replicas, app.clone()).await;
-            cluster.run_for(secs(60)).await;
-            let mut deploy = Deploy::default();
-            (deploy.order, deploy.ready_delay) = (order, secs(1));
-            cluster.deploy(&deploy, app).await;
-            cluster.run_for(secs(30)).await;
-            assert!(numbers(&received).iter().all(Option::is_some), "{replicas} replicas, {order:?}");
-        });
+        for seed in 1..=4 {
+            TestCluster::run(seed, async |cluster| {
+                let (recorder, received) = subscriber::<Price>();
+                let app = async move |node| {
+                    let topic = start(node).await.topic::<Price>("prices");
+                    topic.subscribe(recorder.clone()).unwrap().detach();
+                    topic.publish(&Price(1)).unwrap().await;
+                };
+                cluster.start(replicas, app.clone()).await;
+                cluster.run_for(secs(60)).await;
+                let mut deploy = Deploy::default();
+                (deploy.order, deploy.ready_delay) = (order, secs(1));
+                cluster.deploy(&deploy, app).await;
+                cluster.run_for(secs(30)).await;
+                assert!(numbers(&received).iter().all(Option::is_some), "{replicas} replicas, {order:?}");
+            });
+        }
     }
 }
 

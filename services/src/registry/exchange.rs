@@ -455,7 +455,9 @@ impl Handler<MemberEvent> for Exchange {
             self.away = Some((member.id.clone(), since));
         }
         let was_alone = inner.read().registry.members() <= 1;
+        // Until the startup is over, nobody has subscribed to anything.
         if let MemberEvent::Joined { member, .. } = &event
+            && *inner.started_up.borrow()
             && let Some((node, started)) = inner.node.upgrade().zip(member.started())
             && node.now().duration_since(started).is_ok_and(|age| age > MAX_JOIN_TIME)
         {
