@@ -6,7 +6,7 @@ use actix_memberlist::{Cluster, Config, cluster_test};
 use actix_memberlist_services::Services;
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, secs, seed};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shop::{Release, Shop};
 use super::worker::with_log;
@@ -84,9 +84,10 @@ fn job_starts_with_a_warning_if_the_seeds_stay_unreachable_and_stops_when_they_r
     Log::of(async |log| {
         let (world, shop) = (World::cluster(1, Config::lan(), 1).await, Shop::new(false));
         world.network.set_outward(addr(1), Some(Link { refuse: true, ..Link::default() }));
+        let began = Instant::now();
         let _twin = shop.app(Release::Plain)(twin(&world).await).await;
         let running = || shop.ledger.borrow().running_jobs;
-        sleep(secs(14)).await;
+        sleep_until(began + secs(14)).await;
         assert_eq!(running(), 0);
         sleep(secs(2)).await;
         assert_eq!((running(), lines_about_the_job(&log, "although no seed is reachable")), (1, 1));

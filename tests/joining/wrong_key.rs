@@ -72,6 +72,8 @@ fn nodes_with_a_changed_key_stay_unready_while_nodes_with_the_old_key_join() {
             for i in [0, 1, 4] {
                 world.kill(i).await;
             }
+            sleep(secs(14)).await;
+            assert_eq!(ready(&world), [false; 5]);
             sleep(secs(10)).await;
             assert_eq!(ready(&world), [false, false, true, true, false]);
         });
@@ -125,8 +127,8 @@ fn seed_that_closes_connections_without_a_response_does_not_stall_a_first_start(
             ..Config::lan()
         };
         world.add(world.builder(0).config(config)).await;
-        start(&mut world, &[OLD, OLD], true).await;
-        assert_eq!(ready(&world), [true; 3]);
+        start(&mut world, &[OLD, OLD, OLD], true).await;
+        assert_eq!(ready(&world), [true; 4]);
     });
 }
 

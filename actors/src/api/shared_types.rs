@@ -37,7 +37,8 @@ impl Cluster {
     /// node accepts handoffs only for maps that it has open.
     ///
     /// This method waits until the node has joined the cluster and has received the entries of the other
-    /// holders. If that takes more than ten seconds, the map opens with the entries received so far, and
+    /// holders. If that takes more than ten seconds, apart from the wait to found a new cluster,
+    /// the map opens with the entries received so far, and
     /// [`sync_state`](SharedMap::sync_state) is `Unsynced`. A [graceful shutdown](crate::GracefulShutdown)
     /// shortens the wait to one second.
     ///

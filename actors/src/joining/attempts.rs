@@ -133,6 +133,11 @@ impl Attempts {
         self.current().is_searching()
     }
 
+    /// Returns true if the node's group holds most of the seeds, and waits to found the cluster.
+    pub(crate) fn is_founding(&self) -> bool {
+        self.current().is_founding()
+    }
+
     /// Returns the addresses that the seed sources listed in their latest searches.
     pub(super) fn listed_addrs(&self) -> SortedSet<SocketAddr> {
         lock(&self.0).seed_results().flat_map(|(result, _)| result.listed.iter().copied()).collect()
@@ -182,6 +187,13 @@ impl AttemptsState {
 
     fn is_searching(&self) -> bool {
         self.has_seeds() && !self.decision.is_found()
+    }
+
+    fn is_founding(&self) -> bool {
+        let has_most_seeds = self.known.claim().is_some_and(|claim| claim.basis == Basis::MostSeeds);
+        has_most_seeds
+            && self.claiming_since.is_some()
+            && matches!(self.decision, Decision::Searching | Decision::GaveUp)
     }
 
     fn update_decision(&mut self) {

@@ -200,8 +200,10 @@ impl Knowledge {
             return None;
         }
 
-        // The addresses of former containers are silent, so the rejoin file counts only if there is no other seed.
-        let (listed, own) = if self.is_only_seed() { (&self.former_members, 1) } else { (&self.seeds, 0) };
+        // The addresses of former containers are silent, so the rejoin file counts only if the seeds cannot name
+        // the other nodes.
+        let uses_file = self.seeds.is_empty() || self.list == SeedList::Exact && self.is_only_seed();
+        let (listed, own) = if uses_file { (&self.former_members, 1) } else { (&self.seeds, 0) };
         let count = |contact| listed.iter().filter(|listed| **listed == contact).count();
         let total = own + listed.len();
         let reached = own + count(Contact::Own) + count(Contact::Admits);

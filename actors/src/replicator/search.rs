@@ -19,7 +19,7 @@ use super::job::Turn;
 use super::replication::{Fill, Replication};
 use super::transfer::PullError;
 use super::wire::Announce;
-use crate::joining::decision::Basis;
+use crate::joining::decision::{Basis, SEARCH_PERIOD};
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{JoinState, MissingReason, ShareError, SyncState};
@@ -35,6 +35,9 @@ const SHUTDOWN_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum time to wait for the node to join its cluster when a map is opened.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The additional time to wait if the node is about to found the cluster. It allows for slow searches.
+const FOUNDING_TIMEOUT: Duration = SEARCH_PERIOD.saturating_mul(2);
 
 /// How long a restarted node waits for peers to reconnect before it assumes that it is alone. This applies
 /// only if the node has no seed other than its own address.
@@ -142,6 +145,7 @@ impl Replication {
         let is_first = self.search.borrow().searches == 0;
         if is_first {
             let _ = timeout(JOIN_TIMEOUT, self.wait_for_join()).await;
+            let _ = timeout(FOUNDING_TIMEOUT, self.wait_for_founding()).await;
         }
         let had_joined = self.has_joined();
         let findings = self.search_members().await;
@@ -206,6 +210,14 @@ impl Replication {
         // Seeds that stay unreachable delay only the maps that are opened at startup.
         let is_trying = || self.node.joining.attempts.state(&self.node.view()) == JoinState::Joining;
         while !self.has_joined() && (self.uptime() < JOIN_TIMEOUT || is_trying()) {
+            sleep(JOIN_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Suspends the timeout of the opening, because applications expect a synced copy on their first start.
+    async fn wait_for_founding(&self) {
+        while self.node.joining.attempts.is_founding() && !self.replica.common.is_shutting_down.load(SeqCst) {
+            self.search.borrow_mut().began = Some(now());
             sleep(JOIN_POLL_INTERVAL).await;
         }
     }

@@ -25,6 +25,7 @@ pub(super) struct Reported {
     is_unreachable: bool,
     /// Evidence that the probes of peers do not reach this node.
     missing_probes: Option<Accusation>,
+    had_peers: bool,
     pub(super) was_joined: bool,
     /// Whether the node is alone because all of its peers have left. No peer can then have declared it dead.
     pub(super) have_all_left: bool,
@@ -66,6 +67,10 @@ impl Attempts {
         // Fast path, because this function runs after every membership event, even in a large cluster.
         if has_peers && state.reported.is_joined() {
             return;
+        }
+        // The first peer is a contact, even if the decision takes longer.
+        if has_peers && !std::mem::replace(&mut state.reported.had_peers, true) {
+            node.record_contact(view.alive_count());
         }
         // Without seeds, any peer makes up for a failed explicit join.
         if has_peers && !state.has_seeds() {
@@ -135,6 +140,11 @@ impl Attempts {
 
     fn publish_join_state(&self, core: &Core, view: &View) {
         let mut state = self.current();
+        // The report may be about to end the search.
+        if state.is_searching() && state.known.awaits_report {
+            return;
+        }
+
         let join_state = state.join_state(view);
         let previous = state.reported.state.replace(join_state.clone());
         if previous.as_ref() == Some(&join_state) {
@@ -207,8 +217,7 @@ impl AttemptsState {
     fn unready_state(&self) -> JoinState {
         let is_in_first_attempt = self.known.has_untried_source
             || self.known.awaits_report && self.reported.state == Some(JoinState::Joining);
-        let is_founding = self.known.claim().is_some_and(|claim| claim.basis == Basis::MostSeeds);
-        if is_in_first_attempt || is_founding {
+        if is_in_first_attempt || self.is_founding() {
             return JoinState::Joining;
         }
 

@@ -79,6 +79,7 @@ fn cases() -> Vec<(Knowledge, Decision, Decision)> {
         later(fixed(&[Gone]).file(&[Gone]), Found(OthersGone)),
         later(fixed(&[Own, Gone]).file(&[Silent]), Found(OthersGone)),
         later(fixed(&[Own]).file(&[Silent]), Found(RejoinFile)),
+        later(dns(&[Own]).file(&[Silent, HangsUp]), Found(MostSeeds)),
         always(fixed(&[Own]).file(&[Refuses]), Refused),
         // Refusals.
         always(fixed(&[Own, Admits, Refuses]).peer(NEW, Dial::Succeeded), Refused),
