@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use actix_memberlist::network::memory::MemoryNetwork;
@@ -25,6 +26,23 @@ pub fn seeds(name: &str, usual: u64) -> (Range<u64>, bool) {
         Some(seed) => (seed..seed + 1, true),
         None => (0..number("SEEDS").unwrap_or(usual), false),
     }
+}
+
+/// Runs the seeds on several threads, and returns each seed with its result.
+///
+/// # Panics
+///
+/// Panics if `run` panics.
+pub fn run_all<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync) -> Vec<(u64, T)> {
+    let seeds = Mutex::new(seeds);
+    let next_seed = || seeds.lock().expect("lock poisoned").next();
+    let work = || std::iter::from_fn(next_seed).map(|seed| (seed, run(seed))).collect::<Vec<_>>();
+
+    let threads = std::thread::available_parallelism().map_or(2, usize::from).min(8);
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a run panicked")).collect()
+    })
 }
 
 /// Prints the steps of a run with timestamps, if enabled.

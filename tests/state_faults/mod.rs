@@ -32,13 +32,11 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::panic::catch_unwind;
-use std::sync::Mutex;
 
 use actix_memberlist::internal::panic_message;
 use actix_memberlist::testing::TestCluster;
-use memberlist_tests::campaign::seeds;
+use memberlist_tests::campaign::{run_all, seeds};
 use memberlist_tests::log::Log;
 
 mod campaign;
@@ -65,7 +63,7 @@ fn kept_states_keep_their_guarantees_under_random_workloads_and_faults() {
     let (seeds, is_replay) = seeds("STATE", SEEDS);
     let mut totals = BTreeMap::<&str, usize>::new();
     let mut failures = BTreeMap::<Check, BTreeMap<u64, String>>::new();
-    for (seed, findings) in run_all(seeds.clone(), is_replay) {
+    for (seed, findings) in run_all(seeds.clone(), |seed| run(seed, is_replay)) {
         for (name, count) in findings.totals {
             *totals.entry(name).or_default() += count;
         }
@@ -87,18 +85,6 @@ fn kept_states_keep_their_guarantees_under_random_workloads_and_faults() {
     for name in ["responses", "refusals", "unknown outcomes", "lost carts", "counted losses"] {
         assert!(seeds.end - seeds.start < SEEDS || totals[name] > 0, "there were no {name}");
     }
-}
-
-fn run_all(seeds: Range<u64>, is_replay: bool) -> Vec<(u64, Findings)> {
-    let seeds = Mutex::new(seeds);
-    let next_seed = || seeds.lock().unwrap().next();
-    let work = || std::iter::from_fn(next_seed).map(|seed| (seed, run(seed, is_replay))).collect::<Vec<_>>();
-
-    let threads = std::thread::available_parallelism().map_or(2, usize::from).min(8);
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
-    })
 }
 
 fn run(seed: u64, is_replay: bool) -> Findings {
