@@ -46,6 +46,8 @@ mod scheduled_jobs;
 #[cfg(feature = "full")]
 mod service_registry;
 #[cfg(feature = "full")]
+mod starts;
+#[cfg(feature = "full")]
 mod state_faults;
 #[cfg(feature = "full")]
 mod timing;

@@ -1,0 +1,214 @@
+//! The deployment of one run: its network, its hosts and its running replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use actix::Arbiter;
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::testing::memory::{Link, MemoryNetwork};
+use actix_memberlist::{Cluster, ClusterBuilder, Key};
+use futures_util::future::join_all;
+use memberlist_tests::addr;
+use memberlist_tests::campaign::Story;
+use memberlist_tests::log::Log;
+use memberlist_tests::one_way::OneWayNetwork;
+use rand::{RngExt, SeedableRng};
+
+use super::checks::{Totals, Verdict};
+use super::dns::{Dns, EXTRA_HOSTS, SERVICE_NAME, host_name};
+use super::plan::{Defect, Plan, Rng, SeedList};
+use super::replica::Replica;
+
+/// The seeds name no port, so a replica that listens on this port also dials it.
+const WRONG_PORT: u16 = 7000;
+
+pub struct Campaign {
+    pub plan: Plan,
+    pub rng: Rng,
+    pub dns: Dns,
+    pub replicas: Vec<Replica>,
+    pub firewalls: OneWayNetwork,
+    network: MemoryNetwork,
+    rejoin_files: BTreeMap<usize, MemoryStore>,
+    /// The hosts whose rejoin files list members. A graceful leave empties that list.
+    files_with_members: BTreeSet<usize>,
+    /// The number of hosts that have been used.
+    hosts: usize,
+    totals: Totals,
+    story: Story,
+    log: Option<Log>,
+}
+
+impl Campaign {
+    /// Creates a run, which prints its events if it has a `log`.
+    pub fn new(seed: u64, log: Option<Log>) -> Self {
+        let mut rng = Rng::seed_from_u64(seed);
+        let plan = Plan::draw(&mut rng);
+        let network = MemoryNetwork::new(seed);
+        network.set_default(Link { latency: plan.max_latency / 4..plan.max_latency, ..Link::default() });
+
+        Self {
+            plan,
+            rng,
+            dns: Dns::default(),
+            replicas: Vec::new(),
+            firewalls: OneWayNetwork::new(&network),
+            network,
+            rejoin_files: BTreeMap::new(),
+            files_with_members: BTreeSet::new(),
+            hosts: plan.replicas + plan.dead_addresses,
+            totals: Totals::new(),
+            story: Story::new(log.is_some()),
+            log,
+        }
+    }
+
+    pub async fn run(mut self) -> Verdict<Totals> {
+        self.tell(|| format!("{:?}", self.plan));
+        EXTRA_HOSTS.for_each(|host| self.network.unplug(addr(host)));
+        self.first_hosts().for_each(|host| self.make_idle(host));
+        self.first_hosts().skip(self.plan.replicas).for_each(|host| self.dns.publish(host, None));
+
+        for episode in self.plan.draw_episodes(&mut self.rng) {
+            self.tell(|| format!("{episode:?}"));
+            let verdict = self.run_episode(episode).await;
+            verdict.map_err(|(check, text)| (check, format!("{text}; {episode:?}; {:?}", self.plan)))?;
+        }
+        Ok(self.totals)
+    }
+
+    /// Returns the hosts of a fixed seed list: those of the first replicas, followed by the dead addresses.
+    pub fn first_hosts(&self) -> Range<usize> {
+        0..self.plan.replicas + self.plan.dead_addresses
+    }
+
+    pub fn new_hosts(&mut self, count: usize) -> Vec<usize> {
+        self.hosts += count;
+        (self.hosts - count..self.hosts).collect()
+    }
+
+    /// Returns the running replicas that have this defect.
+    pub fn group(&self, defect: Option<Defect>) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(move |replica| replica.defect == defect)
+    }
+
+    pub fn healthy(&self) -> impl Iterator<Item = &Replica> {
+        self.group(None)
+    }
+
+    pub async fn start_replica(&mut self, host: usize, defect: Option<Defect>) {
+        self.tell(|| format!("n{host} starts at {} with defect {defect:?}", addr(host).ip()));
+        self.connect(host, defect);
+        self.dns.publish(host, defect);
+
+        let mut builder = self.builder(host, defect).rng_seed(self.rng.random());
+        if self.plan.has_rejoin_files {
+            builder = builder.memory_store(self.rejoin_files.entry(host).or_default());
+        }
+
+        let mut replica = Replica::start(builder, host, defect).await;
+        replica.has_rejoin_file = self.files_with_members.remove(&host);
+        if self.plan.has_work {
+            replica.start_application(self.plan.keeps_state);
+        }
+        self.replicas.push(replica);
+    }
+
+    fn builder(&self, host: usize, defect: Option<Defect>) -> ClusterBuilder {
+        let mut bind_addr = addr(host);
+        if defect == Some(Defect::WrongPort) {
+            bind_addr.set_port(WRONG_PORT);
+        }
+
+        let builder = Cluster::builder(format!("n{host}"))
+            .bind_addr(bind_addr)
+            .network(self.firewalls.clone())
+            .resolver(self.dns.resolver(host, defect))
+            .arbiter(Arbiter::current())
+            .without_watchdog();
+        let builder = self.plan.environment.prepare(&self.network, bind_addr, builder);
+
+        let key = |byte| Key::from_bytes(&[byte; 32]).unwrap();
+        let builder = match defect {
+            Some(Defect::WrongKey) => builder.key(key(2)),
+            Some(Defect::NoKey) => builder.plaintext(),
+            Some(Defect::WrongLabel) => builder.key(key(1)).label("other"),
+            _ => builder.key(key(1)),
+        };
+
+        let seeds = match self.plan.seed_list {
+            SeedList::Empty => return builder,
+            SeedList::Addresses => self.first_hosts().map(|host| addr(host).ip().to_string()).collect(),
+            SeedList::HostNames => self.first_hosts().map(host_name).collect(),
+            SeedList::Service => vec![SERVICE_NAME.to_owned()],
+        };
+        builder.seeds(seeds)
+    }
+
+    /// Connects a host to the network, behind the firewalls that its release has.
+    fn connect(&self, host: usize, defect: Option<Defect>) {
+        ports(host).into_iter().for_each(|addr| self.network.plug_in(addr));
+        if let Some(Defect::Firewall(blocked)) = defect {
+            self.firewalls.block(addr(host), Some(blocked));
+        }
+
+        for other in &self.replicas {
+            let is_cut = (defect == Some(Defect::Partition)) != (other.defect == Some(Defect::Partition));
+            self.set_cut(host, other.host, is_cut);
+        }
+    }
+
+    pub fn set_cut(&self, host: usize, other: usize, is_cut: bool) {
+        if is_cut {
+            self.network.partition(&[addr(host)], &[addr(other)]);
+        } else {
+            self.network.heal_link(addr(host), addr(other));
+            self.network.heal_link(addr(other), addr(host));
+        }
+    }
+
+    pub async fn stop_replicas(&mut self, hosts: &[usize], is_graceful: bool) {
+        self.tell(|| format!("the replicas {hosts:?} stop"));
+        let stopping: Vec<_> =
+            self.replicas.extract_if(.., |replica| hosts.contains(&replica.host)).collect();
+        if self.plan.has_rejoin_files && !is_graceful {
+            let with_peers = stopping.iter().filter(|replica| replica.node.view().alive_count() > 1);
+            self.files_with_members.extend(with_peers.map(|replica| replica.host));
+        }
+
+        join_all(stopping.into_iter().map(|replica| replica.stop(is_graceful))).await;
+        hosts.iter().for_each(|host| self.make_idle(*host));
+    }
+
+    fn make_idle(&self, host: usize) {
+        self.dns.withdraw(host);
+        self.firewalls.block(addr(host), None);
+        (0..self.hosts).for_each(|other| self.set_cut(host, other, false));
+        if self.plan.are_idle_hosts_silent {
+            ports(host).into_iter().for_each(|addr| self.network.unplug(addr));
+        }
+    }
+
+    pub fn count(&mut self, name: &'static str) {
+        *self.totals.entry(name).or_default() += 1;
+    }
+
+    /// In a replay, prints an event after the lines that the library has logged before it.
+    pub fn tell(&self, event: impl FnOnce() -> String) {
+        self.print_log();
+        self.story.tell(event);
+    }
+
+    pub fn print_log(&self) {
+        let Some(log) = &self.log else { return };
+        for line in log.lines() {
+            self.story.tell(|| format!("{} {} {}", line.level, line.text, line.fields));
+        }
+        log.clear();
+    }
+}
+
+fn ports(host: usize) -> [SocketAddr; 2] {
+    [addr(host), SocketAddr::new(addr(host).ip(), WRONG_PORT)]
+}

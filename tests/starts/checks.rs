@@ -1,0 +1,206 @@
+//! The properties, and the probes that check them while time passes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use memberlist_tests::{ms, secs};
+use tokio::time::{Instant, sleep};
+
+use super::application::{AddItem, Application};
+use super::campaign::Campaign;
+use super::plan::Defect;
+use super::replica::Replica;
+use super::rules::{READY_TIMEOUT, SEARCH_PERIOD};
+
+const PROBE_INTERVAL: Duration = ms(100);
+
+/// How long keys and jobs may take to move. A host that has lost most of its peers can need a minute to declare
+/// them dead, and then waits for another minute.
+const WORK_TIMEOUT: Duration = secs(150);
+
+const SLOTS: usize = 1024;
+
+const AUDITED_KEYS: usize = 12;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// Replicas never become ready beside a seed that refuses them.
+    RefusedStaysUnready,
+    /// A replica that no peer can dial stays unready, and reports that it is unreachable.
+    UndialableStaysUnready,
+    /// Refused and undialable replicas get no keys and no jobs.
+    BrokenGetsNoWork,
+    /// Replicas found a cluster only if the rule allows it, and only after its wait.
+    FoundsByTheRule,
+    /// Healthy replicas never found a second cluster, and all of them find each other.
+    OneCluster,
+    /// A correct configuration becomes ready in time, also beside broken replicas.
+    BecomesReady,
+    /// A healthy replica that was ready stays ready.
+    StaysReady,
+    /// The healthy replicas serve every key, run the job once, and sync the map.
+    Works,
+    NoPanic,
+}
+
+/// The first violation ends a run.
+pub type Verdict<T = ()> = Result<T, (Check, String)>;
+
+/// How often each situation has occurred.
+pub type Totals = BTreeMap<&'static str, usize>;
+
+impl Campaign {
+    /// Probes the replicas for `duration`.
+    pub async fn watch(&mut self, duration: Duration) -> Verdict {
+        let end = Instant::now() + duration;
+        self.probe()?;
+        while Instant::now() < end {
+            sleep(PROBE_INTERVAL.min(end - Instant::now())).await;
+            self.probe()?;
+        }
+        Ok(())
+    }
+
+    /// Probes the replicas until `problem` returns `None`. Fails `check` if that takes longer than `timeout`.
+    pub async fn watch_until(
+        &mut self,
+        check: Check,
+        timeout: Duration,
+        problem: impl Fn(&Self) -> Option<String>,
+    ) -> Verdict {
+        let deadline = Instant::now() + timeout;
+        while let Some(problem) = problem(self) {
+            if Instant::now() >= deadline {
+                return Err((check, problem));
+            }
+            sleep(PROBE_INTERVAL).await;
+            self.probe()?;
+        }
+        Ok(())
+    }
+
+    fn probe(&mut self) -> Verdict {
+        self.print_log();
+        self.record_excuses();
+
+        for replica in &self.replicas {
+            let is_ready = replica.is_ready();
+            if is_ready && !replica.was_ready {
+                self.tell(|| format!("{replica} is ready"));
+                self.check_new_readiness(replica)?;
+            }
+            if !is_ready && replica.was_ready && replica.defect.is_none() {
+                return Err((Check::StaysReady, format!("{replica} is no longer ready")));
+            }
+            if !replica.may_work && replica.has_work() {
+                return Err((Check::BrokenGetsNoWork, format!("{replica} has work")));
+            }
+        }
+
+        for replica in &mut self.replicas {
+            replica.was_ready = replica.was_ready || replica.is_ready();
+        }
+        Ok(())
+    }
+
+    /// Excuses last for the life of a process, because a replica acts on what it has learned earlier.
+    fn record_excuses(&mut self) {
+        for index in 0..self.replicas.len() {
+            let replica = &self.replicas[index];
+            if replica.was_ready {
+                continue;
+            }
+
+            let has_founder = self.group(replica.defect).any(|peer| peer.may_found && replica.sees(peer));
+            let may_found = has_founder || self.may_found(replica);
+            let may_work = may_found || self.may_work(replica);
+            let is_misled = self.is_misled_by_dns(replica);
+
+            let replica = &mut self.replicas[index];
+            replica.may_found |= may_found;
+            replica.may_work |= may_work;
+            replica.was_misled |= is_misled;
+        }
+    }
+
+    fn check_new_readiness(&self, replica: &Replica) -> Verdict {
+        let fail = |check| Err((check, format!("{replica} is ready")));
+        match replica.defect {
+            _ if replica.may_found => {}
+            Some(defect) if defect.is_refused() => return fail(Check::RefusedStaysUnready),
+            Some(Defect::UNDIALABLE) => return fail(Check::UndialableStaysUnready),
+            _ => {}
+        }
+
+        let members: Vec<_> = self.replicas.iter().filter(|peer| replica.sees(peer)).collect();
+        if members.iter().any(|member| member.was_ready) {
+            return Ok(());
+        }
+
+        // The replica and its peers have founded a cluster.
+        let is_separate = |other: &Replica| !members.iter().any(|member| other.sees(member));
+        let has_rival = self.healthy().any(|other| other.is_ready() && is_separate(other));
+        if replica.defect.is_none() && has_rival && !members.iter().any(|member| member.was_misled) {
+            return fail(Check::OneCluster);
+        }
+
+        // Through a one-way firewall, a group can hold seeds of both releases.
+        let is_mixed = members.iter().any(|member| member.defect != replica.defect);
+        let has_waited = members.iter().any(|member| member.started.elapsed() >= SEARCH_PERIOD);
+        let is_due = has_waited || self.may_found_immediately(replica.defect);
+        if is_mixed || replica.may_found && is_due { Ok(()) } else { fail(Check::FoundsByTheRule) }
+    }
+
+    pub fn unready_replica(&self) -> Option<String> {
+        self.healthy().find(|replica| !replica.was_ready).map(|replica| format!("{replica} is not ready"))
+    }
+
+    pub fn missing_member(&self) -> Option<String> {
+        self.healthy().find_map(|replica| {
+            let missing = self.healthy().find(|other| !replica.sees(other))?;
+            Some(format!("{replica} does not see {missing}"))
+        })
+    }
+
+    /// Checks that the healthy replicas do all the work.
+    pub async fn audit_work(&mut self) -> Verdict {
+        if !self.plan.has_work {
+            return Ok(());
+        }
+        self.count("audits of work");
+        self.watch_until(Check::Works, WORK_TIMEOUT, Self::misplaced_work).await?;
+
+        let carts = &self.applications().last().unwrap().carts;
+        let add_item = async |key: usize| carts.at(&key.to_string()).ask(&AddItem, secs(30)).await;
+        for result in join_all((0..AUDITED_KEYS).map(add_item)).await {
+            result.map_err(|error| (Check::Works, format!("a request to a cart failed: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the maps are synced. A lone replica with a rejoin file may still wait for its former peers.
+    pub async fn audit_maps(&mut self) -> Verdict {
+        if matches!(self.healthy().collect::<Vec<_>>()[..], [replica] if replica.has_rejoin_file) {
+            return Ok(());
+        }
+
+        let unsynced = |campaign: &Self| {
+            let states: Vec<_> = campaign.applications().map(|each| each.flags.sync_state()).collect();
+            states.iter().any(|state| !state.is_synced()).then(|| format!("the maps are {states:?}"))
+        };
+        self.watch_until(Check::Works, READY_TIMEOUT, unsynced).await
+    }
+
+    fn misplaced_work(&self) -> Option<String> {
+        let jobs = self.applications().filter(|application| application.runs_job()).count();
+        let slots: Vec<_> = self.applications().map(Application::open_slots).collect();
+        let is_placed =
+            slots.len() == self.healthy().count() && jobs == 1 && slots.iter().sum::<usize>() == SLOTS;
+        (!is_placed).then(|| format!("the healthy replicas run {jobs} jobs and serve {slots:?} slots"))
+    }
+
+    fn applications(&self) -> impl Iterator<Item = &Application> {
+        self.healthy().filter_map(|replica| replica.application.get())
+    }
+}

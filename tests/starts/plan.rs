@@ -1,0 +1,247 @@
+//! The deployment and the episodes that a seed draws.
+
+use std::time::Duration;
+
+use memberlist_tests::networks::Environment;
+use memberlist_tests::one_way::Blocked;
+use memberlist_tests::{ms, secs};
+use rand::RngExt;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom;
+
+pub type Rng = Xoshiro256PlusPlus;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    pub replicas: usize,
+    pub environment: Environment,
+    pub max_latency: Duration,
+    pub seed_list: SeedList,
+    /// The number of listed addresses at which no replica ever runs.
+    pub dead_addresses: usize,
+    /// Whether a host without a replica drops packets. Otherwise its port is closed.
+    pub are_idle_hosts_silent: bool,
+    pub has_rejoin_files: bool,
+    /// Whether the replicas have keyed actors, a singleton job and a shared map.
+    pub has_work: bool,
+    pub keeps_state: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeedList {
+    /// The only replica has no seeds.
+    Empty,
+    /// A fixed list of IP addresses.
+    Addresses,
+    /// A fixed list of names, each of which exists while its replica runs.
+    HostNames,
+    /// One name for all running replicas.
+    Service,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Episode {
+    FirstStart(Start),
+    Restart(Restart),
+    /// All replicas stop, and only this number of them returns at first.
+    PartialReturn(usize, Start),
+    DnsChange(DnsOutage),
+    BadRelease(BadRelease),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Start {
+    /// The time between the starts of two replicas.
+    pub interval: Duration,
+    /// A fault that begins with the first start.
+    pub dns: Option<DnsOutage>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Restart {
+    pub count: usize,
+    pub is_graceful: bool,
+    pub downtime: Duration,
+    /// Whether the replicas return with new names and addresses, and without their files.
+    pub has_new_hosts: bool,
+    pub start: Start,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct BadRelease {
+    pub defect: Defect,
+    pub count: usize,
+    /// Whether the broken replicas take the hosts and files of healthy replicas, instead of additional hosts.
+    pub is_in_place: bool,
+    pub start: Start,
+    pub disturbance: Option<Disturbance>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Defect {
+    WrongKey,
+    NoKey,
+    WrongLabel,
+    WrongPort,
+    /// The broken replicas reach only each other.
+    Partition,
+    Firewall(Blocked),
+}
+
+/// An event while broken replicas are running.
+#[derive(Clone, Copy, Debug)]
+pub enum Disturbance {
+    Dns(DnsOutage),
+    /// The broken replicas cannot reach the healthy replicas for this long.
+    Partition(Duration),
+    Restart(Restart),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct DnsOutage {
+    pub fault: DnsFault,
+    pub duration: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DnsFault {
+    /// Correct responses take three seconds.
+    Slow,
+    Timeout,
+    ServerFailure,
+    NotFound,
+    /// Each replica finds only itself.
+    OnlyOwn,
+    /// Each replica finds only the replicas of its own release.
+    OnlyOwnRelease,
+    /// The records do not follow starts and stops.
+    Stale,
+    /// The service has additional addresses, which are silent.
+    ExtraAddresses,
+}
+
+fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
+    *values.choose(rng).unwrap()
+}
+
+impl Plan {
+    pub fn draw(rng: &mut Rng) -> Self {
+        use Environment::{Mesh, MeshTcpOnly, Plain, TcpOnly};
+        use SeedList::{Addresses, Empty, HostNames, Service};
+
+        let replicas = rng.random_range(1..=5);
+        let has_seeds = replicas > 1 || rng.random_ratio(5, 6);
+        Self {
+            replicas,
+            environment: pick(rng, &[Plain, Plain, Plain, TcpOnly, Mesh, MeshTcpOnly]),
+            max_latency: ms(pick(rng, &[1, 1, 5, 80])),
+            seed_list: if has_seeds { pick(rng, &[Addresses, HostNames, Service, Service]) } else { Empty },
+            dead_addresses: if has_seeds { pick(rng, &[0, 0, 0, 1, 2]) } else { 0 },
+            are_idle_hosts_silent: rng.random(),
+            has_rejoin_files: rng.random_ratio(1, 3),
+            has_work: rng.random_ratio(1, 5),
+            keeps_state: rng.random_ratio(1, 3),
+        }
+    }
+
+    pub fn draw_episodes(&self, rng: &mut Rng) -> Vec<Episode> {
+        let mut episodes = vec![Episode::FirstStart(self.draw_start(rng))];
+
+        // Work makes an episode six times as expensive.
+        let count = if self.has_work { 1 } else { rng.random_range(1..=2) };
+        for _ in 0..count {
+            episodes.push(match rng.random_range(0..8) {
+                0 if self.has_dns() => Episode::DnsChange(DnsOutage::draw(rng)),
+                1 if self.replicas > 1 => {
+                    Episode::PartialReturn(rng.random_range(1..self.replicas), self.draw_start(rng))
+                }
+                3.. if self.seed_list != SeedList::Empty => Episode::BadRelease(self.draw_bad_release(rng)),
+                _ => Episode::Restart(self.draw_restart(rng, self.replicas)),
+            });
+        }
+        episodes
+    }
+
+    pub fn has_sidecars(&self) -> bool {
+        matches!(self.environment, Environment::Mesh | Environment::MeshTcpOnly)
+    }
+
+    fn has_dns(&self) -> bool {
+        matches!(self.seed_list, SeedList::HostNames | SeedList::Service)
+    }
+
+    fn draw_start(&self, rng: &mut Rng) -> Start {
+        Start {
+            interval: ms(pick(rng, &[0, 0, 0, 30, 1000, 4000, 17_000])),
+            dns: (self.has_dns() && rng.random()).then(|| DnsOutage::draw(rng)),
+        }
+    }
+
+    fn draw_restart(&self, rng: &mut Rng, max_count: usize) -> Restart {
+        Restart {
+            count: rng.random_range(1..=max_count),
+            is_graceful: rng.random(),
+            downtime: secs(pick(rng, &[0, 2, 20])),
+            has_new_hosts: self.seed_list == SeedList::Service && rng.random(),
+            start: self.draw_start(rng),
+        }
+    }
+
+    fn draw_bad_release(&self, rng: &mut Rng) -> BadRelease {
+        let defect = match Defect::draw(rng) {
+            // A replica behind a sidecar always has a key.
+            Defect::NoKey if self.has_sidecars() => Defect::WrongKey,
+            defect => defect,
+        };
+        let count = rng.random_range(1..=3);
+        let is_in_place = count < self.replicas && rng.random();
+
+        // One healthy replica keeps running in the cases that would otherwise be symmetric.
+        let healthy = if is_in_place { self.replicas - count } else { self.replicas };
+        let needs_survivor = defect.is_refused() || matches!(defect, Defect::Firewall(_)) && healthy == 1;
+        let max_restarts = healthy - usize::from(needs_survivor);
+
+        let disturbance = match rng.random_range(0..5) {
+            0 | 1 if self.has_dns() => Some(Disturbance::Dns(DnsOutage::draw(rng))),
+            2 if defect != Defect::Partition => Some(Disturbance::Partition(secs(pick(rng, &[8, 25])))),
+            _ if max_restarts > 0 => Some(Disturbance::Restart(self.draw_restart(rng, max_restarts))),
+            _ => None,
+        };
+        BadRelease { defect, count, is_in_place, start: self.draw_start(rng), disturbance }
+    }
+}
+
+impl Defect {
+    pub const UNDIALABLE: Self = Self::Firewall(Blocked::Inbound);
+
+    fn draw(rng: &mut Rng) -> Self {
+        match rng.random_range(0..10) {
+            0..3 => Self::WrongKey,
+            3 => Self::NoKey,
+            4 => Self::WrongLabel,
+            5 => Self::WrongPort,
+            6 => Self::Partition,
+            7 => Self::Firewall(Blocked::Outbound),
+            _ => Self::UNDIALABLE,
+        }
+    }
+
+    pub fn is_refused(self) -> bool {
+        matches!(self, Self::WrongKey | Self::NoKey | Self::WrongLabel)
+    }
+}
+
+impl DnsOutage {
+    fn draw(rng: &mut Rng) -> Self {
+        use DnsFault::*;
+
+        let faults = [Slow, Timeout, ServerFailure, NotFound, OnlyOwn, OnlyOwnRelease, Stale, ExtraAddresses];
+        Self { fault: pick(rng, &faults), duration: secs(pick(rng, &[2, 5, 9, 14, 17, 40])) }
+    }
+}
+
+impl DnsFault {
+    pub fn fails_lookups(self) -> bool {
+        matches!(self, Self::Timeout | Self::ServerFailure | Self::NotFound)
+    }
+}
