@@ -4,6 +4,7 @@ mod app;
 mod bad_replicas;
 mod clocks;
 mod commands;
+mod files;
 mod recipes;
 mod runs;
 mod takeover;

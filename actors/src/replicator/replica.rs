@@ -147,7 +147,7 @@ impl Replica {
     }
 
     /// Returns how long tombstones are kept if the map has no TTL, in microseconds.
-    pub(super) fn retention(&self) -> u64 {
+    pub(crate) fn retention(&self) -> u64 {
         microseconds(self.node().config.dead_retention)
     }
 

@@ -11,7 +11,7 @@ use super::time::{HOUR, Millis};
 pub(super) struct Pause {
     /// The time of the latest command, but more than the revision that the command has replaced. A plain counter
     /// would start again if a replica did not know of the earlier commands.
-    revision: u64,
+    pub(super) revision: u64,
     end: End,
 }
 

@@ -65,6 +65,11 @@ impl LocalCopy {
         self.0.now()
     }
 
+    /// Returns how long a tombstone is kept after its timestamp if the map has no TTL, in microseconds.
+    pub fn retention(&self) -> u64 {
+        self.0.retention()
+    }
+
     /// Returns the latest write to a key, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Option<Write> {
         self.0.read(|map| map.get(key))

@@ -3,12 +3,17 @@
 //! A shared map resolves conflicts by last-writer-wins, using the writers' clocks. To avoid depending on
 //! clocks, each node writes to its own key, and readers merge all values according to how far the job has
 //! progressed.
+//!
+//! The local copy may come from an outdated file, so a peer may have a newer value for any of its keys. An owner
+//! therefore removes only the versions that it has read. Version 0.1.4 removes newer versions too, so the latest
+//! pause or resume also has a key of its own, which an outdated file lacks.
 
 use std::cell::RefCell;
+use std::cmp::Reverse;
 use std::future::pending;
 use std::time::Duration;
 
-use actix_memberlist::internal::now;
+use actix_memberlist::internal::{LocalCopy, now};
 use actix_memberlist::{
     Cluster, Json, MapOptions, MemberState, SendError, ShareError, SharedMap, WeakCluster,
 };
@@ -30,6 +35,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// attempt skips the peers that have become unreachable.
 const READ_ROUND: Duration = Duration::from_millis(2500);
 const READ_BACKOFF: Duration = Duration::from_millis(200);
+
+/// How many superseded entries are kept if they are too old for the removal of a single version.
+const MAX_OLD_ENTRIES: usize = 8;
+
+/// Replaces the writer's name in the key of a pause, whose number is the pause's revision. No node has this name.
+const PAUSE_WRITER: &str = "";
 
 /// The name and instance ID of the node that wrote a copy of the job's record.
 type Writer = (String, u64);
@@ -86,19 +97,42 @@ impl MapStore {
     pub(super) async fn save(&self, record: &Record) -> Result<(), ShareError> {
         let map = self.open().await?;
         self.insert(&map, record)?;
+
         // Keep the old values until all replicas have the new value. The map retries a failed flush.
         if map.flush(FLUSH_TIMEOUT).await.is_complete() {
-            let view = self.node()?.view();
-            for (writer @ (name, run), old) in &map.to_vec() {
-                // A dead member may only be partitioned, and a removal would erase what it has written since.
-                // This node does not know the members that died before it joined. Such a member may have
-                // completed the occurrence that is still open here.
-                let may_write = view.get(name).map_or(record.open_occurrence().is_some(), |member| {
-                    member.id.run() == *run && member.state != MemberState::Left
-                });
-                if !may_write && record.clone().merge(old.0.clone()) == *record {
-                    map.remove(writer)?;
-                }
+            self.remove_superseded(&map, record)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the entries of former members that add nothing to `record`.
+    fn remove_superseded(&self, map: &Records, record: &Record) -> Result<(), ShareError> {
+        let view = self.node()?.view();
+        // Two owners with equal records would otherwise remove each other's entries.
+        let may_write = |(name, run): &Writer| {
+            view.get(name).is_some_and(|member| member.id.run() == *run && member.state != MemberState::Left)
+        };
+        let copy = LocalCopy::of_map(map);
+        let is_superseded = |value: &[u8]| {
+            copy.decode::<Json<Record>>(value).is_some_and(|old| record.clone().merge(old.0) == *record)
+        };
+
+        let mut entries = copy.entries();
+        entries.sort_by_key(|entry| Reverse(entry.time()));
+        let mut kept = 0;
+        for entry in entries {
+            let Some(writer) = copy.decode::<Writer>(entry.key()) else { continue };
+            if writer.0 == PAUSE_WRITER || may_write(&writer) || !entry.value().is_some_and(is_superseded) {
+                continue;
+            }
+
+            // The tombstone of a version is as old as that version, and must not expire before the peers have it.
+            if copy.now().saturating_sub(entry.time()) < copy.retention() / 2 {
+                copy.remove_version(&entry);
+            } else if kept < MAX_OLD_ENTRIES {
+                kept += 1;
+            } else {
+                map.remove(&writer)?;
             }
         }
         Ok(())
@@ -132,7 +166,8 @@ impl MapStore {
             if matches!(error, ShareError::Closed) {
                 self.map.take();
             }
-        })
+        })?;
+        insert_pause(map, record)
     }
 
     pub(super) async fn changed(&self) {
@@ -149,4 +184,21 @@ impl MapStore {
             map.close(FLUSH_TIMEOUT).await;
         }
     }
+}
+
+/// Copies `record` to the key of its pause, unless that key exists, and removes the keys of earlier pauses.
+fn insert_pause(map: &Records, record: &Record) -> Result<(), ShareError> {
+    let Some(pause) = record.pause else { return Ok(()) };
+    let key = (PAUSE_WRITER.to_owned(), pause.revision);
+    if map.contains_key(&key) {
+        return Ok(());
+    }
+    map.insert(key, Json(record.clone()))?;
+
+    for (key @ (name, revision), _) in &map.to_vec() {
+        if name == PAUSE_WRITER && *revision < pause.revision {
+            map.remove(key)?;
+        }
+    }
+    Ok(())
 }

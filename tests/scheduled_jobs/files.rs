@@ -1,0 +1,136 @@
+//! Progress files that are outdated, or cannot be saved.
+
+use std::rc::Rc;
+
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::{Cluster, Json, MapOptions, SharedMap};
+use actix_memberlist_services::{Schedule, Services};
+use memberlist_tests::secs;
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::app::{App, DAY, HOUR, JOB, MINUTE, in_mode, metrics};
+
+const MAP: &str = "schedule/billing";
+
+type Records = SharedMap<(String, u64), Json<Value>>;
+
+fn in_file(disk: &MemoryStore) -> MapOptions {
+    MapOptions::new().persist_in_memory(disk.clone())
+}
+
+async fn start(cluster: &TestCluster, app: &Rc<App>, disk: &MemoryStore) {
+    let app = app.clone();
+    let options = in_file(disk);
+    let release = async move |node: Cluster| {
+        let services = Services::start(&node).await.unwrap();
+        let job = services.schedule(JOB, app.schedule.borrow().clone()).progress_options(options.clone());
+        let app = app.clone();
+        job.start(async move |run| app.run(&node, run, None).await).await.unwrap().detach();
+        services
+    };
+    cluster.start(1, release).await;
+    sleep(secs(30)).await;
+}
+
+/// Starts replicas with empty disks. The first replica owns the job.
+async fn start_all<const N: usize>(cluster: &TestCluster, app: &Rc<App>) -> [MemoryStore; N] {
+    let disks = [(); N].map(|()| MemoryStore::new());
+    for disk in &disks {
+        start(cluster, app, disk).await;
+    }
+    disks
+}
+
+async fn set_paused(cluster: &TestCluster, is_paused: bool) {
+    let services: Services = cluster.app(0);
+    let result = if is_paused { services.pause_job(JOB, None).await } else { services.resume_job(JOB).await };
+    assert_eq!(result.unwrap().is_paused, is_paused);
+    sleep(secs(1)).await;
+}
+
+/// Returns the disks of two stopped replicas. The second replica has missed the last command.
+async fn miss_command(cluster: &TestCluster, app: &Rc<App>, is_pause: bool) -> [MemoryStore; 2] {
+    let disks = start_all(cluster, app).await;
+    set_paused(cluster, !is_pause).await;
+    cluster.terminate(1, secs(5)).await;
+    set_paused(cluster, is_pause).await;
+    cluster.terminate(0, secs(5)).await;
+    disks
+}
+
+async fn runs_in_three_minutes(app: &App) -> usize {
+    let before = app.attempts().len();
+    sleep(3 * MINUTE).await;
+    app.attempts().len() - before
+}
+
+#[test]
+fn later_command_wins_if_an_outdated_replica_starts_first() {
+    for (is_pause, runs) in [(true, 0), (false, 3)] {
+        in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
+            let [current, outdated] = miss_command(&cluster, &app, is_pause).await;
+            start(&cluster, &app, &outdated).await;
+            sleep(MINUTE).await;
+            assert_eq!(metrics(&cluster, 0).is_paused, !is_pause);
+
+            start(&cluster, &app, &current).await;
+            assert_eq!(runs_in_three_minutes(&app).await, runs);
+        });
+    }
+}
+
+#[test]
+fn later_command_wins_if_an_outdated_replica_removes_its_keys_as_version_0_1_4_does() {
+    for (is_pause, runs) in [(true, 0), (false, 3)] {
+        in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
+            let [current, outdated] = miss_command(&cluster, &app, is_pause).await;
+            let take_over = async move |node: Cluster| {
+                let records: Records = node.shared_map_with(MAP, in_file(&outdated)).await.unwrap();
+                let (_, record) = records.to_vec().pop().unwrap();
+                records.clear().unwrap();
+                records.insert(("released".into(), 1), record).unwrap();
+            };
+            cluster.start(1, take_over).await;
+
+            start(&cluster, &app, &current).await;
+            assert_eq!(runs_in_three_minutes(&app).await, runs);
+        });
+    }
+}
+
+#[test]
+fn outdated_replica_erases_no_run_that_it_has_missed() {
+    for downtime in [HOUR, 2 * DAY] {
+        in_mode(false, Schedule::every(HOUR), async |cluster, app, _| {
+            let [current, outdated] = start_all(&cluster, &app).await;
+            cluster.terminate(1, secs(5)).await;
+            cluster.app::<Services>(0).run_job(JOB).await.unwrap();
+            cluster.terminate(0, secs(5)).await;
+            cluster.advance_clocks(downtime);
+
+            start(&cluster, &app, &outdated).await;
+            start(&cluster, &app, &current).await;
+            let runs = cluster.app::<Services>(0).jobs().remove(0).runs;
+            assert_eq!(Vec::from_iter(runs.iter().map(|run| &run.node)), ["replica-3", "replica-1"]);
+        });
+    }
+}
+
+#[test]
+fn entries_of_former_owners_and_pauses_do_not_accumulate() {
+    // Tombstones are kept for 72 hours.
+    for (age, entries) in [(35 * HOUR, 2), (37 * HOUR, 10)] {
+        in_mode(false, Schedule::every(HOUR), async |cluster, app, _| {
+            let [disk] = start_all(&cluster, &app).await;
+            for _ in 0..11 {
+                cluster.terminate(0, secs(5)).await;
+                cluster.advance_clocks(age);
+                start(&cluster, &app, &disk).await;
+                set_paused(&cluster, false).await;
+            }
+            assert_eq!(cluster.node(0).metrics().maps[MAP].entries, entries);
+        });
+    }
+}
