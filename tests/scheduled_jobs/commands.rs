@@ -162,3 +162,22 @@ fn commands_fail_while_the_lease_store_is_down_and_start_no_run_later() {
         assert!(app.attempts().is_empty() && !metrics(&cluster, 0).is_paused);
     });
 }
+
+#[test]
+fn only_a_pause_without_a_limit_reports_its_age_even_on_a_new_replica() {
+    for (limit, hours) in [(None, 25), (Some(48 * HOUR), 0)] {
+        in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
+            let ages = || [0, 1].map(|replica| metrics(&cluster, replica).open_pause.as_secs() / 3600);
+            cluster.start(1, app.release()).await;
+            services(&cluster, 0).await.pause_job(JOB, limit).await.unwrap();
+            cluster.advance_clocks(25 * HOUR);
+            cluster.start(1, app.release()).await;
+            sleep(MINUTE).await;
+            assert_eq!(ages(), [hours; 2]);
+
+            services(&cluster, 0).await.resume_job(JOB).await.unwrap();
+            sleep(MINUTE).await;
+            assert_eq!(ages(), [0; 2]);
+        });
+    }
+}

@@ -81,6 +81,8 @@ pub struct ScheduleMetrics {
     pub is_paused: bool,
     /// When the current pause ends, if it has an end.
     pub paused_until: Option<SystemTime>,
+    /// How long the job had been paused without a limit when its record was last read. Zero without such a pause.
+    pub open_pause: Duration,
 }
 
 /// The metrics of one rate limiter on one node. They are up to 250 ms old.

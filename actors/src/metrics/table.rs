@@ -470,6 +470,8 @@ metrics_table! {
     = part(&metrics.schedules, |job| u64::from(job.is_record_ahead));
     { Gauge "memberlist_schedule_paused" "" ["name"] "1 while an operator has paused a scheduled job" }
     = part(&metrics.schedules, |job| u64::from(job.is_paused));
+    { Gauge "memberlist_schedule_open_pause_seconds" "seconds" ["name"] "how long a scheduled job has been paused without a limit" }
+    = part(&metrics.schedules, |job| job.open_pause);
     { Counter "memberlist_rate_limit_allowed" "" ["name"] "checks of a rate limiter that were allowed" }
     = part(&metrics.rate_limits, |limiter| limiter.allowed);
     { Counter "memberlist_rate_limit_refused" "" ["name"] "checks of a rate limiter that were refused" }

@@ -125,6 +125,7 @@ impl Monitor {
         self.control.publish(status, overdue_at.map(system_time));
         let mut metrics = self.metrics();
         (metrics.is_paused, metrics.paused_until) = (is_paused, paused_until);
+        metrics.open_pause = Duration::from_millis(record.pause.map_or(0, |pause| pause.open_for(now)));
         metrics.last_success = success.map(|success| system_time(success.ended));
         metrics.last_duration = Duration::from_millis(duration);
         metrics.is_crashing = record
@@ -139,6 +140,7 @@ impl Monitor {
         let mut metrics = self.metrics();
         (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);
         (metrics.is_crashing, metrics.is_paused, metrics.paused_until) = (false, false, None);
+        metrics.open_pause = Duration::ZERO;
     }
 
     pub(super) fn compare_clock(&self, record: &Record, now: Millis) {

@@ -28,6 +28,11 @@ impl Pause {
         Self { revision: previous.map_or(0, |previous| previous.revision.saturating_add(1)).max(now), end }
     }
 
+    /// Returns the age of a pause without a limit, or zero for any other pause.
+    pub(super) fn open_for(self, now: Millis) -> Millis {
+        if self.end == End::Open { now.saturating_sub(self.revision) } else { 0 }
+    }
+
     /// Returns the time up to which occurrences are skipped.
     pub(super) fn end(self, now: Millis) -> Millis {
         match self.end {
