@@ -2,6 +2,7 @@
 
 mod app;
 mod bad_replicas;
+mod blocked;
 mod clocks;
 mod commands;
 mod files;

@@ -61,7 +61,17 @@ impl Services {
     /// With a lease store, the status is up to 15 s old unless this replica owns the job.
     pub fn jobs(&self) -> Vec<JobStatus> {
         let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
-        JobControls::of(&self.inner).all().iter().map(|job| job.status(node.now())).collect()
+        let mut jobs: Vec<_> =
+            JobControls::of(&self.inner).all().iter().map(|job| job.status(node.now())).collect();
+
+        // A job whose thread is blocked cannot notice that it has moved.
+        let state = self.inner.read();
+        for job in &mut jobs {
+            if state.registry.claim(&job.name, JOB).is_some_and(|claim| claim.node != state.id) {
+                job.owner = None;
+            }
+        }
+        jobs
     }
 
     /// Runs a scheduled job now, on the replica that owns it, even if the job is paused. Returns when the run has

@@ -14,6 +14,7 @@ use futures_util::FutureExt;
 
 use super::node_jobs::NodeJobs;
 use super::standby::competitors;
+use super::watchdog::Watchdog;
 use crate::eligibility::outranked;
 use crate::registry::entry::{Ended, JOB, check_name};
 use crate::registry::error::ServicesError;
@@ -24,6 +25,12 @@ use crate::services::Services;
 /// The initial and maximum backoff after a job has panicked. The node waits this long before it tries to
 /// claim the job's name again.
 const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// This node's claim to the name of a job.
+pub(crate) struct JobClaim {
+    registration: Registration,
+    watchdog: Arc<Watchdog>,
+}
 
 impl Services {
     /// Runs a job as a cluster singleton, on one node at a time.
@@ -37,6 +44,7 @@ impl Services {
     ///   finish.
     /// - The job is also dropped if this replica is starting, drained or shutting down, and a replica in a
     ///   better state can take over.
+    /// - If other code blocks the thread for 30 s, and this node has peers, the node loses the name.
     /// - If the job panics, the panic is logged and the name is released. The node becomes a standby again
     ///   after one second. That delay doubles with each further panic, up to a minute.
     /// - The job does not start while the node is joining, or while the cluster rejects its join requests. If
@@ -44,8 +52,8 @@ impl Services {
     /// - After a pause of the whole process, the job does not continue until peers have responded.
     ///
     /// Two instances of the job can run concurrently, either briefly after a failure or on both sides of a
-    /// partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job whose
-    /// thread hangs keeps the name. [`Fenced::while_claimed`](crate::Fenced::while_claimed) has neither
+    /// partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job that
+    /// blocks its own thread keeps the name. [`Fenced::while_claimed`](crate::Fenced::while_claimed) has neither
     /// limitation, and provides a fencing token.
     ///
     /// This is the usual way to run continuous work on one node, such as a queue consumer. For work at fixed
@@ -94,20 +102,25 @@ impl Services {
     }
 
     /// Sleeps for `delay`, and then waits as a standby until this node has claimed the job's name.
-    pub(crate) async fn wait_for_job(
-        &self,
-        name: &str,
-        delay: Duration,
-    ) -> Result<Registration, ServicesError> {
-        let (key, serve) = ((name.into(), JOB.into()), Arc::new(|_: &Cluster, _| Ok(None)));
-        self.wait_for(key, Arc::new(|| true), serve, delay).await
+    pub(crate) async fn wait_for_job(&self, name: &str, delay: Duration) -> Result<JobClaim, ServicesError> {
+        let watchdog = Arc::new(Watchdog::new(&self.inner, name));
+        NodeJobs::of(&self.inner).add_watchdog(&watchdog);
+
+        // The node's thread starts the watchdog, because the caller may be blocked before it receives the claim.
+        let watching = watchdog.clone();
+        let serve = Arc::new(move |_: &Cluster, number| {
+            watching.set_claim(number);
+            Ok(None)
+        });
+        let registration = self.wait_for((name.into(), JOB.into()), Arc::new(|| true), serve, delay).await?;
+        Ok(JobClaim { registration, watchdog })
     }
 
     /// Runs a job for as long as this node holds the claim to the job's name. Returns `None` if the job was
     /// cancelled before it finished.
     pub(crate) async fn while_held<T>(
         &self,
-        claim: &Registration,
+        JobClaim { registration: claim, watchdog }: &JobClaim,
         job: impl Future<Output = T>,
     ) -> Result<Option<T>, Stopped> {
         let mut refusal = NodeJobs::of(&self.inner).refusal.subscribe();
@@ -115,7 +128,7 @@ impl Services {
             biased;
             ended = claim.ended() => if ended == Ended::Unknown { Err(Stopped) } else { Ok(None) },
             _ = refusal.changed() => Ok(None),
-            result = self.while_up_to_date(job) => Ok(Some(result)),
+            result = watchdog.watch(self.while_up_to_date(job)) => Ok(Some(result)),
         }
     }
 

@@ -9,3 +9,4 @@ pub(crate) mod job;
 pub(crate) mod join_gate;
 pub(crate) mod node_jobs;
 pub(crate) mod standby;
+mod watchdog;

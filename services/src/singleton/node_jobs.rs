@@ -1,7 +1,7 @@
 //! Stops and pauses all jobs of one node.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use tokio::time::timeout_at;
 
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
+use crate::singleton::watchdog::Watchdog;
 
 /// A graceful departure of this node from the cluster.
 #[derive(Clone)]
@@ -45,6 +46,7 @@ pub(crate) struct NodeJobs {
     paused: Mutex<Vec<Waker>>,
     /// The arbiter of the jobs that were scheduled outside an actix system.
     arbiter: Mutex<Option<ArbiterHandle>>,
+    watchdogs: Mutex<Vec<Weak<Watchdog>>>,
 }
 
 impl NodeJobs {
@@ -93,6 +95,16 @@ impl NodeJobs {
         lock(&self.scheduled)
     }
 
+    pub(super) fn add_watchdog(&self, watchdog: &Arc<Watchdog>) {
+        let mut watchdogs = lock(&self.watchdogs);
+        watchdogs.retain(|watchdog| watchdog.strong_count() > 0);
+        watchdogs.push(Arc::downgrade(watchdog));
+    }
+
+    fn watchdogs(&self) -> Vec<Arc<Watchdog>> {
+        lock(&self.watchdogs).iter().filter_map(Weak::upgrade).collect()
+    }
+
     /// Wakes a paused job at the next tick.
     pub(super) fn wake_later(&self, job: &Waker) {
         let mut paused = lock(&self.paused);
@@ -106,6 +118,7 @@ impl Extension for NodeJobs {
         self.stop_if_refused(node);
         let paused = std::mem::take(&mut *lock(&self.paused));
         paused.into_iter().for_each(Waker::wake);
+        self.watchdogs().iter().for_each(|watchdog| watchdog.tick(node));
     }
 
     fn before_leave(&self, own: NodeId, leave: BeforeLeave) -> BoxFuture<'_, ()> {
