@@ -57,7 +57,7 @@ impl Cluster {
     /// # Errors
     /// - [`ShareError::OtherTypes`] if the map's holders have incompatible types.
     /// - [`ShareError::File`] if the map's file is damaged, locked or not writable, or does not belong to
-    ///   this map.
+    ///   this map. A full disk is not an error here, but [`flush`](SharedMap::flush) reports it.
     /// - [`ShareError::Options`] if the options are invalid, or differ from an earlier call on this node.
     /// - [`ShareError::UnorderedKey`] if `K` is a `HashMap` or a `HashSet`.
     /// - Any error of [`shared_map`](Self::shared_map).

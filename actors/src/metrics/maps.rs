@@ -40,6 +40,8 @@ pub struct MapMetrics {
     pub save_failures: u64,
     /// True if the most recent attempt to save the map failed.
     pub is_save_failing: bool,
+    /// The path of the file and the error, if the most recent attempt to save the map failed.
+    pub save_error: Option<String>,
     /// The number of entries that a session store has evicted without logging a user out.
     pub evictions: u64,
     /// The number of sessions that a session store has evicted although they had been used and had not expired.

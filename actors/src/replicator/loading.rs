@@ -1,5 +1,6 @@
 //! Reads a map's files when the map is opened.
 
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::time::Duration;
 
 use memberlist_protocol::sync::lww_map::Room;
@@ -78,7 +79,13 @@ impl Replication {
         let file = FileState::new(store, last_sync, has_later_writes, journal.is_some());
         let saved =
             timeout(DISK_TIMEOUT, self.save(&file)).await.unwrap_or(Err(ThreadError::Late(DISK_TIMEOUT)));
-        saved.map_err(|error| failed(format!("cannot write it: {error}")))?;
+        match saved {
+            // A full disk is no mistake in the settings, and does not stop a running node either.
+            Err(ThreadError::Failed(error)) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+                self.report_save(&file, Some(error.to_string()));
+            }
+            saved => saved.map_err(|error| failed(format!("cannot write it: {error}")))?,
+        }
         self.file.get_or_init(|| file);
         Ok(())
     }

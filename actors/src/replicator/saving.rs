@@ -98,7 +98,15 @@ impl Replication {
     async fn save_and_report(&self) {
         let Some(file) = self.file.get() else { return };
         let error = self.save(file).await.err().map(|error| error.to_string());
-        lock(&self.replica.health).is_save_failing = error.is_some();
+        self.report_save(file, error);
+    }
+
+    pub(super) fn report_save(&self, file: &FileState, error: Option<String>) {
+        let mut health = lock(&self.replica.health);
+        health.is_save_failing = error.is_some();
+        health.save_error = error.as_ref().map(|error| format!("{}: {error}", file.store.place()));
+        drop(health);
+
         file.last_error.replace(error.clone());
         match error {
             None => file.reset_backoff(),

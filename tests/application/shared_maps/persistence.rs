@@ -260,6 +260,39 @@ fn failed_save_is_reported_and_retried() {
 }
 
 #[test]
+fn map_opens_on_a_full_disk_but_not_on_one_that_forbids_writes() {
+    use ErrorKind::{PermissionDenied, QuotaExceeded, StorageFull};
+
+    for (error, opens) in [(StorageFull, true), (QuotaExceeded, true), (PermissionDenied, false)] {
+        paused(async {
+            let world = new_world();
+            let (_peer, on_peer) = start(&world, 0, &[], MapOptions::new()).await;
+            on_peer.insert(1, 1).unwrap();
+            let node = world.builder(1).seeds(seed(0)).start().await.unwrap();
+            let disk = MemoryStore::new();
+            disk.slow(ms(100));
+            let fail_after_the_read = async {
+                sleep(ms(150)).await;
+                disk.fail(Some(error));
+            };
+            let open = node.shared_map_with::<u32, u32>("map", in_file(&disk));
+            let (opened, ()) = tokio::join!(open, fail_after_the_read);
+            assert_eq!(opened.is_ok(), opens, "{opened:?}");
+
+            let Ok(map) = opened else { return };
+            assert_eq!((map.sync_state(), map.get(&1)), (SyncState::Synced, Some(1)));
+            assert!(map_metrics(&node).is_save_failing && map.flush(secs(1)).await.save_error.is_some());
+
+            disk.fail(None);
+            soon(&world, secs(3), || !map_metrics(&node).is_save_failing).await;
+            node.shutdown().await;
+            let (_node, restored) = start(&world, 2, &[], in_file(&disk)).await;
+            assert_eq!(restored.get(&1), Some(1));
+        });
+    }
+}
+
+#[test]
 fn damaged_foreign_or_unwritable_file_is_an_error_and_stays_unchanged() {
     paused(async {
         let (world, disk) = (new_world(), MemoryStore::new());
