@@ -1,11 +1,12 @@
 //! Progress files that are outdated, or cannot be saved.
 
+use std::io::ErrorKind::StorageFull;
 use std::rc::Rc;
 
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, Json, MapOptions, SharedMap};
-use actix_memberlist_services::{Schedule, Services};
+use actix_memberlist_services::{JobCommandError, Schedule, Services};
 use memberlist_tests::secs;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -133,4 +134,34 @@ fn entries_of_former_owners_and_pauses_do_not_accumulate() {
             assert_eq!(cluster.node(0).metrics().maps[MAP].entries, entries);
         });
     }
+}
+
+#[test]
+fn job_leaves_a_full_disk_and_can_be_paused() {
+    in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
+        let [owner, _, first_standby] = start_all(&cluster, &app).await;
+        owner.fail(Some(StorageFull));
+        first_standby.fail(Some(StorageFull));
+
+        for (is_paused, runs) in [(true, 0), (false, 3)] {
+            set_paused(&cluster, is_paused).await;
+            assert_eq!(runs_in_three_minutes(&app).await, runs);
+        }
+        assert_eq!(app.runner(&cluster), 1);
+    });
+}
+
+#[test]
+fn job_stays_on_one_replica_while_all_disks_are_full() {
+    in_mode(false, Schedule::every(MINUTE), async |cluster, app, log| {
+        let disks: [_; 3] = start_all(&cluster, &app).await;
+        disks.iter().for_each(|disk| disk.fail(Some(StorageFull)));
+        assert_eq!(runs_in_three_minutes(&app).await, 3);
+        assert_eq!(log.with("passing a scheduled job").len(), 2);
+        let result = cluster.app::<Services>(0).resume_job(JOB).await;
+        assert!(matches!(result, Err(JobCommandError::Unconfirmed(_))), "{result:?}");
+
+        disks[0].fail(None);
+        assert_eq!((runs_in_three_minutes(&app).await, app.runner(&cluster)), (3, 0));
+    });
 }

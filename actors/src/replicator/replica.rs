@@ -223,6 +223,10 @@ impl Replica {
         lock(&self.health).holders
     }
 
+    pub(crate) fn is_save_failing(&self) -> bool {
+        lock(&self.health).is_save_failing
+    }
+
     pub(crate) fn watch(&self) -> Follower<()> {
         self.changed.follow()
     }

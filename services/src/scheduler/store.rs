@@ -68,6 +68,11 @@ impl Store {
         }
     }
 
+    /// Returns whether this replica has a progress file that it cannot save.
+    pub(super) fn is_file_failing(&self) -> bool {
+        matches!(self, Self::Map(map) if map.is_file_failing())
+    }
+
     /// Checks that the saved record would survive a crash of this replica.
     pub(super) async fn confirm(&self) -> Result<(), String> {
         match self {

@@ -232,13 +232,14 @@ impl Task {
         Ok(())
     }
 
-    /// Waits until the failed occurrence is completed or skipped, or until no other replica can run the job. If
-    /// this replica competed again sooner, the job could alternate between two broken replicas.
+    /// Waits until the failed occurrence is completed or skipped and the progress file can be saved, or until no
+    /// other replica can run the job. If this replica competed again sooner, the job could alternate between two
+    /// broken replicas.
     async fn let_others_try(&self) {
         let (failed, earliest_return) = (self.job.open_occurrence.get(), now() + FAILING_PAUSE);
         let is_open = || failed.is_some() && self.job.open_occurrence.get() == failed;
         while self.mode.has_eligible_competitor(&self.job.settings.name)
-            && (now() < earliest_return || is_open())
+            && (now() < earliest_return || is_open() || self.job.store.is_file_failing())
         {
             sleep(CHECK_INTERVAL).await;
         }

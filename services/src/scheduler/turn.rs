@@ -49,7 +49,7 @@ pub(super) enum TurnEnd {
     ClockDisagrees,
     /// This replica is ineligible, and a better replica should take over the job.
     Outranked,
-    /// The job keeps failing on this replica, so another replica should try it.
+    /// The job or its progress file keeps failing on this replica, so another replica should try it.
     Failing,
 }
 
@@ -91,14 +91,10 @@ impl<'j> Turn<'j> {
             if self.mode.is_outranked(&job.settings.name) {
                 return Ok(TurnEnd::Outranked);
             }
-            if self.failures.get() >= MAX_LOCAL_FAILURES
+            if let Some(cause) = self.local_fault()
                 && self.mode.has_eligible_competitor(&job.settings.name)
             {
-                log!(
-                    job.monitor,
-                    warn,
-                    "passing a scheduled job to another replica, because it keeps failing here"
-                );
+                log!(job.monitor, warn, "passing a scheduled job to another replica, because {cause}");
                 return Ok(TurnEnd::Failing);
             }
             let times = self.times()?;
@@ -120,6 +116,15 @@ impl<'j> Turn<'j> {
             }
         }
         Ok(TurnEnd::Stopped)
+    }
+
+    /// Returns the reason why the job may do better on another replica, if there is one.
+    fn local_fault(&self) -> Option<&'static str> {
+        if self.job.store.is_file_failing() {
+            Some("its progress file cannot be saved here")
+        } else {
+            (self.failures.get() >= MAX_LOCAL_FAILURES).then_some("it keeps failing here")
+        }
     }
 
     /// Loads the job's record, and retries while the store fails. If a stop is requested, waits until the

@@ -110,6 +110,11 @@ impl LocalCopy {
         self.0.holders()
     }
 
+    /// Returns whether the most recent attempt to save the map failed.
+    pub fn is_save_failing(&self) -> bool {
+        self.0.is_save_failing()
+    }
+
     /// Returns the time before which all writes have expired.
     pub fn expired_before(&self) -> u64 {
         self.0.peek(|map| map.expired_before())

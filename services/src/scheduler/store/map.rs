@@ -138,6 +138,10 @@ impl MapStore {
         Ok(())
     }
 
+    pub(super) fn is_file_failing(&self) -> bool {
+        self.map.borrow().as_ref().is_some_and(|map| LocalCopy::of_map(map).is_save_failing())
+    }
+
     pub(super) async fn confirm(&self) -> Result<(), String> {
         let report = self.open().await.map_err(|error| error.to_string())?.flush(FLUSH_TIMEOUT).await;
         if let Some(holder) = report.unreachable.first() {
