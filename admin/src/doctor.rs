@@ -93,6 +93,7 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
     causes::drop_side_effects(&mut found);
     failed::merge_pauses(&mut found);
     jobs::prefer_failures(&mut found);
+    maps::prefer_failing_disks(&mut found);
     message_types::combine_nodes(&mut found);
     let mut hints = reported(&known, |report| &report.hints);
     if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {

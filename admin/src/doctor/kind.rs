@@ -212,7 +212,7 @@ impl Kind {
                 "Finish or roll back the deploy. To change a message type without failures, give it a new \
                  version and serve both versions."
             }
-            Self::MapFile => "Check free space and permissions. The node's log has the error.",
+            Self::MapFile => "Check free space and permissions on that disk.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
             Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
             Self::MapUnsynced => "Check that the node has joined and reaches another holder.",

@@ -5,30 +5,44 @@ use std::collections::BTreeMap;
 use actix_memberlist::Name;
 use actix_memberlist::metrics::MapMetrics;
 
-use super::finding::{Finding, Kind, for_each_name, list_names};
+use super::causes::{Located, blamed};
+use super::finding::{Finding, Kind, finding, first_few, for_each_name, list_names};
 
 /// A map is reported as nearly full once it has used this percentage of its size budget.
 const NEARLY_FULL: u64 = 80;
+
+/// Maximum number of holders in the details of one finding, which keeps the reports of a large cluster small.
+const MAX_INVOLVED: usize = 32;
 
 /// A function that checks a shared map for one kind of problem. If the map has the problem, the function
 /// describes the problem. Otherwise, it returns `None`.
 type Check = fn(&MapMetrics) -> Option<String>;
 
-const CHECKS: [(Kind, Check); 5] = [
+const CHECKS: [(Kind, Check); 4] = [
     (Kind::MapFile, save_failure),
     (Kind::MapFull, nearly_full),
-    (Kind::MapDiffers, differing_copies),
     (Kind::MapUnsynced, not_synced),
     (Kind::MapTtl, missing_ttl),
 ];
 
 pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
-    CHECKS.into_iter().flat_map(|(about, check)| for_each_name(about, maps, check)).collect()
+    let checked = CHECKS.into_iter().flat_map(|(about, check)| for_each_name(about, maps, check));
+    checked.chain(first_few(maps.iter().filter_map(|(name, map)| differing_copies(name, map)))).collect()
+}
+
+/// Drops what the peers report about a member that cannot save its maps. Such a member does not confirm the writes
+/// that must be saved, such as logouts.
+pub(super) fn prefer_failing_disks(found: &mut Vec<Located>) {
+    let failing = blamed(found, &[Kind::MapFile]);
+    found.retain(|(_, Finding { about, involves, .. })| {
+        let is_explained = !involves.is_empty() && involves.iter().all(|member| failing.contains(member));
+        !(is_explained && matches!(about, Kind::MapDiffers | Kind::Log))
+    });
 }
 
 fn save_failure(map: &MapMetrics) -> Option<String> {
-    let text = "cannot be saved, so recent writes are lost if all holders stop";
-    map.is_save_failing.then(|| text.to_owned())
+    let error = map.save_error.as_ref()?;
+    Some(format!("cannot be saved to {error}"))
 }
 
 fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> Option<String> {
@@ -45,9 +59,11 @@ fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> O
     })
 }
 
-fn differing_copies(map: &MapMetrics) -> Option<String> {
+fn differing_copies(name: &Name, map: &MapMetrics) -> Option<Finding> {
     let members = listed(&map.differing_holders)?;
-    Some(format!("has differed from the copy on {members} for over a minute"))
+    let text = format!("{name:?} has differed from the copy on {members} for over a minute");
+    let involves = map.differing_holders.iter().take(MAX_INVOLVED).map(ToString::to_string).collect();
+    Some(Finding { involves, ..finding(Kind::MapDiffers, text) })
 }
 
 fn not_synced(map: &MapMetrics) -> Option<String> {
@@ -86,6 +102,10 @@ mod tests {
         move |map| (map.bytes, map.budget_used) = (bytes, bytes)
     }
 
+    fn full_disk(map: &mut MapMetrics) {
+        map.save_error = Some("/data/flags: no space".to_owned());
+    }
+
     #[track_caller]
     fn assert_one(change: impl Fn(&mut MapMetrics), about: Kind, words: [&str; 2]) {
         let found = found(&["flags"], change);
@@ -116,8 +136,22 @@ mod tests {
         assert_one(|map| map.differing_holders = members(), Kind::MapDiffers, ["on n1, n2 for", "Compare"]);
         assert_one(|map| map.holders_without_ttl = members(), Kind::MapTtl, ["on n1, n2, where", "same TTL"]);
         assert_one(|map| map.is_synced = false, Kind::MapUnsynced, ["not synced", "has joined"]);
-        assert_one(|map| map.is_save_failing = true, Kind::MapFile, ["cannot be saved", "permissions"]);
+        assert_one(full_disk, Kind::MapFile, ["cannot be saved to /data/flags: no space", "permissions"]);
         assert_eq!(found(&["flags"], |map| map.save_failures = 3), [], "past failures are not reported");
+    }
+
+    #[test]
+    fn full_disk_explains_only_the_findings_that_involve_no_other_member() {
+        for (peers, expected) in [(&["n1"][..], 1), (&["n1", "n3"], 3), (&[], 2)] {
+            let mut at_peer =
+                found(&["flags"], |map| map.differing_holders.extend(peers.iter().map(|&peer| peer.into())));
+            at_peer.push(finding(Kind::Log, "a holder does not confirm writes").involving(peers));
+            let mut all = vec![("n1".to_owned(), found(&["flags"], full_disk).remove(0))];
+            all.extend(at_peer.into_iter().map(|finding| ("n2".to_owned(), finding)));
+
+            prefer_failing_disks(&mut all);
+            assert_eq!((all.len(), &all[0].1.about), (expected, &Kind::MapFile));
+        }
     }
 
     #[test]
