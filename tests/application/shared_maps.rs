@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 mod bad_holders;
+mod defaults;
 mod expiry;
 mod faulty_holders;
 mod flush;

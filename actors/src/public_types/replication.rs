@@ -23,7 +23,8 @@ pub enum SyncState {
 
 impl SyncState {
     /// Returns true unless the state is [`Unsynced`](Self::Unsynced). An unsynced copy may lack entries that
-    /// other nodes have. So check this before you write a default value for a missing entry.
+    /// other nodes have. So may a synced copy in a partition, so write a default value with
+    /// [`insert_default`](crate::SharedMap::insert_default).
     pub fn is_synced(self) -> bool {
         self != Self::Unsynced
     }

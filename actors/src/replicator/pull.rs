@@ -15,6 +15,7 @@ use super::legacy::{Pull, Pulled};
 use super::replication::{Fill, MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
 use super::wire::{Fetch, FetchKept, Fetched, Greet, Greeting, Profile};
+use super::writes::DEFAULT_TIME;
 use crate::metrics::DropReason;
 use crate::public_types::MissingReason;
 use crate::runtime::{LogLine, after, log, logs, now};
@@ -248,7 +249,9 @@ impl Replication {
         };
         let keys = self.transfer(from, &transfer, fetch).await?;
         // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
-        let gap = own.gap.filter(|gap| keys.values().any(|time| *time < gap.provisional_before));
+        let gap = own.gap.filter(|gap| {
+            keys.values().any(|time| (DEFAULT_TIME + 1..gap.provisional_before).contains(time))
+        });
         self.drop_provisional(from, gap.map(|gap| gap.replicated_before()), keys).await;
         self.merge_history(History { gap: None, ..own }, gap.is_some());
         if is_filling {

@@ -24,6 +24,9 @@ const READ_PAGE_BYTES: usize = 1 << 20;
 /// limit ensures that every accepted write can still be overwritten by a write with a higher timestamp.
 const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
 
+/// The timestamp of a default value. Every other write is later, on nodes of any version.
+pub(super) const DEFAULT_TIME: u64 = 0;
+
 /// The outcome of merging a peer's writes. Each field counts writes.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Merged {
@@ -60,6 +63,24 @@ impl Replica {
             let value = value(&contents.map);
             self.check_size(key, value.as_deref())?;
             self.set(contents, key, value.as_deref(), now)
+        })
+    }
+
+    /// Stores `value` with the earliest possible timestamp, unless the key has a value or a tombstone.
+    pub(crate) fn write_default(&self, key: &[u8], value: &[u8]) -> Result<(), ShareError> {
+        if self.options.ttl.is_some() {
+            return Err(ShareError::Options(
+                "a value with a TTL cannot store defaults; use `unwrap_or` on each read",
+            ));
+        }
+        self.check_size(key, Some(value))?;
+
+        self.update(|contents, _| {
+            self.check_writable(contents)?;
+            if contents.map.get(key).is_some() {
+                return Ok(());
+            }
+            self.set(contents, key, Some(value), DEFAULT_TIME)
         })
     }
 

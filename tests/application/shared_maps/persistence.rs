@@ -216,10 +216,13 @@ fn empty_holder_of_an_earlier_release_does_not_erase_an_old_file() {
         node.shutdown().await;
         sleep(secs(2 * RETENTION)).await;
         let old = world.builder(1).of_version_1().start().await.unwrap();
-        open_with(&old, MapOptions::new()).await.insert(2, 2).unwrap();
+        let on_old = open_with(&old, MapOptions::new()).await;
+        on_old.insert(2, 2).unwrap();
+        // The timestamp of a default does not prove that this holder is old.
+        on_old.insert_default(3, 3).unwrap();
         let (_node, map) = start(&world, 0, &[1], in_file(&disk)).await;
         sleep(secs(60)).await;
-        assert_eq!(map.to_vec(), [(1, 1), (2, 2)]);
+        assert_eq!(map.to_vec(), [(1, 1), (2, 2), (3, 3)]);
     });
 }
 

@@ -28,6 +28,15 @@ impl<T: Shareable> SharedCell<T> {
         self.0.insert((), value)
     }
 
+    /// Gives the cell a default value, which loses against every [`set`](Self::set) and [`clear`](Self::clear). See
+    /// [`SharedMap::insert_default`].
+    ///
+    /// # Errors
+    /// The same errors as [`SharedMap::insert_default`].
+    pub fn set_default(&self, value: T) -> Result<(), ShareError> {
+        self.0.insert_default((), value)
+    }
+
     /// Removes the value.
     ///
     /// # Errors

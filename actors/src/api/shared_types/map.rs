@@ -84,12 +84,32 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     ///   stopped.
     /// - [`ShareError::Closed`] after [`close`](Self::close).
     pub fn insert(&self, key: K, value: V) -> Result<(), ShareError> {
-        let key = encode_readable(&key, self.checks.is_key_recursive)?;
-        let value = encode_readable(&value, self.checks.is_value_recursive)?;
+        let (key, value) = self.encode_entry(&key, &value)?;
+        self.replica.write(&key, |_| Some(value))
+    }
+
+    /// Gives a key a default value, unless the key has a value or a tombstone.
+    ///
+    /// A default loses against every [`insert`](Self::insert) and [`remove`](Self::remove) on any node, even an
+    /// earlier one that this node has not received yet. Every replica can therefore call this at startup, whether or
+    /// not its copy is synced. If nodes write different defaults concurrently, the same one wins on all nodes.
+    ///
+    /// # Errors
+    /// Returns the errors of [`insert`](Self::insert). Returns [`ShareError::Options`] if the map has a TTL, because
+    /// a default counts as older than any other write, and would expire immediately.
+    #[doc(alias = "or_insert", alias = "insert_if_absent")]
+    pub fn insert_default(&self, key: K, value: V) -> Result<(), ShareError> {
+        let (key, value) = self.encode_entry(&key, &value)?;
+        self.replica.write_default(&key, &value)
+    }
+
+    fn encode_entry(&self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), ShareError> {
+        let key = encode_readable(key, self.checks.is_key_recursive)?;
+        let value = encode_readable(value, self.checks.is_value_recursive)?;
         if self.checks.may_key_be_unordered && self.replica.should_check_key() {
             encoding::warn_if_unordered::<K>(&self.replica, &key);
         }
-        self.replica.write(&key, |_| Some(value))
+        Ok((key, value))
     }
 
     /// Removes a key. The removal also overrides earlier writes to the key that this node has not seen yet.
