@@ -5,6 +5,7 @@
 mod data;
 mod fault_pairs;
 mod flapping;
+mod jobs;
 mod kept_states;
 mod message_types;
 mod real_time;

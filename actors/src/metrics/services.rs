@@ -83,6 +83,8 @@ pub struct ScheduleMetrics {
     pub paused_until: Option<SystemTime>,
     /// How long the job had been paused without a limit when its record was last read. Zero without such a pause.
     pub open_pause: Duration,
+    /// Why no run can start, as far as this node can tell. The text is meant for operators, and may change.
+    pub obstacle: Option<&'static str>,
 }
 
 /// The metrics of one rate limiter on one node. They are up to 250 ms old.

@@ -10,7 +10,8 @@ use super::causes::Located;
 use super::finding::{Finding, Kind, OverdueJob, finding, first_few, for_each_name};
 
 pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) -> Vec<Finding> {
-    let mut found = first_few(jobs.iter().filter_map(|(name, job)| overdue(name, job, now)));
+    let mut found = for_each_name(Kind::JobCannotRun, jobs, obstacle);
+    found.extend(first_few(jobs.iter().filter_map(|(name, job)| overdue(name, job, now))));
     found.extend(for_each_name(Kind::JobRecordAhead, jobs, record_ahead));
     found.extend(for_each_name(Kind::JobCrashes, jobs, crashes));
     found
@@ -55,6 +56,10 @@ fn overdue(name: &Name, job: &ScheduleMetrics, now: SystemTime) -> Option<Findin
     };
     let text = format!("{name:?} is overdue by {} and {last_success}; {failures}", in_seconds(job.overdue));
     Some(Finding { job: Some(details), advice, ..finding(Kind::JobOverdue, text).with_age(job.overdue) })
+}
+
+fn obstacle(job: &ScheduleMetrics) -> Option<String> {
+    job.obstacle.map(|obstacle| format!("cannot run, because {obstacle}"))
 }
 
 fn record_ahead(job: &ScheduleMetrics) -> Option<String> {

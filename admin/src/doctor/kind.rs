@@ -60,6 +60,8 @@ pub(crate) enum Kind {
     JobRecordAhead,
     /// The processes of consecutive runs of a scheduled job have died.
     JobCrashes,
+    /// No run of a scheduled job can start, whether or not a run is due.
+    JobCannotRun,
     /// An operator has paused a scheduled job. This category is used only for hints.
     JobPaused,
     /// States that `keep_state` should protect have no backup.
@@ -199,6 +201,7 @@ impl Kind {
             Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable lease store.",
             Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
             Self::JobCrashes => "Check whether the job runs out of memory or aborts the process.",
+            Self::JobCannotRun => "Read that node's log. Check the lease store, and look for blocking calls.",
             Self::JobPaused => "`memberlist jobs resume` ends the pause.",
             Self::UnprotectedStates => {
                 "Host these actors with `keep_state` on a second replica that is reachable."
@@ -263,6 +266,7 @@ mod tests {
             (Kind::JobOverdue, "job_overdue"),
             (Kind::JobRecordAhead, "job_record_ahead"),
             (Kind::JobCrashes, "job_crashes"),
+            (Kind::JobCannotRun, "job_cannot_run"),
             (Kind::JobPaused, "job_paused"),
             (Kind::UnprotectedStates, "unprotected_states"),
             (Kind::UnreadableStates, "unreadable_states"),

@@ -1,6 +1,6 @@
 //! The state through which other threads and peers see and steer the scheduled jobs of this replica.
 
-use std::sync::{Arc, Mutex, Once, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use actix::Message;
@@ -10,9 +10,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::obstacles::Obstacles;
 use super::status::JobStatus;
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
+use crate::singleton::node_jobs::NodeJobs;
 
 /// How long the owner of a job has to execute a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,11 +71,21 @@ pub(super) struct JobControl {
     status: Mutex<(JobStatus, Option<SystemTime>)>,
     /// The queue of the latest turn. It closes when this replica stops owning the job.
     orders: Mutex<Option<mpsc::Sender<Order>>>,
+    obstacles: Mutex<Obstacles>,
 }
 
 impl JobControl {
-    pub(super) fn new(node: &str) -> Self {
-        Self { node: node.to_owned(), status: Mutex::default(), orders: Mutex::default() }
+    pub(super) fn new(node: &str, obstacles: Obstacles) -> Self {
+        Self {
+            node: node.to_owned(),
+            status: Mutex::default(),
+            orders: Mutex::default(),
+            obstacles: Mutex::new(obstacles),
+        }
+    }
+
+    pub(super) fn obstacles(&self) -> MutexGuard<'_, Obstacles> {
+        lock(&self.obstacles)
     }
 
     pub(super) fn publish(&self, status: JobStatus, overdue_at: Option<SystemTime>) {
@@ -120,18 +132,22 @@ impl JobControl {
 }
 
 /// The scheduled jobs of a node, by name.
+#[derive(Default)]
 pub(crate) struct JobControls {
     jobs: Mutex<SortedMap<Arc<str>, Weak<JobControl>>>,
-    serving: Once,
-}
-
-impl Default for JobControls {
-    fn default() -> Self {
-        Self { jobs: Mutex::default(), serving: Once::new() }
-    }
+    /// Set when the first job is scheduled.
+    inner: OnceLock<Weak<Inner>>,
 }
 
 impl Extension for JobControls {
+    fn on_tick(&self, _: &Cluster) {
+        let Some(inner) = self.inner.get().and_then(Weak::upgrade) else { return };
+        let blocked = NodeJobs::of(&inner).blocked();
+        for job in self.all() {
+            job.obstacles().update(&inner, &blocked);
+        }
+    }
+
     fn forget_unused(&self) {
         lock(&self.jobs).retain(|_, job| job.strong_count() > 0);
     }
@@ -146,7 +162,9 @@ impl JobControls {
     pub(super) fn add(inner: &Arc<Inner>, node: &Cluster, name: Arc<str>, control: &Arc<JobControl>) {
         let controls = Self::of(inner);
         lock(&controls.jobs).insert(name, Arc::downgrade(control));
-        controls.serving.call_once(|| serve(Arc::downgrade(inner), node));
+        if controls.inner.set(Arc::downgrade(inner)).is_ok() {
+            serve(Arc::downgrade(inner), node);
+        }
     }
 
     pub(super) fn get(&self, name: &str) -> Option<Arc<JobControl>> {

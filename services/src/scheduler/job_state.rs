@@ -89,6 +89,7 @@ impl Job {
     pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
         let (version, mut record) =
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;
+        self.monitor.store_succeeded();
         if let Some(record) = &mut record {
             record.pause = record.pause.max(self.pause.get());
             self.pause.set(record.pause);

@@ -23,6 +23,7 @@ mod error;
 mod history;
 mod job_state;
 mod monitor;
+mod obstacles;
 mod pause;
 mod plan;
 mod record;

@@ -9,6 +9,7 @@ use actix_memberlist::{Cluster, LogCause, NodeId};
 
 use super::builder::JobSettings;
 use super::control::JobControl;
+use super::obstacles::Obstacles;
 use super::plan::{Skip, SkipReason};
 use super::record::{MAX_CLOCK_SKEW, Occurrence, Record};
 use super::schedule::Schedule;
@@ -62,13 +63,15 @@ pub(super) struct Monitor {
 
 impl Monitor {
     pub(super) fn new(node: &Cluster, settings: &JobSettings) -> Self {
+        let metrics = node.schedule_metrics(&settings.name);
+        let obstacles = Obstacles::new(settings.name.clone(), metrics.clone());
         let monitor = Self {
             node: node.view().local().id.clone(),
             name: settings.name.clone(),
-            control: Arc::new(JobControl::new(node.view().local().name())),
+            control: Arc::new(JobControl::new(node.view().local().name(), obstacles)),
             overdue_after: settings.overdue_after,
             crash_retries: settings.policy.crash_retries,
-            metrics: node.schedule_metrics(&settings.name),
+            metrics,
             warnings: LogLimiter::new(1, WARNING_INTERVAL),
         };
         // Prometheus only sees the increase of a counter that existed before.
@@ -188,7 +191,12 @@ impl Monitor {
         }
     }
 
+    pub(super) fn store_succeeded(&self) {
+        self.control.obstacles().is_record_failing = false;
+    }
+
     pub(super) fn store_failed(&self, error: &str) {
+        self.control.obstacles().is_record_failing = true;
         if self.warnings.allow("store", now()).is_some() {
             log!(self, warn, error, "cannot read or write the record of a scheduled job, so no run starts");
         }

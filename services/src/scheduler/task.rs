@@ -257,6 +257,10 @@ impl Task {
         work: &mut impl Work,
     ) -> Result<TurnEnd, Fault> {
         let (mut candidate, began) = (self.mode.stand_by(&self.job.settings.name)?, now());
+        if let Candidate::Lease(candidate) = &candidate {
+            self.job.monitor.control.obstacles().follow_lease(candidate.store_errors());
+        }
+
         let end = loop {
             let is_last_resort = || has_offered && now() < began + UNCONTESTED_TIME;
             if let Some(end) = self.take_turn(&mut candidate, &stop, is_last_resort, work).await? {

@@ -274,7 +274,10 @@ impl<'j> Turn<'j> {
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
         loop {
             match self.job.store.save(version, record).await {
-                Ok(is_saved) => return is_saved,
+                Ok(is_saved) => {
+                    self.job.monitor.store_succeeded();
+                    return is_saved;
+                }
                 Err(error) => self.job.monitor.store_failed(&error),
             }
             sleep(backoff.next_delay()).await;

@@ -105,6 +105,11 @@ impl NodeJobs {
         lock(&self.watchdogs).iter().filter_map(Weak::upgrade).collect()
     }
 
+    /// Returns the names of the jobs that this node has claimed, and whose threads other code is blocking.
+    pub(crate) fn blocked(&self) -> Vec<Box<str>> {
+        self.watchdogs().iter().filter_map(|watchdog| watchdog.blocked_job()).collect()
+    }
+
     /// Wakes a paused job at the next tick.
     pub(super) fn wake_later(&self, job: &Waker) {
         let mut paused = lock(&self.paused);

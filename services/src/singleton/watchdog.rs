@@ -18,6 +18,9 @@ use crate::registry::inner::Inner;
 /// look like a blocked thread.
 const TICKS_PER_SECOND: u32 = 4;
 
+/// How long the thread may be blocked before operators see that.
+const REPORT_AFTER_TICKS: u32 = 5 * TICKS_PER_SECOND;
+
 /// How long the thread may be blocked before the job moves. A move interrupts the job, so the limit is that of keyed
 /// actors that would lose their states. It is below the delay after which a scheduled job skips occurrences.
 const MOVE_AFTER_TICKS: u32 = 30 * TICKS_PER_SECOND;
@@ -44,6 +47,11 @@ impl Watchdog {
 
     pub(super) fn set_claim(&self, number: u64) {
         lock(&self.state).claim = Some(number);
+    }
+
+    pub(super) fn blocked_job(&self) -> Option<Box<str>> {
+        let state = lock(&self.state);
+        (state.claim.is_some() && state.ticks_since_poll >= REPORT_AFTER_TICKS).then(|| self.name.clone())
     }
 
     /// Polls `job` until the watchdog ends the claim.

@@ -72,6 +72,12 @@ impl FencedCandidate {
         Hosts::read(state, name, &[Hosting::Job]).competitors(&state.id)
     }
 
+    /// Returns a function that counts this candidate's failed calls of the lease store.
+    pub(crate) fn store_errors(&self) -> impl Fn() -> u64 + Send + use<> {
+        let host = self.host.clone();
+        move || host.stats().register_errors
+    }
+
     /// Waits until this node owns the job, and then runs `job`. Returns `None` if the node loses ownership
     /// before `job` completes.
     pub(crate) async fn take_turn<T>(

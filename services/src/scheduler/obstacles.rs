@@ -1,0 +1,86 @@
+//! Finds out why a job cannot run, before the job becomes overdue. The node's thread does this, because the job's own
+//! thread may be blocked.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::internal::{lock, now};
+use actix_memberlist::metrics::ScheduleMetrics;
+
+use crate::placement::offers::{Hosting, Hosts};
+use crate::registry::entry::JOB;
+use crate::registry::inner::Inner;
+
+/// How long a job may lack an owner, as it does at a start and in a handoff.
+const NO_OWNER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a failed call of the lease store is reported. This bridges the time until the next call.
+const LEASE_ERROR_TIME: Duration = Duration::from_secs(15);
+
+pub(super) struct Obstacles {
+    name: Arc<str>,
+    metrics: Arc<Mutex<ScheduleMetrics>>,
+    /// Whether the latest attempt to read or write the record has failed.
+    pub(super) is_record_failing: bool,
+    last_owned: Instant,
+    lease_errors: Option<LeaseErrors>,
+}
+
+struct LeaseErrors {
+    count: Box<dyn Fn() -> u64 + Send>,
+    seen: u64,
+    last_increase: Option<Instant>,
+}
+
+impl LeaseErrors {
+    fn are_recent(&mut self) -> bool {
+        let count = (self.count)();
+        if count > self.seen {
+            self.seen = count;
+            self.last_increase = Some(now());
+        }
+        self.last_increase.is_some_and(|time| now() < time + LEASE_ERROR_TIME)
+    }
+}
+
+impl Obstacles {
+    pub(super) fn new(name: Arc<str>, metrics: Arc<Mutex<ScheduleMetrics>>) -> Self {
+        Self { name, metrics, is_record_failing: false, last_owned: now(), lease_errors: None }
+    }
+
+    /// Follows the failed calls for the job's lease. Nothing else reveals a lease store that refuses only writes.
+    pub(super) fn follow_lease(&mut self, errors: impl Fn() -> u64 + Send + 'static) {
+        self.lease_errors = Some(LeaseErrors { count: Box::new(errors), seen: 0, last_increase: None });
+    }
+
+    /// Publishes the current obstacle. `blocked` names the jobs whose threads are blocked on this node.
+    pub(super) fn update(&mut self, inner: &Inner, blocked: &[Box<str>]) {
+        if self.may_have_owner(inner) {
+            self.last_owned = now();
+        }
+
+        let obstacle = if self.lease_errors.as_mut().is_some_and(LeaseErrors::are_recent) {
+            Some("calls of its lease store fail")
+        } else if self.is_record_failing {
+            Some("its record cannot be read or written")
+        } else if blocked.iter().any(|name| **name == *self.name) {
+            Some("its thread is blocked")
+        } else {
+            (now() >= self.last_owned + NO_OWNER_TIMEOUT).then_some("no replica owns it")
+        };
+        lock(&self.metrics).obstacle = obstacle;
+    }
+
+    /// With a lease store, the registry shows only which replicas offer to own the job.
+    fn may_have_owner(&self, inner: &Inner) -> bool {
+        let state = inner.read();
+        state.registry.claim(&self.name, JOB).is_some()
+            || !Hosts::read(&state, &self.name, &[Hosting::Job]).offers.is_empty()
+    }
+}
+
+impl Drop for Obstacles {
+    fn drop(&mut self) {
+        lock(&self.metrics).obstacle = None;
+    }
+}
