@@ -9,7 +9,7 @@
 //! publish none, so they count as eligible. They compute the same owners, because a replica that gives way
 //! withdraws its offer.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use actix_memberlist::internal::{self, Eligibility, LogLimiter, lock, now};
@@ -49,7 +49,11 @@ struct Mark {
     number: Option<u64>,
 }
 
+/// A condition under which a replica counts as starting, although its node regards it as eligible.
+pub(crate) type StartupHold = dyn Fn() -> bool + Send + Sync;
+
 pub(crate) struct NodeEligibility {
+    holds: Mutex<Vec<Weak<StartupHold>>>,
     mark: Mutex<Mark>,
     /// Signalled when the mark changes, and on each tick while this node is ineligible.
     recheck: watch::Sender<()>,
@@ -59,18 +63,39 @@ pub(crate) struct NodeEligibility {
 impl Default for NodeEligibility {
     fn default() -> Self {
         let warnings = LogLimiter::new(1, Duration::from_secs(60));
-        Self { mark: Mutex::default(), recheck: watch::Sender::default(), warnings }
+        Self { holds: Mutex::default(), mark: Mutex::default(), recheck: watch::Sender::default(), warnings }
+    }
+}
+
+impl NodeEligibility {
+    fn current(&self, node: &Cluster) -> Eligibility {
+        let eligibility = internal::eligibility(node);
+        let is_held = lock(&self.holds).iter().filter_map(Weak::upgrade).any(|holds| holds());
+        if is_held { eligibility.max(Eligibility::Starting) } else { eligibility }
     }
 }
 
 impl Extension for NodeEligibility {
     fn on_tick(&self, node: &Cluster) {
         if !self.recheck.is_closed()
-            && (lock(&self.mark).number.is_some() || internal::eligibility(node) != Eligibility::Eligible)
+            && (lock(&self.mark).number.is_some() || self.current(node) != Eligibility::Eligible)
         {
             self.recheck.send_replace(());
         }
     }
+}
+
+/// Applies `hold` until it is dropped. The node's eligibility disregards the readiness checks that wait for work, so
+/// such a check needs a hold for a failure that no work can cure.
+pub(crate) fn add_hold(inner: &Inner, hold: &Arc<StartupHold>) {
+    let mut holds = lock(&inner.extensions.get::<NodeEligibility>().holds);
+    holds.retain(|hold| hold.strong_count() > 0);
+    holds.push(Arc::downgrade(hold));
+}
+
+pub(crate) fn is_eligible(inner: &Inner) -> bool {
+    let this = inner.extensions.get::<NodeEligibility>();
+    inner.node.upgrade().is_some_and(|node| this.current(&node) == Eligibility::Eligible)
 }
 
 /// Returns a receiver that signals when [`standing`] may have changed.
@@ -117,7 +142,7 @@ fn update_mark(inner: &Arc<Inner>) -> Eligibility {
     let this = inner.extensions.get::<NodeEligibility>();
     let mut mark = lock(&this.mark);
     let Some(node) = inner.node.upgrade() else { return mark.eligibility };
-    let eligibility = internal::eligibility(&node);
+    let eligibility = this.current(&node);
     if eligibility == mark.eligibility {
         return eligibility;
     }

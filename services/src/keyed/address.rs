@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::{Eligibility, eligibility, needing_work};
-use actix_memberlist::{AskError, Cluster, NodeId, Peer, PeerMessage, ReadinessCheck, to_bytes};
+use actix_memberlist::internal::needing_work;
+use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, ReadinessCheck, to_bytes};
 use tokio::time::Instant;
 
 use super::activation::nested::NestedRequest;
@@ -16,6 +16,7 @@ use super::reporting::stats::KeyedStats;
 use super::routing::error::{KeyedError, NotHandled};
 use super::routing::messages::{DeleteState, Deliver, IS_NESTED, decode};
 use super::routing::redirects::Route;
+use crate::eligibility::{StartupHold, add_hold, is_eligible};
 use crate::placement::hashing::slot_of;
 use crate::registry::inner::Inner;
 use crate::services::Services;
@@ -82,7 +83,7 @@ impl Keyed {
     /// Hands this node's keys off to the other hosts and stops hosting permanently.
     ///
     /// The future completes when all local actors have stopped. The handle can still send requests
-    /// afterwards. [`Cluster::leave`] hands the keys off automatically.
+    /// afterwards. [`Cluster::leave`](actix_memberlist::Cluster::leave) hands the keys off automatically.
     pub async fn stop_hosting(&self) {
         if let Some(host) = &self.host {
             host.request_stop();
@@ -97,7 +98,8 @@ impl Keyed {
 /// host is known.
 ///
 /// With `keep_state`, the check does not pass while a new host can read none of the states that it samples from its
-/// peers. [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
+/// peers. The replica then leaves all keys and jobs to its peers.
+/// [`accept_unreadable_states`](actix_memberlist::ClusterBuilder::accept_unreadable_states) overrides that.
 impl From<&Keyed> for ReadinessCheck {
     fn from(keyed: &Keyed) -> Self {
         let route = keyed.route.clone();
@@ -105,11 +107,17 @@ impl From<&Keyed> for ReadinessCheck {
         let Some(host) = keyed.host.clone() else {
             return Self::new(description, move || route.owner(0).is_some());
         };
+
+        // The check owns the hold, so a replica that has become ready keeps its work.
+        let sampling_host = host.clone();
+        let is_held: Arc<StartupHold> = Arc::new(move || sampling_host.stats().cannot_read_states);
+        add_hold(&route.inner, &is_held);
+
         needing_work(Self::new(description, move || {
             let stats = host.stats();
             // The statistics may date from before the replica became eligible.
-            let is_eligible = |node: Cluster| eligibility(&node) == Eligibility::Eligible;
-            stats.is_ready && !(stats.is_standing_by && route.inner.node.upgrade().is_some_and(is_eligible))
+            let awaits_share = stats.is_standing_by && is_eligible(&route.inner);
+            stats.is_ready && !awaits_share && !is_held()
         }))
     }
 }

@@ -1,6 +1,7 @@
 //! Releases whose state types differ.
 
 use actix_memberlist::ClusterBuilder;
+use actix_memberlist_services::Schedule;
 
 use super::*;
 
@@ -99,6 +100,32 @@ fn release_that_can_read_no_state_stays_unready_and_takes_no_keys() {
             sleep(secs(20)).await;
             assert!(cluster.replica(2).is_ready() && cluster.replica(3).is_ready());
         })
+    });
+}
+
+#[test]
+fn release_that_can_read_no_state_takes_no_job_until_it_is_ready() {
+    fn with_job(counters: impl AsyncFn(Cluster) -> Keyed) -> impl AsyncFn(Cluster) -> Keyed {
+        async move |node| {
+            let job = Services::start(&node).await.unwrap().schedule("tidy", Schedule::every(secs(1)));
+            job.start(async |_| ()).await.unwrap().detach();
+            counters(node).await
+        }
+    }
+
+    in_both_modes(async |cluster, lease_store| {
+        let runs = |replica| cluster.node(replica).metrics().jobs["tidy"].events["started"];
+        start_counted(&cluster, 1, with_job(app(&lease_store))).await;
+        let start = cluster.start(1, with_job(app_with(&lease_store, WITH_OWNER)));
+        assert!(tokio::time::timeout(secs(10), start).await.is_err());
+        cluster.drain(0).await;
+        sleep(secs(20)).await;
+        assert_eq!(runs(1), 0);
+
+        let counters = cluster.app::<Keyed>(0);
+        join_all((0..KEYS).map(|key| counters.at(&key.to_string()).delete_state(secs(5)))).await;
+        sleep(secs(20)).await;
+        assert!(cluster.replica(1).is_ready() && runs(1) > 0);
     });
 }
 

@@ -67,6 +67,10 @@ impl Sampling {
         matches!(self.finding, Finding::Pending | Finding::Unreadable)
     }
 
+    pub(crate) fn has_failed(&self) -> bool {
+        self.finding == Finding::Unreadable
+    }
+
     /// Returns the future that takes a sample, if one is due.
     pub(crate) fn advance(
         &mut self,
@@ -124,7 +128,7 @@ impl Sampling {
         }
 
         self.retry_at = self.holds_back().then(|| clock::now() + RETRY_INTERVAL);
-        self.finding == Finding::Unreadable
+        self.has_failed()
     }
 }
 

@@ -72,6 +72,7 @@ impl Host {
             state_bytes: census.bytes,
             is_ready,
             is_standing_by,
+            cannot_read_states: self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed()),
             overdue_requests: reporter.stats.overdue_requests + overdue,
             ..reporter.stats
         };
