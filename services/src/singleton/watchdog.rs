@@ -28,11 +28,11 @@ const MOVE_AFTER_TICKS: u32 = 30 * TICKS_PER_SECOND;
 pub(super) struct Watchdog {
     inner: Weak<Inner>,
     name: Box<str>,
-    state: Mutex<State>,
+    state: Mutex<Activity>,
 }
 
 #[derive(Default)]
-struct State {
+struct Activity {
     /// The registration number of the claim, while this node has the claim.
     claim: Option<u64>,
     is_in_job: bool,
