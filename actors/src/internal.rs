@@ -10,6 +10,7 @@ use std::time::Duration;
 pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
 };
+use memberlist_protocol::membership::Tags;
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
@@ -19,6 +20,7 @@ pub use crate::api::readiness::{eligibility, is_stopping, phase_changed, readine
 use crate::api::registration::Registration;
 pub use crate::api::relay::{Forwarder, Relayed, Waiting};
 pub use crate::api::shared_types::LocalCopy;
+pub use crate::assembly::agent::for_agent;
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;
@@ -44,6 +46,7 @@ pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
 use crate::{
     BroadcastSent, Cluster, FromPeer, MapOptions, Peer, PeerMessage, SendError, Stopped, Subscription,
+    UpdateError,
 };
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
@@ -60,6 +63,22 @@ pub fn machine(node: &Cluster) -> Option<&str> {
 /// [`accept_unreadable_states`](crate::ClusterBuilder::accept_unreadable_states).
 pub fn accepts_unreadable_states(node: &Cluster) -> bool {
     node.node().states.accepts_unreadable
+}
+
+/// Begins or ends an operator's drain, which [`Cluster::set_tags`] does not undo. `tags` replaces the other tags.
+///
+/// # Errors
+/// Returns the errors of [`Cluster::set_tags`].
+pub async fn set_drain(node: &Cluster, is_on: bool, tags: Option<Tags>) -> Result<(), UpdateError> {
+    node.node().set_drain(is_on, tags).await
+}
+
+/// Saves whether an operator has drained the node. Returns `false` if the node has no rejoin file.
+///
+/// # Errors
+/// The error names the file that could not be written.
+pub async fn save_drain(node: &Cluster) -> std::io::Result<bool> {
+    node.node().drain.save().await
 }
 
 /// Runs a task on the node's thread until the task ends or the node stops. After a panic, `start` is called again.

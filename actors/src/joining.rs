@@ -6,6 +6,7 @@ pub(crate) mod advertise;
 pub(crate) mod attempts;
 pub(crate) mod decision;
 pub mod discover;
+pub(crate) mod drain;
 pub(crate) mod join;
 pub(crate) mod lookup;
 mod peer_file;
@@ -55,6 +56,7 @@ pub(crate) struct JoiningNode {
     /// The source address of the most recent ping that was meant for this node's previous instance. The
     /// previous instance is the one that ran before the restart.
     pub(crate) former_peer: watch::Sender<Option<SocketAddr>>,
+    pub(crate) drain: drain::OperatorDrain,
 }
 
 impl Deref for JoiningNode {
@@ -85,6 +87,7 @@ impl JoiningNode {
             remembered: Mutex::default(),
             forgotten: Notify::new(),
             former_peer: watch::Sender::new(None),
+            drain: drain::OperatorDrain::default(),
         }
     }
 

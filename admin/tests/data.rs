@@ -12,6 +12,7 @@ use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::TOKEN;
@@ -39,6 +40,11 @@ pub(crate) async fn call(admin: &Admin, access: Access, request: TestRequest) ->
     let routes = init_service(App::new().service(admin.scope("", access))).await;
     let response = call_service(&routes, request.to_request()).await;
     (response.status().as_u16(), String::from_utf8(read_body(response).await.to_vec()).unwrap())
+}
+
+pub(crate) async fn post(admin: &Admin, path: &str, body: Value) -> (u16, Value) {
+    let (status, answer) = call(admin, Access::Anybody, TestRequest::post().uri(path).set_json(body)).await;
+    (status, serde_json::from_str(&answer).unwrap())
 }
 
 #[test]

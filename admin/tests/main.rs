@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod data;
+mod drain;
 mod fault_pairs;
 mod flapping;
 mod jobs;

@@ -104,6 +104,10 @@ fn drained_replica_gives_up_its_keys_and_takes_them_back() {
         }
         cluster.node(0).set_tags([].into()).await.unwrap();
         sleep(secs(10)).await;
+        assert_eq!(slots(), [0, 1024]);
+
+        cluster.undrain(0).await;
+        sleep(secs(10)).await;
         assert_eq!(slots(), [1024, 0]);
         assert_counts_are_kept(&cluster.app(1)).await;
     });

@@ -75,6 +75,8 @@ pub(crate) struct OwnUpdate {
     pub(crate) tags: Option<Tags>,
     pub(crate) meta: Option<Bytes>,
     pub(crate) ip: Option<IpAddr>,
+    /// Begins or ends an operator's drain.
+    pub(crate) drain: Option<bool>,
 }
 
 /// A failed probe, which makes this node suspect a member.

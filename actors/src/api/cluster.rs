@@ -250,7 +250,7 @@ impl Cluster {
     }
 
     /// Replaces all tags of this node. Tags are the usual way to publish facts about a node, such as its role
-    /// or zone.
+    /// or zone. If an operator has drained the node, the tag `drain` stays, and counts towards the limit.
     ///
     /// Tags are limited to 512 bytes in total; see [`ClusterBuilder::tag`](crate::ClusterBuilder::tag). The
     /// future completes when this node has applied the change and started to gossip it.

@@ -66,13 +66,20 @@ impl HandleNode {
 
     pub(crate) async fn update(&self, tags: Option<Tags>, meta: Option<Bytes>) -> Result<(), UpdateError> {
         let (local, wire) = (self.view().local().clone(), self.config.wire);
-        let (tags, meta) = wire.own_words(tags, meta);
-        let len = wire.words_len(tags.as_ref().unwrap_or(&local.tags), meta.as_ref().unwrap_or(&local.meta));
+        let (sent_tags, sent_meta) = wire.own_words(tags.clone(), meta.clone());
+        let len = wire
+            .words_len(sent_tags.as_ref().unwrap_or(&local.tags), sent_meta.as_ref().unwrap_or(&local.meta));
         if len > MAX_META {
             return Err(UpdateError::TooLarge { len, max: MAX_META });
         }
-        let own_update = Box::new(OwnUpdate { tags, meta, ip: None });
+        let own_update = Box::new(OwnUpdate { tags, meta, ..OwnUpdate::default() });
         self.request_update(|reply| ToState::Update { update: own_update, reply }).await
+    }
+
+    /// Begins or ends an operator's drain. `tags` replaces the node's other tags in the same update.
+    pub(crate) async fn set_drain(&self, is_on: bool, tags: Option<Tags>) -> Result<(), UpdateError> {
+        let update = Box::new(OwnUpdate { tags, drain: Some(is_on), ..OwnUpdate::default() });
+        self.request_update(|reply| ToState::Update { update, reply }).await
     }
 
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {

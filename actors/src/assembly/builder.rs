@@ -95,6 +95,7 @@ impl ClusterBuilder {
             sources: Vec::new(),
             store: None,
             peer_store: None,
+            drain_store: None,
             seed: None,
             watchdog: true,
             max_wire_version: None,
@@ -474,8 +475,10 @@ impl ClusterBuilder {
     pub fn rejoin_file(self, p: impl Into<PathBuf>) -> Self {
         let file = FileStore::new(p);
         let peers = StorePlace::new(file.with_suffix(".peers"));
+        let drain = StorePlace::new(file.with_suffix(".drain"));
         let mut builder = self.store(file);
         builder.plan.peer_store = Some(peers);
+        builder.plan.drain_store = Some(drain);
         builder
     }
 
@@ -484,6 +487,7 @@ impl ClusterBuilder {
     pub fn store<S: Store>(mut self, s: S) -> Self {
         self.plan.store = Some(StorePlace::new(s));
         self.plan.peer_store = None;
+        self.plan.drain_store = None;
         self
     }
 
@@ -493,6 +497,7 @@ impl ClusterBuilder {
     pub fn memory_store(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.store = Some(StorePlace::Memory(s.clone()));
         self.plan.peer_store = Some(StorePlace::Memory(s.second()));
+        self.plan.drain_store = Some(StorePlace::Memory(s.second().second()));
         self
     }
 

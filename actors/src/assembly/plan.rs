@@ -21,12 +21,13 @@ use crate::api::simulation::NetworkKind;
 use crate::api::state_settings::StateSettings;
 use crate::joining::advertise::Advertised;
 use crate::joining::discover::{MAX_SOURCES, SeedSource};
+use crate::joining::drain::{self, DrainFile};
 use crate::joining::resolve::Resolver;
 use crate::joining::{advertise, seed};
 use crate::network::Network;
 use crate::public_types::trace_hook::TraceHook;
 use crate::public_types::{Admit, JoinError, ShareError, StartError, why};
-use crate::runtime::store::StorePlace;
+use crate::runtime::store::{RunningStore, StorePlace};
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
@@ -59,6 +60,8 @@ pub(crate) struct StartPlan {
     pub(crate) store: Option<StorePlace>,
     /// The peer file, next to the rejoin file.
     pub(crate) peer_store: Option<StorePlace>,
+    /// The file of an operator's drain, next to the rejoin file.
+    pub(crate) drain_store: Option<StorePlace>,
     pub(crate) seed: Option<u64>,
     pub(crate) watchdog: bool,
     /// Overrides the highest wire protocol version that the node advertises. Used only in tests.
@@ -127,6 +130,21 @@ impl StartPlan {
             ));
         }
         Ok(())
+    }
+
+    /// Reads the drain that an operator set before the restart, and adds its tag.
+    pub(super) async fn restore_drain(&mut self) -> Result<Option<DrainFile>, StartError> {
+        let Some(place) = self.drain_store.take() else { return Ok(None) };
+        let store = RunningStore::start(place).map_err(StartError::Thread)?;
+        let name = self.name.clone();
+
+        let add_tag = || {
+            drain::set_tag(&mut self.tags, true);
+            let fits = self.check_metadata();
+            drain::set_tag(&mut self.tags, fits.is_ok());
+            fits.map_err(|error| error.to_string())
+        };
+        Ok(Some(DrainFile::restore(store, name, add_tag).await))
     }
 
     fn check_seeds(&self) -> Result<(), ConfigError> {

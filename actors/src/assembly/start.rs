@@ -90,6 +90,7 @@ pub(crate) async fn start(
     if let Some(file) = plan.keyring_file.take() {
         plan.keyring = Some(keyring::open(file, plan.keyring.take(), &plan.name).await?);
     }
+    let drain_file = plan.restore_drain().await?;
     let [store, peer_store] = [plan.store.take(), plan.peer_store.take()]
         .map(|place| place.map(store::RunningStore::start).transpose().map_err(StartError::Thread));
     let mut restored = match store? {
@@ -162,6 +163,9 @@ pub(crate) async fn start(
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());
     let handle = Arc::new(handle);
+    if let Some(file) = drain_file {
+        joining.drain.resume(file);
+    }
     *shared.ping_payload() = plan.ping_payload;
     let registrations = share_values(&handle, plan.registrations, plan.shared_values)?;
 

@@ -10,16 +10,19 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::accusation::AccusationOutcome;
 use memberlist_protocol::membership::member::MAX_META;
 use memberlist_protocol::membership::table::{Decision, ForceLeaveError};
-use memberlist_protocol::membership::{Accusation, Evidence, MemberState, NodeId};
+use memberlist_protocol::membership::{Accusation, Evidence, MemberState, NodeId, Tags};
 
 use super::NodeState;
 use crate::actor_messages::{OwnUpdate, ToTransport};
+use crate::joining::drain;
 use crate::public_types::UpdateError;
 
 impl NodeState {
     /// Changes this node's own record.
     pub(super) fn update(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
-        let OwnUpdate { tags, meta, ip } = update;
+        let OwnUpdate { tags, meta, ip, drain } = update;
+        let tags = self.tags_with_drain(tags, drain);
+
         // The caller has checked the size, but another update may have been applied since.
         let (local, wire) = (self.state.borrow().members.local().clone(), self.node.config.wire);
         let (tags, meta) = wire.own_words(tags, meta);
@@ -32,8 +35,25 @@ impl NodeState {
             None => members.update(tags, meta, rng),
         });
         let updated = decision.map(|decision| self.carry_out(decision, now)).map_err(|_| UpdateError::Left);
+        if let (Ok(()), Some(is_on)) = (&updated, drain) {
+            self.node.joining.drain.set(is_on);
+        }
         self.publish();
         updated
+    }
+
+    /// Applies an operator's `command` to the tags of an update. Without a command, an earlier drain stays.
+    fn tags_with_drain(&self, tags: Option<Tags>, command: Option<bool>) -> Option<Tags> {
+        let mut tags = match (tags, command) {
+            (Some(tags), _) => tags,
+            (None, Some(_)) => self.state.borrow().members.local().tags().clone(),
+            (None, None) => return None,
+        };
+
+        if command.is_some() || self.node.joining.drain.is_on() {
+            drain::set_tag(&mut tags, command.unwrap_or(true));
+        }
+        Some(tags)
     }
 
     /// Marks a dead member as having left the cluster. The member need not be in the local membership table,

@@ -56,6 +56,7 @@
 //! With [`rejoin_file`](crate::ClusterBuilder::rejoin_file), the node also saves the states of up to 256
 //! members in `<file>.peers`. After a restart, it lists the dead ones until `dead_retention` has passed since
 //! their deaths. The rest are [expected back](crate::Cluster::expected_back) until the node sees them.
+//! An operator's drain is saved in `<file>.drain`.
 //!
 //! After a [leave](crate::Cluster::leave), the file holds the incarnation but no members, so the node rejoins
 //! only when the application asks it to.

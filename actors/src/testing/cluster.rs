@@ -1,7 +1,6 @@
 //! A cluster of an application's replicas, for tests in virtual time.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
@@ -17,11 +16,11 @@ use self::environment::{Dns, Identity, WallClock};
 use self::replica::Application;
 use crate::network::Network;
 use crate::network::memory::{Link, MemoryNetwork};
-use crate::public_types::readiness::DRAIN_TAG;
 use crate::runtime::tasks::join_all;
 use crate::{Cluster, ClusterBuilder, LeaveReport};
 
 mod deploy;
+mod drain;
 mod environment;
 mod failed_deploy;
 mod replica;
@@ -328,17 +327,6 @@ impl TestCluster {
     /// that shutdown begins. Otherwise the node leaves the cluster.
     pub async fn terminate(&self, number: usize, grace_period: Duration) -> LeaveReport {
         self.replica(number).terminate(grace_period).await
-    }
-
-    /// Marks a replica as drained, like `memberlist drain`. Its keyed actors and jobs then move to other
-    /// replicas.
-    ///
-    /// # Panics
-    /// Panics if the node cannot change its tags.
-    pub async fn drain(&self, number: usize) {
-        let (node, mut tags) = (self.node(number), BTreeMap::from([(DRAIN_TAG.into(), "true".into())]));
-        tags.extend(node.view().local().tags().iter().map(|(name, value)| (name.clone(), value.clone())));
-        node.set_tags(tags).await.unwrap_or_else(|error| panic!("cannot drain replica {number}: {error}"));
     }
 
     /// Stops a replica without leaving the cluster, like a crash.

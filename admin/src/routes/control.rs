@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use actix_memberlist::JoinState;
-use actix_memberlist::internal::DRAIN_TAG;
+use actix_memberlist::internal::{DRAIN_TAG, save_drain, set_drain};
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, block};
 use serde::Deserialize;
@@ -101,20 +101,21 @@ pub(super) struct Drained {
     on: bool,
 }
 
-/// Sets or removes the tag that marks the node as drained.
+/// Begins or ends the node's drain.
 pub(super) async fn drain(admin: Data<AdminState>, asked: Json<Drained>) -> Answer {
-    let mut tags = own_tags(&admin);
-    if asked.on {
-        tags.insert(DRAIN_TAG.to_owned(), "true".to_owned());
-    } else {
-        tags.remove(DRAIN_TAG);
-    }
     let (command, effect) = match asked.on {
         true => ("drain", "the node is drained"),
         false => ("drain --off", "the node is no longer drained"),
     };
-    let saved = logged(command, set_tags(&admin, tags.clone(), effect).await)?;
-    answer(&admin, json!({ "drained": asked.on, "tags": tags, "saved": saved }))
+    let change = async {
+        set_drain(&admin.node, asked.on, None).await?;
+        let in_file = save_drain(&admin.node).await;
+        let with_tags = save_tags(&admin).await.map_err(unsaved(effect))?;
+        Ok(in_file.map_err(unsaved(effect))? || with_tags)
+    };
+
+    let saved = logged(command, change.await)?;
+    answer(&admin, json!({ "drained": asked.on, "tags": own_tags(&admin), "saved": saved }))
 }
 
 #[derive(Deserialize)]
@@ -139,26 +140,46 @@ pub(super) async fn tags(admin: Data<AdminState>, asked: Json<TagChanges>) -> An
             Err(Refused(StatusCode::NOT_FOUND, format!("this node has no tag {name:?}"))),
         );
     }
+
+    let names_drain = set.keys().chain(&delete).any(|name| name == DRAIN_TAG);
     tags.retain(|name, _| !delete.contains(name));
     tags.extend(set);
-    let saved = logged(command, set_tags(&admin, tags.clone(), "the tags are changed").await)?;
+    let saved = logged(command, set_tags(&admin, tags.clone(), names_drain).await)?;
     answer(&admin, json!({ "tags": tags, "saved": saved }))
 }
 
 /// Sets the node's tags, and then saves them. Returns `false` if the application does not save tags.
 ///
-/// The change stays in effect if it cannot be saved, because a full disk is a good reason to drain a node.
-/// The error then begins with `effect`.
-async fn set_tags(admin: &AdminState, tags: BTreeMap<String, String>, effect: &str) -> Result<bool, Refused> {
-    admin.node.set_tags(tags).await?;
+/// A command that names the tag of a drain also acts like `drain` or `drain --off`.
+async fn set_tags(
+    admin: &AdminState,
+    tags: BTreeMap<String, String>,
+    names_drain: bool,
+) -> Result<bool, Refused> {
+    let in_file = if names_drain {
+        set_drain(&admin.node, tags.contains_key(DRAIN_TAG), Some(tags)).await?;
+        save_drain(&admin.node).await
+    } else {
+        admin.node.set_tags(tags).await?;
+        Ok(false)
+    };
+    in_file.and(save_tags(admin).await).map_err(unsaved("the tags are changed"))
+}
+
+async fn save_tags(admin: &AdminState) -> io::Result<bool> {
     let Some(save) = admin.save_tags.get().cloned() else { return Ok(false) };
     let node = admin.node.clone();
-    let saved = block(move || save(&node)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    saved.map(|()| true).map_err(|error| {
+    block(move || save(&node)).await.map_err(io::Error::other)??;
+    Ok(true)
+}
+
+/// Describes a change that cannot be saved. Its `effect` stays, because a full disk is a good reason to drain a node.
+fn unsaved(effect: &str) -> impl FnOnce(io::Error) -> Refused {
+    move |error| {
         let why = format!(
             "{effect}, but a restart would revert the change, because it cannot be saved: {error}. Fix the \
-                cause, for example by freeing disk space"
+                cause, for example by freeing disk space, and repeat the command"
         );
         Refused(StatusCode::INSUFFICIENT_STORAGE, why)
-    })
+    }
 }

@@ -220,3 +220,24 @@ fn head_has_the_status_and_headers_of_get_and_no_body() {
         assert_eq!(head, (get.0, 0), "{path}");
     }
 }
+
+#[test]
+fn drain_reports_whether_it_survives_a_restart() {
+    let temporary = "the node is drained, but only until it restarts\n";
+    assert_eq!(command(serve(), TOKEN, &["drain"]), (0, temporary.into()));
+
+    let directory = Directory::new();
+    let file = directory.file("members");
+    let addr = serve_node(async move || (local("inside").rejoin_file(file).start().await.unwrap(), ()));
+
+    // A directory in place of the temporary file makes every write fail, even for root.
+    let obstacle = directory.file("members.drain.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    let (code, printed) = command(addr, TOKEN, &["drain"]);
+    assert!(code == 1 && printed.contains("would revert") && printed.contains("members.drain"), "{printed}");
+
+    std::fs::remove_dir(&obstacle).unwrap();
+    assert_eq!(command(addr, TOKEN, &["drain"]), (0, "the node is drained\n".into()));
+    let saved = std::fs::read_to_string(directory.file("members.drain")).unwrap();
+    assert_eq!(saved, "actix-memberlist drain 1\non inside\n");
+}

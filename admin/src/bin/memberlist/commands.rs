@@ -250,9 +250,7 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         }
         NodeCommand::Drain { off } => {
             let answer = node.post("/v1/drain", &json!({ "on": !off })).await?;
-            print_object(&answer, json, |_| {
-                if off { "the node is no longer drained" } else { "the node is drained" }.to_owned()
-            })
+            print_object(&answer, json, drained)
         }
         NodeCommand::Keys(command) => keys(&node, command, json).await,
         NodeCommand::Raft(command) => raft::run(&node, command, json).await,
@@ -318,6 +316,17 @@ fn info(answer: &Value) -> String {
     let probation = answer["probation"].is_string().then(|| ("flapping", text(&answer["probation"])));
     let rows = rows.into_iter().chain(probation).map(|(name, value)| vec![name.to_owned(), value]);
     table(&rows.collect::<Vec<_>>())
+}
+
+fn drained(answer: &Value) -> String {
+    let outcome = if answer["drained"] == false {
+        "the node is no longer drained"
+    } else if answer["saved"] == false {
+        "the node is drained, but only until it restarts"
+    } else {
+        "the node is drained"
+    };
+    outcome.to_owned()
 }
 
 fn rtt(answer: &Value) -> String {

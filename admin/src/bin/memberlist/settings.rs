@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use actix_memberlist::config::address::Host;
 use actix_memberlist::config::{Preset, parse};
-use actix_memberlist::internal::{WrittenKeys, read_text_file};
+use actix_memberlist::internal::{WrittenKeys, for_agent, read_text_file};
 use actix_memberlist::tls::TlsError;
 use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, DEFAULT_PORT, Seed};
 use actix_memberlist_admin::internal::sockets;
@@ -260,7 +260,7 @@ impl Settings {
     }
 
     pub(crate) fn into_builder(self) -> ClusterBuilder {
-        self.builder
+        for_agent(self.builder)
     }
 }
 

@@ -1,0 +1,148 @@
+//! An operator's drain, which outlasts the application's changes of its tags, and a restart.
+//!
+//! The drain is saved in `<rejoin file>.drain`, because released versions reject a rejoin file with unknown lines:
+//!
+//! ```text
+//! actix-memberlist drain 1
+//! on web-2
+//! ```
+
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use memberlist_protocol::membership::Tags;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::public_types::readiness::DRAIN_TAG;
+use crate::runtime::store::RunningStore;
+use crate::runtime::{ThreadError, logs};
+
+const HEADER: &str = "actix-memberlist drain 1\n";
+
+/// The same limit as for the rejoin file, because the node's start waits for both.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Shorter than the CLI's timeout, so that the operator learns of a stalled disk.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Adds or removes the tag of a drained node. An existing tag keeps its value.
+pub(crate) fn set_tag(tags: &mut Tags, is_drained: bool) {
+    if is_drained {
+        tags.entry(DRAIN_TAG.to_owned()).or_insert_with(|| "true".to_owned());
+    } else {
+        tags.remove(DRAIN_TAG);
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct OperatorDrain {
+    is_on: AtomicBool,
+    file: OnceLock<DrainFile>,
+}
+
+impl OperatorDrain {
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on.load(Relaxed)
+    }
+
+    pub(crate) fn set(&self, is_on: bool) {
+        self.is_on.store(is_on, Relaxed);
+    }
+
+    /// Continues with the state in `file`, and saves later changes there.
+    pub(crate) fn resume(&self, file: DrainFile) {
+        self.set(file.starts_drained);
+        let _ = self.file.set(file);
+    }
+
+    /// Saves the current state. Returns `false` if the node has no rejoin file.
+    pub(crate) async fn save(&self) -> io::Result<bool> {
+        let Some(file) = self.file.get() else { return Ok(false) };
+        let written = timeout(WRITE_TIMEOUT, self.write(file)).await;
+
+        match written.unwrap_or(Err(ThreadError::Late(WRITE_TIMEOUT))) {
+            Ok(()) => Ok(true),
+            Err(error) => Err(io::Error::other(format!("{}: {error}", file.store.place()))),
+        }
+    }
+
+    async fn write(&self, file: &DrainFile) -> Result<(), ThreadError> {
+        // The state is read under the lock, so that an earlier command cannot overwrite a later one.
+        let _writing = file.writing.lock().await;
+        let state = if self.is_on() { "on" } else { "off" };
+        file.store.save(format!("{HEADER}{state} {}\n", file.name).into()).await
+    }
+}
+
+pub(crate) struct DrainFile {
+    store: RunningStore,
+    name: String,
+    writing: Mutex<()>,
+    starts_drained: bool,
+}
+
+impl DrainFile {
+    /// Reads the file of the node `name`, and calls `add_tag` if that node was drained. After any error, the node
+    /// starts without the drain.
+    pub(crate) async fn restore(
+        store: RunningStore,
+        name: String,
+        add_tag: impl FnOnce() -> Result<(), String>,
+    ) -> Self {
+        let mut restored = match store.load(READ_TIMEOUT).await {
+            Ok(None) => Ok(false),
+            Ok(Some(bytes)) => decode(&bytes, &name).ok_or_else(|| "the file is damaged".to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        if restored == Ok(true) {
+            restored = add_tag().map(|()| true);
+        }
+
+        log_restored(&restored, &name, store.place());
+        Self { store, name, writing: Mutex::default(), starts_drained: restored == Ok(true) }
+    }
+}
+
+fn log_restored(restored: &Result<bool, String>, name: &str, place: &str) {
+    let node = logs::name(name);
+    let file = logs::text(place);
+    match restored {
+        Ok(false) => {}
+        Ok(true) => tracing::info!(%node, %file, "the node stays drained until `memberlist drain --off`"),
+        Err(error) => {
+            let error = logs::text(error);
+            tracing::warn!(%node, %file, %error, "cannot restore a saved drain; the node is not drained");
+        }
+    }
+}
+
+/// Returns whether the file drains the node `name`. A cloned disk has the file of another node.
+fn decode(bytes: &[u8], name: &str) -> Option<bool> {
+    let line = std::str::from_utf8(bytes).ok()?.strip_prefix(HEADER)?.strip_suffix('\n')?;
+    match line.split_once(' ')? {
+        ("on", drained) => Some(drained == name),
+        ("off", _) => Some(false),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drain_file_applies_only_to_its_node_and_is_rejected_if_truncated() {
+        let file = b"actix-memberlist drain 1\non back end\n";
+        assert_eq!(decode(file, "back end"), Some(true));
+        assert_eq!(decode(file, "back"), Some(false));
+        assert_eq!(decode(b"actix-memberlist drain 1\noff a\n", "a"), Some(false));
+
+        for len in 0..file.len() {
+            assert_eq!(decode(&file[..len], "back end"), None, "{len}");
+        }
+    }
+}
