@@ -90,6 +90,12 @@ groups:
           )
       - record: memberlist:running:nodes
         expr: count by (job) (memberlist_member_state{state="joined"})
+      # The jobs without a ready replica. A node without the gauge, such as one of version 0.1.4, may be ready. If all
+      # replicas are isolated, the alert about that cause is enough.
+      - record: memberlist:no_ready_replica
+        expr: |
+          count by (job) (memberlist_ready == 0 unless on (job, instance) memberlist:isolated)
+          unless on (job) (memberlist_member_state{state="joined"} unless on (job, instance) memberlist_ready == 0)
       # The losses of the last three minutes. Not increase(): a counter appears with its first loss, and then counts in full.
       - record: memberlist:keyed_losses:recent
         expr: |
@@ -116,6 +122,31 @@ groups:
         annotations:
           summary: "No node of {{ $labels.job }} reports its metrics, so all replicas are probably down"
           runbook: "memberlist status beside a replica; if that fails too, read the replicas' logs and roll back the last deploy"
+      - alert: MemberlistNoReadyReplica
+        expr: memberlist:no_ready_replica
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No replica of {{ $labels.job }} is ready, so the load balancer has nowhere to send requests"
+          runbook: "memberlist doctor shows what each replica waits for; memberlist drain --off beside a drained replica makes it ready"
+      - alert: MemberlistReplicaUnready
+        # A replica that is isolated or refused has an alert of its own.
+        expr: |
+          memberlist_ready == 0 unless memberlist_drained == 1
+          unless on (job, instance) memberlist_member_state{state="cut_off"} == 1
+          unless on (job) memberlist:no_ready_replica
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has been unready for ten minutes"
+          runbook: "memberlist doctor beside that replica shows what it waits for; repair that, or roll back the deploy"
+      - alert: MemberlistReplicaDrained
+        expr: memberlist_drained == 1 unless on (job) memberlist:no_ready_replica
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has been drained for an hour"
+          runbook: "memberlist drain --off beside that replica, or stop the replica if it is no longer needed"
       - alert: MemberlistViewsDiffer
         # Fires if some node sees fewer members than are running, or if several nodes are isolated. Flapping members and
         # duplicate names have alerts of their own.

@@ -8,7 +8,7 @@
 //!    - The queried node reports the dead and unreachable members in its own view ([`failed`]), and the members
 //!      that sent no report.
 //!    - The queried node compares the reports: keys, labels and clocks in [`compare`], membership in [`views`],
-//!      and packet loss and blocked paths in [`reach`].
+//!      packet loss and blocked paths in [`reach`], and the probes in [`readiness`].
 //! 2. **Drop side effects.** A member that is dead, isolated, paused, flapping, refused or losing packets also
 //!    causes log warnings, poor health scores, missing reports and differing views. Those findings are dropped
 //!    if they blame or involve that member ([`causes::drop_side_effects`]). If the queried node is isolated
@@ -50,6 +50,7 @@ pub(crate) mod paths;
 mod pings;
 mod raft;
 pub(crate) mod reach;
+pub(crate) mod readiness;
 pub(crate) mod recent;
 mod refusals;
 mod released;
@@ -99,6 +100,8 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
     if found.iter().any(|(_, found)| matches!(found.about, Kind::ProxyRefused | Kind::Unverified)) {
         hints.retain(|(_, hint)| hint.about != Kind::Proxy);
     }
+    readiness::add(&view, &known, &mut found, &mut hints);
+
     let now = admin.node.now();
     Diagnosis { findings: causes::merge(&found, now), hints: causes::merge(&hints, now) }
 }

@@ -10,6 +10,7 @@ use metrics_util::MetricKindMask;
 
 use crate::doctor::paths::Over;
 use crate::doctor::reach::{MIN_LOSS, Reach};
+use crate::probe::Probe;
 
 /// A gauge that has not been updated for this long is removed. This is needed because some gauges describe
 /// individual members, and members can leave.
@@ -37,8 +38,8 @@ impl Exporter {
     }
 
     /// Renders the current values.
-    pub(crate) fn render(&self, node: &Cluster, reach: &Reach) -> String {
-        self.render_metrics(node.metrics()) + &render_checks(node, reach)
+    pub(crate) fn render(&self, node: &Cluster, reach: &Reach, probe: &Probe) -> String {
+        self.render_metrics(node.metrics()) + &render_checks(node, reach, probe)
     }
 
     fn render_metrics(&self, mut values: Metrics) -> String {
@@ -56,7 +57,7 @@ impl Exporter {
 
 /// Renders the metrics that only the admin routes have. A new recorder is created for each scrape, so that the
 /// series of a network path disappears with its problem.
-fn render_checks(node: &Cluster, reach: &Reach) -> String {
+fn render_checks(node: &Cluster, reach: &Reach, probe: &Probe) -> String {
     let (recorder, view) = (PrometheusBuilder::new().build_recorder(), node.view());
     let path = |peer: &str, problem: &'static str| {
         // Both ends export the same labels, so that an alert can count the path once.
@@ -68,6 +69,11 @@ fn render_checks(node: &Cluster, reach: &Reach) -> String {
         describe_gauge!("memberlist_path_failure_ratio", "fraction of failed tests between two members");
         describe_gauge!("memberlist_clock_seconds", "the node's wall-clock time");
         describe_gauge!("memberlist_keys", "encryption keys that the node accepts");
+        describe_gauge!("memberlist_ready", "1 while the readiness probe passes");
+        describe_gauge!("memberlist_drained", "1 while the node is drained");
+
+        gauge!("memberlist_ready").set(u8::from(probe.is_ready()));
+        gauge!("memberlist_drained").set(u8::from(probe.is_drained));
         for blocked in &reach.blocked {
             path(&blocked.to, if blocked.over == Over::Tcp { "tcp_blocked" } else { "udp_blocked" }).set(1);
         }

@@ -14,6 +14,7 @@ mod hosts;
 pub mod internal;
 mod logs;
 mod page;
+mod probe;
 mod refused;
 #[cfg(test)]
 mod released;

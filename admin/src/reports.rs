@@ -7,10 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
-use actix_memberlist::internal::{Eligibility, LibraryHandlers, eligibility, readiness};
-use actix_memberlist::{
-    AskError, Cause, Cluster, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View,
-};
+use actix_memberlist::internal::LibraryHandlers;
+use actix_memberlist::{AskError, Cause, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,8 +17,10 @@ use crate::absent::{self, AskForceLeave};
 use crate::doctor::finding::Finding;
 use crate::doctor::onsets::SettingAges;
 use crate::doctor::reach::Reach;
+use crate::doctor::readiness::ProbeReport;
 use crate::doctor::recent::TICK_INTERVAL;
 use crate::doctor::{failed, jobs, local, network};
+use crate::probe::why_no_work;
 use crate::state::AdminState;
 use crate::{clock, round_trips};
 
@@ -102,6 +102,8 @@ pub(crate) struct Report {
     /// Why the node gets no keyed actors and no jobs, or `None` if it is eligible. Releases up to 0.1.3 do not
     /// report it.
     pub(crate) no_work: Option<String>,
+    /// The result of the readiness probe. Releases up to 0.1.4 do not report it.
+    pub(crate) probe: Option<ProbeReport>,
     pub(crate) findings: Vec<Finding>,
     pub(crate) hints: Vec<Finding>,
     /// The findings about dead and flapping peers. They are not in `findings`, because version 0.1.2 would
@@ -123,6 +125,7 @@ impl Report {
             // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: metrics.rejoin_saves > 0,
             no_work: why_no_work(&admin.node),
+            probe: Some(ProbeReport::of(admin)),
             findings: local::findings(admin),
             failed: failed::for_report(&admin.node),
             expected_back: absent::for_report(&admin.node),
@@ -144,19 +147,6 @@ impl Report {
     }
 }
 
-fn why_no_work(node: &Cluster) -> Option<String> {
-    match eligibility(node) {
-        Eligibility::Eligible => None,
-        Eligibility::Drained => Some("drained".to_owned()),
-        Eligibility::Stopping | Eligibility::Starting | Eligibility::Joining => {
-            // The last pending check may pass in this very call.
-            Some(readiness(node, true))
-                .filter(|readiness| !readiness.is_ready())
-                .map(|readiness| readiness.to_string())
-        }
-    }
-}
-
 /// The actor that answers the admin queries of peers. It stops when the routes are dropped.
 struct Reporter(Weak<AdminState>);
 
@@ -167,6 +157,7 @@ impl Actor for Reporter {
         ctx.run_interval(TICK_INTERVAL, |reporter, ctx| match reporter.0.upgrade() {
             Some(admin) if local::tick(&admin) => {
                 Report::of_settings(&admin);
+                ProbeReport::of(&admin);
                 ctx.spawn(wrap_future(local::check(admin)));
             }
             Some(_) => {}

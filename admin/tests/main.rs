@@ -9,6 +9,7 @@ mod flapping;
 mod jobs;
 mod kept_states;
 mod message_types;
+mod readiness;
 mod real_time;
 
 /// The token of the routes in all tests.

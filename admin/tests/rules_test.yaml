@@ -594,3 +594,75 @@ tests:
       - { series: 'memberlist_schedule_skipped{job="m", instance="h1", name="billing", reason="paused"}', values: "0+1x20" }
     promql_expr_test:
       - { eval_time: 15m, expr: 'ALERTS{alertname=~"MemberlistJob.*"}', exp_samples: [] }
+
+  - name: one replica is drained and the other is unready, which stays one alert
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x90" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="joined", member="n2"}', values: "1x90" }
+      - { series: 'memberlist_ready{job="m", instance="h1"}', values: "1x4 0x69 1x9" }
+      - { series: 'memberlist_drained{job="m", instance="h1"}', values: "0x4 1x69 0x9" }
+      - { series: 'memberlist_ready{job="m", instance="h2"}', values: "1x4 0x69 1x9" }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MemberlistNoReadyReplica
+        exp_alerts:
+          - exp_labels: { severity: critical, job: m }
+            exp_annotations:
+              summary: "No replica of m is ready, so the load balancer has nowhere to send requests"
+              runbook: "memberlist doctor shows what each replica waits for; memberlist drain --off beside a drained replica makes it ready"
+    promql_expr_test:
+      - { eval_time: 5m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+      - { eval_time: 6m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistNoReadyReplica"}', value: 1 }] }
+      - { eval_time: 70m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistNoReadyReplica"}', value: 1 }] }
+      - { eval_time: 75m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+
+  - name: a replica stays unready beside a replica of version 0.1.4, which has no gauge
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x90" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="joined", member="n2"}', values: "1x90" }
+      - { series: 'memberlist_ready{job="m", instance="h2"}', values: "1x4 0x14 1x9" }
+      - { series: 'memberlist_drained{job="m", instance="h2"}', values: "0x30" }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: MemberlistReplicaUnready
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, instance: h2 }
+            exp_annotations:
+              summary: "h2 of m has been unready for ten minutes"
+              runbook: "memberlist doctor beside that replica shows what it waits for; repair that, or roll back the deploy"
+    promql_expr_test:
+      - { eval_time: 14m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+      - { eval_time: 15m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistReplicaUnready"}', value: 1 }] }
+      - { eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+
+  - name: a drain is forgotten
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x90" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="joined", member="n2"}', values: "1x90" }
+      - { series: 'memberlist_ready{job="m", instance="h1"}', values: "1x90" }
+      - { series: 'memberlist_ready{job="m", instance="h2"}', values: "1x4 0x69 1x9" }
+      - { series: 'memberlist_drained{job="m", instance="h2"}', values: "0x4 1x69 0x9" }
+    alert_rule_test:
+      - eval_time: 65m
+        alertname: MemberlistReplicaDrained
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, instance: h2 }
+            exp_annotations:
+              summary: "h2 of m has been drained for an hour"
+              runbook: "memberlist drain --off beside that replica, or stop the replica if it is no longer needed"
+    promql_expr_test:
+      - { eval_time: 64m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+      - { eval_time: 65m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistReplicaDrained"}', value: 1 }] }
+      - { eval_time: 75m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+
+  - name: the only replica is unready because it is isolated
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "0x30" }
+      - { series: 'memberlist_member_state{job="m", instance="h1", state="cut_off", member="n1"}', values: "1x30" }
+      - { series: 'memberlist_ready{job="m", instance="h1"}', values: "0x30" }
+    promql_expr_test:
+      - { eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistNodeAlone"}', value: 1 }] }

@@ -17,6 +17,12 @@ pub(crate) enum Kind {
     Unreachable,
     /// The reporting node has not joined the cluster, or has lost all its peers.
     Join,
+    /// The readiness probe of every live member fails.
+    NoReadyReplica,
+    /// A member's readiness probe fails although the member is not drained. At first this is only a hint.
+    Unready,
+    /// A member is drained. At first this is only a hint.
+    Drained,
     /// Network paths between live members are blocked.
     Reach,
     /// Some of the pings sent to a member go unanswered.
@@ -97,7 +103,7 @@ pub(crate) enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Severity {
-    /// Members are lost or cut off.
+    /// Members are lost or cut off, or none is ready.
     Critical,
     /// The cluster works, but is degraded.
     Warning,
@@ -111,7 +117,7 @@ impl Kind {
             Self::Cut => 1,
             Self::Dead => 2,
             Self::Unreachable => 3,
-            Self::Join => 4,
+            Self::Join | Self::NoReadyReplica => 4,
             Self::Reach | Self::UdpFallback | Self::Unverified => 5,
             Self::Loss => 6,
             Self::Probation | Self::Flapping => 7,
@@ -169,6 +175,13 @@ impl Kind {
             }
             Self::Unreachable => "Check the member's host and network.",
             Self::Join => "Check the node's seeds, key, label and advertised address, and the firewall.",
+            Self::NoReadyReplica => {
+                "Run `memberlist drain --off` on a drained replica, or repair what the replicas wait for."
+            }
+            Self::Unready => {
+                "If this lasts, read that replica's log, and repair what it waits for or roll back."
+            }
+            Self::Drained => "`memberlist drain --off` on that replica ends the drain.",
             Self::Reach => "Allow TCP and UDP on the cluster port between the hosts, in both directions.",
             Self::Loss => "Check the network for congestion or a faulty link.",
             Self::Probation | Self::Flapping => {
@@ -244,6 +257,9 @@ mod tests {
             (Kind::Dead, "dead"),
             (Kind::Unreachable, "unreachable"),
             (Kind::Join, "join"),
+            (Kind::NoReadyReplica, "no_ready_replica"),
+            (Kind::Unready, "unready"),
+            (Kind::Drained, "drained"),
             (Kind::Reach, "reach"),
             (Kind::Loss, "loss"),
             (Kind::Probation, "probation"),

@@ -6,6 +6,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::finding::{CauseKey, Finding};
+use crate::probe::Probe;
 
 /// The wall clock counts as adjusted if it has moved by this many milliseconds against the monotonic clock.
 const CLOCK_STEP: u64 = 2000;
@@ -26,6 +27,8 @@ pub(crate) struct Onsets {
     label: Option<(String, Instant)>,
     /// A reading of the wall clock, in milliseconds, and the time at which it was taken.
     clock: Option<(u64, Instant)>,
+    /// Whether the node is ready and whether it is drained, and since when.
+    probe: Option<([bool; 2], Instant)>,
 }
 
 impl Onsets {
@@ -38,6 +41,13 @@ impl Onsets {
             finding.seconds = Some(seconds(start, now));
             self.problems.insert(cause, start);
         }
+    }
+
+    /// Records the result of the readiness probe, and returns its age in seconds.
+    pub(super) fn note_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
+        let result = [probe.is_ready(), probe.is_drained];
+        self.probe.take_if(|(before, _)| *before != result);
+        seconds(self.probe.get_or_insert((result, now)).1, now)
     }
 
     /// Records the current settings. `time` is the wall-clock time in milliseconds.

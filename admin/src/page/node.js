@@ -13,6 +13,8 @@ const verbs = { dead: "died", left: "left", joined: "joined" };
 let node = "this node", label = "", members = new Map(), past = { from: 0, events: [] };
 // The findings of `doctor`, or null if they are not available. `doctorError` is set if the last poll failed.
 let findings = null, doctorError = "";
+// The hints about replicas and jobs that do no work. They are valid only together with the findings.
+let outOfService = [];
 // When data last arrived, by the browser's clock, and how far the node's clock is ahead of the browser's.
 let lastContact = Date.now(), ahead = 0;
 // The node's error message if it refused the event stream, an empty string if it is unreachable, and otherwise null.
@@ -89,7 +91,9 @@ const poll = async (signal, interval, request) => {
 
 const fetchFindings = async signal => {
   try {
-    [findings, doctorError] = [(await askJson("/v1/doctor", signal)).findings, ""];
+    const diagnosis = await askJson("/v1/doctor", signal);
+    [findings, doctorError] = [diagnosis.findings, ""];
+    outOfService = (diagnosis.hints ?? []).filter(({ about }) => about !== "proxy");
   } catch (error) {
     if (!signal.aborted) [findings, doctorError] = [null, error.message];
   }

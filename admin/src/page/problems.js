@@ -56,7 +56,10 @@ const currentProblems = () => {
 // Returns the banner's headline, second line and style.
 const banner = problems => {
   const [worst] = problems, all = currentMembers(), alive = all.filter(({ state }) => state === "alive");
-  const healthy = (findings ? "All is well: " : "") + count(alive.length, "member") + " alive";
+  const hints = findings ? outOfService : [], drained = alive.filter(isDrained);
+  const isWell = findings && !hints.length && !drained.length;
+  const more = hints.length > 1 && count(hints.length - 1, "more hint");
+  const healthy = joined([(isWell ? "All is well: " : "") + count(alive.length, "member") + " alive", hints[0]?.summary, more], "; ");
   const headline = worst?.headline ?? worst?.summary ?? healthy;
   if (!byId("login").hidden) return ["This node requires a token", refusal ?? "", ""];
   if (hasLostContact()) {
@@ -65,7 +68,6 @@ const banner = problems => {
     return [(refusal ? "Refused by " : "This page has lost contact with ") + node, joined([silent, refusal, last], " "), ""];
   }
   if (!members.size) return ["Connecting", "", ""];
-  const drained = alive.filter(isDrained);
   const facts = [
     severities[worst?.severity],
     problems.length > 1 && count(problems.length, "problem"),
@@ -76,7 +78,7 @@ const banner = problems => {
     "seen from " + node,
     !findings && (doctorError ? "the health check failed: " + doctorError : "checking the members"),
   ];
-  return [headline, joined(facts, " · "), worst?.severity ?? (findings ? "well" : "")];
+  return [headline, joined(facts, " · "), worst?.severity ?? (isWell ? "well" : "")];
 };
 
 // Shows the commands in an advice as code. A name that contains a backtick must not be mistaken for markup.

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use actix_memberlist::internal::{DRAIN_TAG, readiness};
 use actix_memberlist::{JoinState, Readiness};
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
@@ -11,6 +10,7 @@ use serde_json::json;
 use super::{Answer, answer};
 use crate::access::Access;
 use crate::doctor::local;
+use crate::probe::Probe;
 use crate::state::AdminState;
 
 /// The liveness probe, which succeeds while the node's actors are running.
@@ -28,9 +28,10 @@ pub(super) async fn readyz(
     access: Data<Access>,
     request: HttpRequest,
 ) -> HttpResponse {
-    let (readiness, view) = (readiness(&admin.node, admin.awaits_startup), admin.node.view());
-    let is_drained = view.local().tags().contains_key(DRAIN_TAG);
-    let is_ready = readiness.is_ready() && !is_drained;
+    let probe = Probe::of(&admin);
+    let is_ready = probe.is_ready();
+    let Probe { readiness, is_drained } = probe;
+
     let mut response = if is_ready { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
     // The details name seeds and keys, so only authorized clients receive them.
     response.body(match (access.check(&request, &admin).is_ok(), is_drained) {
@@ -56,9 +57,11 @@ fn public_reason(readiness: &Readiness) -> &'static str {
 }
 
 pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
-    HttpResponse::Ok()
-        .content_type("text/plain; version=0.0.4")
-        .body(admin.exporter.render(&admin.node, &local::reach(&admin)))
+    HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(admin.exporter.render(
+        &admin.node,
+        &local::reach(&admin),
+        &Probe::of(&admin),
+    ))
 }
 
 /// Returns the findings and hints for the whole cluster.
@@ -81,7 +84,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
     let object = json!({
         "addr": local.addr,
         "state": local.state,
-        "ready": readiness(node, admin.awaits_startup).is_ready(),
+        "ready": Probe::of(&admin).readiness.is_ready(),
         "join": node.join_state().to_string(),
         "probation": crate::doctor::own_probation(node),
         "members": view.alive_count(),

@@ -241,3 +241,10 @@ fn drain_reports_whether_it_survives_a_restart() {
     let saved = std::fs::read_to_string(directory.file("members.drain")).unwrap();
     assert_eq!(saved, "actix-memberlist drain 1\non inside\n");
 }
+
+#[test]
+fn status_names_a_paused_job_without_failing() {
+    let addr = serve_beside(async |node| node.schedule_metrics("billing").lock().unwrap().is_paused = true);
+    let expected = "1 member is alive; inside: \"billing\" is paused until it is resumed\n";
+    assert_eq!(command(addr, TOKEN, &["status"]), (0, expected.into()));
+}

@@ -267,7 +267,8 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
          body: '{\"on\":true}' })",
     );
     browser.lists("#boxes .drained :is(.name, .status)", &["a", "drained · this node"]);
-    browser.shows("#head.well", "a drained");
+    browser.lists("#head:not(.well, .warning, .critical) h1", &["2 members alive; a: not ready (drained)"]);
+    browser.shows("#place", "a drained");
 
     system.block_on(c.shutdown());
     browser.lists("#head.critical h1", &["c is dead"]);

@@ -86,3 +86,21 @@ fn bootstrap_makes_an_agent_ready_whose_seed_is_unreachable() {
     let _agent = Agent::start(&dir, "n2", "127.0.0.1:0", &["--join", "127.0.0.1:1", "--bootstrap"]);
     wait_until(|| Some(dir.json("n2", &["info"])).filter(|info| info["ready"] != true));
 }
+
+#[test]
+fn status_names_a_drained_member_and_fails_when_none_is_ready() {
+    let dir = TestDir::new("drained-status");
+    let _agents = pair(&dir);
+    let until = |command, code, start: &str| {
+        wait_until(|| {
+            Some(run(&dir, "n1", &[command])).filter(|seen| seen.0 != code || !seen.1.starts_with(start))
+        });
+    };
+
+    dir.json("n2", &["drain"]);
+    until("status", 0, "2 members are alive; n2: not ready (drained)\n");
+    until("doctor", 0, "no findings, but not everything is in service\nhint: n2: not ready (drained)");
+
+    dir.json("n1", &["drain"]);
+    until("status", 1, "no replica is ready: n1, n2 (drained)");
+}

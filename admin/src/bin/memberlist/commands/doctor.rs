@@ -27,9 +27,21 @@ fn describe(answer: &Value) -> String {
             details.into_iter().filter(|line| !line.is_empty()).map(|line| vec![String::new(), line]),
         );
     }
-    let findings = if rows.is_empty() { "nothing is wrong".to_owned() } else { table(&rows) };
+    let findings = if !rows.is_empty() {
+        table(&rows)
+    } else if out_of_service(answer).is_empty() {
+        "nothing is wrong".to_owned()
+    } else {
+        "no findings, but not everything is in service".to_owned()
+    };
     let hints = answer["hints"].as_array().into_iter().flatten();
     hints.fold(findings, |all, hint| format!("{all}\nhint: {}. {}", summary(hint), text(&hint["advice"])))
+}
+
+/// Returns the hints about replicas and jobs that do no work. A proxy is the only hint that affects neither.
+pub(super) fn out_of_service(answer: &Value) -> Vec<String> {
+    let hints = answer["hints"].as_array().into_iter().flatten();
+    hints.filter(|hint| hint["about"] != "proxy").map(summary).collect()
 }
 
 /// Returns the description of a finding, which starts with its culprit.

@@ -6,28 +6,43 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::agreement;
-use super::doctor::summary;
+use super::doctor::{out_of_service, summary};
 use crate::client::Client;
 use crate::output::{Failure, print, print_object, short_duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints a one-line health summary. If `doctor` finds any problems, the line is the most severe problem, and
-/// the command fails.
+/// the command fails. A replica or a job that is out of service is named, but does not make the command fail.
 pub(super) async fn status(node: &Client, json: bool) -> Result<(), Failure> {
     let (info, doctor) = (node.get("/v1/info").await?, node.get("/v1/doctor").await?);
     let worst = worst_finding(&doctor);
+    let hints = out_of_service(&doctor);
     let tcp_only = info["tcp_only"] == true;
     let line = if json {
-        let summary = json!({ "ok": worst.is_none(), "members": info["members"], "wrong": worst, "tcp_only": tcp_only });
+        let summary = json!({
+            "ok": worst.is_none(), "members": info["members"], "wrong": worst, "tcp_only": tcp_only,
+            "out_of_service": hints,
+        });
         summary.to_string()
     } else {
         let mode = if tcp_only { " (TCP only)" } else { "" };
-        worst.clone().unwrap_or_else(|| format!("all is well: {}{mode}", alive(&info["members"])))
+        worst.clone().unwrap_or_else(|| without_findings(&info["members"], &hints) + mode)
     };
     let printed = print(&line);
     // The exit status must show a problem even if standard output is closed.
     if worst.is_some() { Err(Failure::Unhealthy) } else { printed }
+}
+
+fn without_findings(members: &Value, hints: &[String]) -> String {
+    match hints {
+        [] => format!("all is well: {}", alive(members)),
+        [first, rest @ ..] => format!("{}; {first}{}", alive(members), and_more(rest.len())),
+    }
+}
+
+fn and_more(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" (and {count} more; run `memberlist doctor`)") }
 }
 
 fn alive(members: &Value) -> String {
@@ -37,10 +52,7 @@ fn alive(members: &Value) -> String {
 fn worst_finding(doctor: &Value) -> Option<String> {
     let found = doctor["findings"].as_array()?;
     let worst = found.first()?;
-    let more = match found.len() - 1 {
-        0 => String::new(),
-        more => format!(" (and {more} more; run `memberlist doctor`)"),
-    };
+    let more = and_more(found.len() - 1);
     let age = match &worst["seconds"] {
         Value::Null => String::new(),
         seconds => format!("; began {} ago", short_duration(seconds)),
