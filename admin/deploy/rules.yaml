@@ -372,6 +372,20 @@ groups:
         annotations:
           summary: "The scheduled job {{ $labels.name }} of {{ $labels.job }} is overdue by {{ $value | humanizeDuration }}"
           runbook: "memberlist jobs shows the last runs and their errors; memberlist jobs run {{ $labels.name }} runs the job again"
+      - alert: MemberlistJobPaused
+        # The gauge is 0 during a pause with a limit. As above, a replica that is cut off may have missed the resume.
+        expr: |
+          (
+            max by (job, name) (
+              memberlist_schedule_open_pause_seconds unless on (job, instance) memberlist_member_state{state="cut_off"} == 1
+            )
+            or max by (job, name) (memberlist_schedule_open_pause_seconds)
+          ) > 86400
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled job {{ $labels.name }} of {{ $labels.job }} has been paused without a limit for {{ $value | humanizeDuration }}"
+          runbook: "memberlist jobs resume {{ $labels.name }}, or pause the job again with --for"
       - alert: MemberlistJobRecordAhead
         # A replica that waits for such a record does not consider the job overdue.
         expr: max by (job, name) (memberlist_schedule_record_ahead) > 0

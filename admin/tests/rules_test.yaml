@@ -666,3 +666,30 @@ tests:
       - { series: 'memberlist_ready{job="m", instance="h1"}', values: "0x30" }
     promql_expr_test:
       - { eval_time: 20m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistNodeAlone"}', value: 1 }] }
+
+  - name: a job is paused for a day without a limit
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_schedule_open_pause_seconds{job="m", instance="h1", name="billing"}', values: "86160+60x14 0x9" }
+      - { series: 'memberlist_schedule_open_pause_seconds{job="m", instance="h2", name="billing"}', values: "86160+60x14 0x9" }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MemberlistJobPaused
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: billing }
+            exp_annotations:
+              summary: "The scheduled job billing of m has been paused without a limit for 1d 0h 2m 0s"
+              runbook: "memberlist jobs resume billing, or pause the job again with --for"
+    promql_expr_test:
+      - { eval_time: 5m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+      - { eval_time: 6m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistJobPaused"}', value: 1 }] }
+      - { eval_time: 15m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [] }
+
+  - name: an isolated replica has missed the end of a pause
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_schedule_open_pause_seconds{job="m", instance="h1", name="billing"}', values: "0x20" }
+      - { series: 'memberlist_schedule_open_pause_seconds{job="m", instance="h2", name="billing"}', values: "90000+60x20" }
+      - { series: 'memberlist_member_state{job="m", instance="h2", state="cut_off", member="n2"}', values: "1x20" }
+    promql_expr_test:
+      - { eval_time: 10m, expr: 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: [{ labels: '{alertname="MemberlistNodeAlone"}', value: 1 }] }

@@ -106,7 +106,7 @@ fn follow_runbooks(deployment: &Deployment, replica: &Replica) {
             let rest = rest.replace("{{ $labels.member }}", "web-2").replace("{{ $labels.name }}", "report");
             let words: Vec<_> = rest.split([' ', ',', ';', '"']).collect();
             let is_argument =
-                |word: &&&str| ["web-2", "report", "run", "list", "rotate", "--off"].contains(word);
+                |word: &&&str| ["web-2", "report", "run", "resume", "list", "rotate", "--off"].contains(word);
             words[..=words[1..].iter().take_while(is_argument).count()].join(" ")
         })
         .collect();
