@@ -8,6 +8,7 @@ mod fault_pairs;
 mod flapping;
 mod jobs;
 mod kept_states;
+mod key_rollouts;
 mod message_types;
 mod readiness;
 mod real_time;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use memberlist_protocol::keyring::KeyId;
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::key_rotation::{
     AddressedCommand, MAX_ORDER, MAX_STANDING, RotationCommand, RotationStatus,
@@ -135,10 +136,7 @@ pub(crate) fn hand_over(
     if let Some(primary) = admitted.keys.first().filter(|key| key.id() != credentials.key) {
         // Never send a manually installed key under a key that may be compromised.
         if !node.credentials.may_be_sent(primary.id()) {
-            let (to, key) = (logs::node(&to), primary.id());
-            log!(node, LogLine::Order, warn, %to, %key, "joining node uses an older key, and the current key is not sent because it was \
-                installed manually; install it on that node");
-            return;
+            return warn_if_key_is_missing(node, open, to, addr, credentials, primary.id());
         }
         commands.extend([RotationCommand::Install(primary.clone()), RotationCommand::Use(primary.id())]);
     }
@@ -167,5 +165,35 @@ pub(crate) fn hand_over(
             }
         }
         up(&node.counters.handed_over);
+    });
+}
+
+/// Asks a joining node that encrypts with another key whether it accepts `key`, and warns if it does not.
+///
+/// During a rotation by rollouts, both nodes have both keys, and neither node can tell which key is the newer one.
+fn warn_if_key_is_missing(
+    node: &Rc<TransportNode>,
+    open: &Rc<StreamLimits>,
+    to: NodeId,
+    addr: SocketAddr,
+    credentials: StreamCredentials,
+    key: KeyId,
+) {
+    let Some(permit) = open.permit(StreamUse::Own, None) else {
+        return node.counters.drop(DropReason::TooManyStreams);
+    };
+
+    let asking = node.clone();
+    node.spawn("hand over", async move {
+        let status = send(&asking, &permit, to.clone(), addr, RotationCommand::Tell, Some(credentials)).await;
+        // Without a response, nothing is known. A node that lacks the key also logs the packets that it drops.
+        if status.is_ok_and(|status| !status.keys.contains(&key)) {
+            let to = logs::node(&to);
+            log!(
+                asking, LogLine::Order, warn, %to, %key,
+                "joining node lacks this node's primary key, which was installed manually and is never sent; \
+                    check whether one of the two nodes has missed a step of a key rotation"
+            );
+        }
     });
 }
