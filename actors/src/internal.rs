@@ -65,6 +65,11 @@ pub fn accepts_unreadable_states(node: &Cluster) -> bool {
     node.node().states.accepts_unreadable
 }
 
+/// Returns whether the application's code has chosen the node's key and label, without variables or a settings file.
+pub fn is_configured_in_code(node: &Cluster) -> bool {
+    !node.node().credentials.are_from_settings
+}
+
 /// Begins or ends an operator's drain, which [`Cluster::set_tags`] does not undo. `tags` replaces the other tags.
 ///
 /// # Errors

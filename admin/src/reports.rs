@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use actix::fut::wrap_future;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
-use actix_memberlist::internal::LibraryHandlers;
+use actix_memberlist::internal::{LibraryHandlers, is_configured_in_code};
 use actix_memberlist::{AskError, Cause, NodeId, NotSent, PeerMessage, Pinged, Select, Stopped, View};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -93,6 +93,8 @@ pub(crate) struct Report {
     pub(crate) keeps_keys: bool,
     /// Whether the node persists its label across restarts.
     pub(crate) keeps_label: bool,
+    /// Whether the application chooses the key and the label of the next start. Releases up to 0.1.4 do not report it.
+    pub(crate) is_configured_in_code: bool,
     /// The node's release. Releases up to 0.1.2 do not report it.
     pub(crate) version: Option<String>,
     /// The node's [TLS mode](actix_memberlist::Cluster::tls_mode). Releases up to 0.1.2 do not report it.
@@ -124,6 +126,7 @@ impl Report {
             keeps_keys: admin.node.keyring().is_some_and(|ring| ring.is_kept()),
             // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: metrics.rejoin_saves > 0,
+            is_configured_in_code: is_configured_in_code(&admin.node),
             no_work: why_no_work(&admin.node),
             probe: Some(ProbeReport::of(admin)),
             findings: local::findings(admin),

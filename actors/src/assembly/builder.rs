@@ -106,6 +106,7 @@ impl ClusterBuilder {
             shared_values: Vec::new(),
             bad_argument: None,
             is_from_env: false,
+            is_agent: false,
         };
         Self { plan, arbiter: None }
     }

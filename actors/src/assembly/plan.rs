@@ -77,6 +77,7 @@ pub(crate) struct StartPlan {
     /// Whether the builder was created by `from_env`, in which case startup errors mention the relevant
     /// environment variable.
     pub(crate) is_from_env: bool,
+    pub(crate) is_agent: bool,
 }
 
 impl StartPlan {

@@ -295,5 +295,6 @@ fn encryption(
     let max_label = labels.longest().max(SPARE_LABEL);
     let mut credentials = Credentials::new(plan.keyring.take(), labels, mode, max_label);
     credentials.configured = configured;
+    credentials.are_from_settings = plan.is_from_env || plan.is_agent;
     Ok((codec, credentials))
 }

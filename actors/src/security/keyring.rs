@@ -271,6 +271,8 @@ fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
 pub(crate) struct Credentials {
     pub(crate) keyring: Option<Keyring>,
     pub(crate) configured: Labels,
+    /// Whether the key and the label come from variables or an agent's settings, and not from the application's code.
+    pub(crate) are_from_settings: bool,
     /// Maximum length of a label set at run time, in bytes. Packets reserve no space for a longer label.
     pub(crate) max_label: usize,
     now: Mutex<(Labels, EncryptionMode)>,
@@ -298,7 +300,17 @@ impl Credentials {
         let configured = labels.clone();
         let (now, changes, relabelled) = (Mutex::new((labels, sealing)), AtomicU64::new(0), Notify::new());
         let (rotations, unencrypted) = Default::default();
-        Self { keyring, configured, max_label, now, unencrypted, changes, rotations, relabelled }
+        Self {
+            keyring,
+            configured,
+            are_from_settings: false,
+            max_label,
+            now,
+            unencrypted,
+            changes,
+            rotations,
+            relabelled,
+        }
     }
 
     /// Returns a future that completes when this node no longer accepts connections that use `key`. `None`

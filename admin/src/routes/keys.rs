@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use actix_memberlist::{Key, KeyError, Keyring, Rollout};
 use actix_web::http::StatusCode;
-use actix_web::web::{Data, Json};
+use actix_web::web::{Data, Json, Query};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -18,6 +18,9 @@ use crate::state::AdminState;
 
 /// Default timeout for a cluster-wide change, in seconds.
 const DEFAULT_ROLLOUT_SECS: u64 = 30;
+
+const KEY_REVERTS: &str = "has no keyring file, so it would restart with the old key";
+const LABEL_REVERTS: &str = "has no rejoin file, so it would restart with the old label";
 
 impl From<KeyError> for Refused {
     fn from(error: KeyError) -> Self {
@@ -135,24 +138,60 @@ fn rollout() -> u64 {
     DEFAULT_ROLLOUT_SECS
 }
 
-/// Returns a failure response if any absent member is expected back.
+/// The query of a cluster-wide change. Older nodes ignore the query, but would reject an unknown field in the body.
+#[derive(Deserialize)]
+pub(super) struct Options {
+    #[serde(default)]
+    force: bool,
+}
+
+/// Returns a failure response if a cluster-wide change would lock members out. The change must then not start.
 ///
-/// A cluster-wide key or label change would lock such a member out. The change would also time out while
-/// waiting for the member. The route therefore returns this response instead of starting the change.
-async fn locked_out(admin: &AdminState) -> Option<Value> {
-    let failed = absent::all(admin).await;
-    let nodes = admin.node.view().alive_count() + failed.len();
-    let refused = json!({ "done": false, "step": null, "nodes": nodes, "acknowledged": 0, "failed": failed });
+/// That applies to an absent member that is expected back. Unless the change is forced, it also applies to a member
+/// that `reverts` to its settings when it restarts.
+async fn locked_out(
+    admin: &AdminState,
+    options: &Options,
+    reverts: impl Fn(&reports::Report) -> bool,
+    why: &str,
+) -> Option<Value> {
+    let alive = admin.node.view().alive_count();
+    let absent = absent::all(admin).await;
+    if !absent.is_empty() {
+        let nodes = alive + absent.len();
+        return Some(
+            json!({ "done": false, "step": null, "nodes": nodes, "acknowledged": 0, "failed": absent }),
+        );
+    }
+    if options.force {
+        return None;
+    }
+
+    // An application that passes the values in its code may save a change itself, so it gets only a warning.
+    let mut reports = reports::all(admin).await;
+    reports.retain(|_, report| {
+        report.as_ref().is_ok_and(|report| !report.is_configured_in_code && reverts(report))
+    });
+    let failed: BTreeMap<_, _> = reports.keys().map(|name| (name, why)).collect();
+    let refused = json!({
+        "done": false, "step": null, "nodes": alive, "acknowledged": 0, "failed": failed, "needs_force": true,
+    });
     (!failed.is_empty()).then_some(refused)
 }
 
 /// Rotates the key on all nodes in several steps. Repeating the request with the same key resumes an
 /// interrupted rotation.
-pub(super) async fn rotate(admin: Data<AdminState>, asked: Json<Rotation>) -> Answer {
+pub(super) async fn rotate(
+    admin: Data<AdminState>,
+    asked: Json<Rotation>,
+    options: Query<Options>,
+) -> Answer {
     let given = read(&asked.key).and_then(|key| Ok((key, keyring(&admin)?)));
     let (key, ring) = given.or_else(|refused| logged("keys rotate", Err(refused)))?;
     let (id, within) = (key.id().to_string(), Duration::from_secs(asked.within_seconds));
-    let mut object = match locked_out(&admin).await {
+    let reverts = |report: &reports::Report| !report.keeps_keys && report.keys != std::slice::from_ref(&id);
+
+    let mut object = match locked_out(&admin, &options, reverts, KEY_REVERTS).await {
         Some(refused) => refused,
         None => {
             let is_current = ring.list() == std::slice::from_ref(&key)
@@ -175,14 +214,16 @@ pub(super) struct NewLabel {
 }
 
 /// Changes the label on all nodes in several steps, like a key rotation.
-pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Answer {
+pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>, options: Query<Options>) -> Answer {
     if admin.node.keyring().is_none() {
         let why = "a cluster-wide label change requires encryption; change the label in the settings of \
                 each node instead";
         return logged(format_args!("label {}", asked.label), Err(Refused::conflict(why)));
     }
     let within = Duration::from_secs(asked.within_seconds);
-    let mut object = match locked_out(&admin).await {
+    let reverts = |report: &reports::Report| !report.keeps_label && report.label != asked.label;
+
+    let mut object = match locked_out(&admin, &options, reverts, LABEL_REVERTS).await {
         Some(refused) => refused,
         None => {
             let (own, accepted) = admin.node.labels();

@@ -75,7 +75,8 @@ fn effects(settings: &Settings) -> Vec<String> {
 
     let mut effects = vec![name, address, seeds, encryption];
     if settings.key.is_some() && keyring.is_none() {
-        effects.push("revert a key rotation when it restarts (set `keyring_file`)".to_owned());
+        effects
+            .push("refuse `keys rotate`, because a restart would revert it (set `keyring_file`)".to_owned());
     }
     if !is_set("rejoin_file") {
         effects.push(

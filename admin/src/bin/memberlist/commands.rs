@@ -129,6 +129,9 @@ pub(crate) enum NodeCommand {
     Label {
         /// The new label
         label: String,
+        /// Change the label even if some nodes have no rejoin file. Update their label before they restart
+        #[arg(long)]
+        force: bool,
     },
     /// Show or change the voters of a Raft group; exits with status 1 if there is no leader
     Raft(raft::Raft),
@@ -259,8 +262,8 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         NodeCommand::Sessions { end } => data::sessions(&node, end, json).await,
         NodeCommand::Actors(options) => data::actors(&node, options, json).await,
         NodeCommand::Topics => data::topics(&node, json).await,
-        NodeCommand::Label { label } => {
-            let answer = node.post("/v1/label", &json!({ "label": label })).await?;
+        NodeCommand::Label { label, force } => {
+            let answer = node.post(&format!("/v1/label?force={force}"), &json!({ "label": label })).await?;
             print_rollout(&answer, json, &format!("the label {label:?}"), "")
         }
     }

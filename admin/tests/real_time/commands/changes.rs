@@ -1,10 +1,12 @@
 //! Commands that change something report what really happened.
 
-use memberlist_tests::process::Signal;
+use std::process::Stdio;
+
+use memberlist_tests::process::{Process, Signal};
 use serde_json::json;
 
-use super::{pair, run};
-use crate::real_time::agents::{Agent, TestDir, wait_until};
+use super::{pair, run, until_all_alive};
+use crate::real_time::agents::{Agent, TestDir, first_line, wait_until};
 
 #[test]
 fn repeated_rotation_reports_that_nothing_changed() {
@@ -103,4 +105,32 @@ fn status_names_a_drained_member_and_fails_when_none_is_ready() {
 
     dir.json("n1", &["drain"]);
     until("status", 1, "no replica is ready: n1, n2 (drained)");
+}
+
+#[test]
+fn change_that_a_restart_would_revert_is_refused_unless_it_is_forced() {
+    let dir = TestDir::new("reverting");
+    let n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
+    let mut program = dir.program();
+    program.args(["--json", "agent", "--name", "n2", "--bind", "127.0.0.1:0", "--join", &n1.addr]);
+    program.args(["--config", &dir.file("patient.toml"), "--log", "off"]);
+    program.env("MEMBERLIST_KEY", std::fs::read_to_string(dir.file("key")).unwrap());
+    let mut n2 = Process::spawn(program.stdout(Stdio::piped()));
+    first_line(&mut n2);
+    until_all_alive(&dir, &["n1", "n2"]);
+
+    for (command, setting, cause) in [
+        (&["keys", "rotate", &dir.file("new.key")][..], "keys", "n2: has no keyring file"),
+        (&["label", "shop"], "label", "n2: has no rejoin file"),
+    ] {
+        let current = || ["n1", "n2"].map(|node| dir.json(node, &["info"])[setting].take());
+        let before = current();
+        let (code, printed) = run(&dir, "n1", command);
+        assert!(code == 1 && printed.contains(cause) && printed.contains("--force"), "{printed}");
+        assert_eq!(current(), before);
+
+        assert_eq!(dir.json("n1", &[command, &["--force"]].concat())["forgotten_at"], json!(["n2"]));
+        assert_ne!(current()[1], before[1]);
+        assert_eq!(dir.json("n1", command)["changed"], false);
+    }
 }

@@ -40,6 +40,9 @@ pub(crate) enum Keys {
         /// the key manually
         #[arg(long, value_name = "NAME")]
         without: Vec<String>,
+        /// Rotate even if some nodes have no keyring file. Update their key before they restart
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -64,7 +67,7 @@ pub(super) async fn keys(node: &Client, command: Keys, json: bool) -> Result<(),
                 format!("removed key {} from this node", text(&answer["removed"]))
             })
         }
-        Keys::Rotate { file, without } => {
+        Keys::Rotate { file, without, force } => {
             let key = match read_key(&file) {
                 Ok(key) => key,
                 Err(_) if !file.exists() => make_key(&file)?,
@@ -73,7 +76,7 @@ pub(super) async fn keys(node: &Client, command: Keys, json: bool) -> Result<(),
             for name in without {
                 node.post("/v1/force-leave", &json!({ "name": name })).await?;
             }
-            let answer = node.post("/v1/keys/rotate", &json!({ "key": key })).await?;
+            let answer = node.post(&format!("/v1/keys/rotate?force={force}"), &json!({ "key": key })).await?;
             let advice = ". To rotate to a new key, name a file that does not exist yet";
             print_rollout(&answer, json, &format!("the key {}", text(&answer["key"])), advice)
         }
@@ -115,10 +118,18 @@ pub(super) fn print_rollout(
         ),
         None => "was not rolled out, because these nodes would be locked out:".to_owned(),
     };
-    Err(Failure::refused(format!(
-        "{what} {outcome}{failed}\nRepeat the command when these nodes are back. If a node will not \
-            return, run `force-leave` for it first"
-    )))
+    Err(Failure::refused(format!("{what} {outcome}{failed}\n{}", remedy(answer))))
+}
+
+fn remedy(answer: &Value) -> &'static str {
+    if answer["needs_force"] != true {
+        "Repeat the command when these nodes are back. If a node will not return, run `force-leave` for it first"
+    } else if answer["key"].is_string() {
+        "Rotate with three rollouts instead, which set MEMBERLIST_KEY or the key file to OLD,NEW, then to NEW,OLD, and \
+         then to NEW. Or add --force, and update the key of these nodes before any of them restarts"
+    } else {
+        "Add --force, and update the label of these nodes before any of them restarts"
+    }
 }
 
 fn key_list(answer: &Value) -> String {

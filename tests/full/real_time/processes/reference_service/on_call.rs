@@ -125,7 +125,10 @@ fn follow_runbooks(deployment: &Deployment, replica: &Replica) {
                     .any(|line| line.contains("operator command"))
             ),
             "keys rotate" => {
-                drop(deployment.command(replica, &format!("{command} {}", files.file("key").display())))
+                let rotate = format!("{command} {}", files.file("key").display());
+                let (status, error) = failure(deployment, replica, &rotate);
+                assert!(status == Some(1) && error.contains("three rollouts"), "{error}");
+                deployment.command(replica, &format!("{rotate} --force"));
             }
             // These report the recent warnings of this test with status 1.
             "doctor" | "status" => {
@@ -206,4 +209,5 @@ fn key_rotation_by_three_rollouts_loses_no_session_cart_or_flag() {
     let new_id = ask(&deployment, &replicas[0], "info")["keys"].take();
     assert!(new_id.as_array().unwrap().len() == 1 && new_id != old_id, "{new_id}");
     assert_eq!(deployment.log_lines_with("peer refused"), [""; 0]);
+    assert_eq!(deployment.log_lines_with("installed manually"), [""; 0]);
 }
