@@ -8,3 +8,12 @@ use crate::services::Services;
 pub fn running_services(node: &Cluster) -> Option<Services> {
     Services::running(node)
 }
+
+/// Returns the value of a session that `ClusterSessionStore::end_where` compares.
+#[cfg(feature = "session-store")]
+pub fn session_field<'s>(
+    state: &'s serde_json::Map<String, serde_json::Value>,
+    field: &str,
+) -> Option<&'s serde_json::Value> {
+    crate::session::field_of(state, field)
+}

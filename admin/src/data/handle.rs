@@ -56,7 +56,8 @@ impl ClusterData {
         lock(&self.maps).insert(LocalCopy::of_map(map).name().to_owned(), Arc::new(map.clone()));
     }
 
-    /// Lets the operators of this node count and end the sessions of a store. They cannot read a session.
+    /// Lets the operators of this node count and end the sessions of a store. They can see the names of the
+    /// fields, but no value.
     pub fn expose_sessions(&self, store: &ClusterSessionStore) {
         lock(&self.session_stores).insert(store.name().to_owned(), store.clone());
     }

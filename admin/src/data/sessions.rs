@@ -1,12 +1,21 @@
 //! The sessions of the exposed session stores.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use actix_memberlist::internal::lock;
+use actix_memberlist_services::internal::session_field;
 use actix_memberlist_services::session::ClusterSessionStore;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::error::DataError;
 use super::handle::ClusterData;
+use super::map_file::quoted;
+
+/// The limits on the field names that are counted and listed, because an application may generate names.
+const MAX_COUNTED_FIELDS: usize = 1000;
+const MAX_LISTED_FIELDS: usize = 20;
 
 /// The status of a session store, according to this node's copy.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -49,21 +58,80 @@ impl ClusterData {
     ///
     /// # Errors
     /// Returns a [`DataError`] if no store is exposed, or if some matching sessions may remain valid.
+    /// If there are sessions, but none has `field`, [`DataError::Invalid`] lists the names of their fields.
     pub async fn end_sessions(&self, field: &str, value: &str) -> Result<usize, DataError> {
         let parsed = serde_json::from_str::<Value>(value).ok();
+        let mut is_known = false;
+        let mut others = FieldNames::default();
+        let mut matches = |state: &Map<String, Value>| {
+            let Some(found) = session_field(state, field) else {
+                others.add(state);
+                return false;
+            };
+            is_known = true;
+            found == value || Some(found) == parsed.as_ref()
+        };
+
         let mut ended = 0;
         for store in self.session_stores()? {
-            ended += store.end_where(field, value).await?;
-            if let Some(parsed) = &parsed {
-                ended += store.end_where(field, parsed).await?;
-            }
+            ended += store.end_matching(&mut matches).await?;
         }
-        Ok(ended)
+
+        // Without any session, nothing suggests that the field is misspelt.
+        if is_known || others.0.is_empty() {
+            return Ok(ended);
+        }
+        let known = others.most_common();
+        Err(DataError::Invalid(format!("no session has the field {} (fields: {known})", quoted(field))))
     }
 
     fn session_stores(&self) -> Result<Vec<ClusterSessionStore>, DataError> {
         let stores: Vec<_> = lock(&self.session_stores).values().cloned().collect();
         let why = "the application exposes no session store on this node; see `ClusterData::expose_sessions`";
         if stores.is_empty() { Err(DataError::NotExposed(why.to_owned())) } else { Ok(stores) }
+    }
+}
+
+/// The number of sessions that have each field, by the field's quoted name.
+#[derive(Default)]
+struct FieldNames(BTreeMap<String, usize>);
+
+impl FieldNames {
+    fn add(&mut self, state: &Map<String, Value>) {
+        for name in state.keys().map(|name| quoted(name)) {
+            if self.0.len() < MAX_COUNTED_FIELDS || self.0.contains_key(&name) {
+                *self.0.entry(name).or_default() += 1;
+            }
+        }
+    }
+
+    fn most_common(&self) -> String {
+        let mut names: Vec<_> = self.0.keys().map(String::as_str).collect();
+        names.sort_by_key(|name| Reverse(self.0[*name]));
+        if names.len() > MAX_LISTED_FIELDS {
+            names.truncate(MAX_LISTED_FIELDS);
+            names.push("and more");
+        }
+        names.join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn generated_field_names_are_bounded_and_do_not_hide_a_common_field() {
+        let mut names = FieldNames::default();
+        for number in 0..2000 {
+            names.add(json!({ format!("form-{number}"): 1, "user": "ann" }).as_object().unwrap());
+        }
+
+        let listed = names.most_common();
+        assert!(listed.starts_with(r#""user", "form-0", "#) && listed.ends_with("and more"), "{listed}");
+        assert_eq!(listed.matches(", ").count(), MAX_LISTED_FIELDS);
+        assert_eq!(names.0.len(), MAX_COUNTED_FIELDS);
     }
 }

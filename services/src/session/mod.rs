@@ -51,3 +51,4 @@ pub use self::actix_session_0_12::ClusterSessionMiddleware;
 pub use self::error::SessionError;
 pub use self::options::SessionOptions;
 pub use self::store::ClusterSessionStore;
+pub(crate) use self::store::field_of;

@@ -113,8 +113,7 @@ impl ClusterSessionStore {
         let value = serde_json::to_value(value);
         let value =
             value.map_err(|error| SessionError::Write(SendError::Encode(error.to_string()).into()))?;
-        self.end_matching(|state| state.get(field).or_else(|| follow_pointer(state, field)) == Some(&value))
-            .await
+        self.end_matching(|state| field_of(state, field) == Some(&value)).await
     }
 
     /// Ends all sessions whose state matches, as if each had been logged out. Returns their number.
@@ -197,8 +196,12 @@ impl ClusterSessionStore {
     }
 }
 
-fn follow_pointer<'s>(state: &'s Map<String, Value>, pointer: &str) -> Option<&'s Value> {
-    let path = pointer.strip_prefix('/')?;
+pub(crate) fn field_of<'s>(state: &'s Map<String, Value>, field: &str) -> Option<&'s Value> {
+    if let Some(value) = state.get(field) {
+        return Some(value);
+    }
+
+    let path = field.strip_prefix('/')?;
     let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
     state.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest)
 }

@@ -71,6 +71,12 @@ fn restore_flags(deployment: &Deployment, replicas: &[Replica]) {
 fn end_sessions(deployment: &Deployment, replicas: &[Replica]) {
     let cookies = [(0, "ann"), (1, "ann"), (2, "bob")].map(|(at, user)| log_in(&replicas[at], user));
     assert_eq!(ask(deployment, &replicas[0], "sessions")["stores"][0]["sessions"], 3);
+    for field in ["usr", "/user/id"] {
+        let error = format!("no session has the field {field:?} (fields: \"user\")\n");
+        assert_eq!(failure(deployment, &replicas[0], &format!("sessions end {field}=ann")), (Some(1), error));
+    }
+    assert_eq!(ask(deployment, &replicas[0], "sessions end /user=eve")["ended"], 0);
+
     assert_eq!(deployment.command(&replicas[2], "sessions end user=ann"), "ended 2 sessions\n");
     assert_eq!(
         cookies.map(|cookie| on_all(replicas, "/me", &cookie)).map(|all| (all.len(), all[0].0)),
