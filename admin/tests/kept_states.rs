@@ -137,3 +137,39 @@ async fn erased_field_is_a_finding_for_a_minute(cluster: TestCluster) {
     cluster.run_for(secs(30)).await;
     assert_eq!(findings(&admin).await, [""; 0]);
 }
+
+async fn percent_maybe_lost(cluster: &TestCluster) -> u64 {
+    let admins: Vec<_> =
+        cluster.replicas().iter().map(|replica| Admin::new(replica.node()).unwrap()).collect();
+    cluster.run_for(secs(20)).await;
+    get(&admins[0], "/v1/actors").await["actors"][0]["percent_maybe_lost"].as_u64().unwrap()
+}
+
+#[test]
+fn share_of_lost_keys_is_reported_through_a_deploy_until_the_states_would_have_expired() {
+    const KEYS: u64 = 500;
+    for replicas in [3, 5] {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(replicas, carts).await;
+            for key in 0..KEYS {
+                assert_eq!(add(&cluster.app(0), &key.to_string()).await, Some(1));
+            }
+            assert_eq!(percent_maybe_lost(&cluster).await, 0);
+
+            tokio::join!(cluster.kill(0), cluster.kill(1));
+            let reported = percent_maybe_lost(&cluster).await;
+            let mut lost = 0;
+            for key in 0..KEYS {
+                lost += u64::from(add(&cluster.app(0), &key.to_string()).await == Some(1));
+            }
+            // The keys are only a sample of the key space.
+            assert!(lost > 0 && reported.abs_diff(100 * lost / KEYS) <= 4, "{reported} %, {lost} keys");
+
+            cluster.rolling_deploy(carts).await;
+            cluster.run_for(secs(3300)).await;
+            assert_eq!(percent_maybe_lost(&cluster).await, reported);
+            cluster.run_for(secs(300)).await;
+            assert_eq!(percent_maybe_lost(&cluster).await, 0);
+        });
+    }
+}

@@ -38,6 +38,8 @@ pub struct KeyedMetrics {
     pub backups: u64,
     /// The size of all states that `keep_state` has saved on this node, including backups.
     pub state_bytes: u64,
+    /// The number of this node's slots that lost both copies within the lifetime of a state, here or at an earlier owner.
+    pub maybe_lost_slots: u64,
 }
 
 /// The metrics of one job on one node.

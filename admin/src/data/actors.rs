@@ -14,6 +14,9 @@ use super::survey::{Status, Survey, own_name, survey};
 /// The lease of a fenced job has the metrics of keyed actors, under a name with this prefix.
 const JOB_PREFIX: &str = "job/";
 
+/// The keys are spread evenly over this many slots, in every release.
+const SLOTS: u64 = 1024;
+
 /// Long enough for a key to move after a crash, and shorter than the CLI's timeout.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -35,6 +38,10 @@ pub struct ActorStatus {
     pub lost_states: u64,
     /// The number of slots (of 1,024) that those hosts have opened without their states, because both copies were gone.
     pub lost_slots: u64,
+    /// The number of slots that lost both copies within the lifetime of a state. This number survives a deploy.
+    pub maybe_lost_slots: u64,
+    /// The percentage of all keys whose states may be lost because both copies were gone, rounded up.
+    pub percent_maybe_lost: u64,
 }
 
 impl Status for ActorStatus {
@@ -49,6 +56,8 @@ impl Status for ActorStatus {
             states_at_risk: keyed.states.max(keyed.unprotected_states),
             lost_states: keyed.lost_states.values().sum(),
             lost_slots: keyed.events.get("lost_slot").copied().unwrap_or(0),
+            maybe_lost_slots: keyed.maybe_lost_slots,
+            percent_maybe_lost: 0,
         });
         statuses.collect()
     }
@@ -63,13 +72,20 @@ impl Status for ActorStatus {
         self.states_at_risk = self.states_at_risk.saturating_add(other.states_at_risk);
         self.lost_states = self.lost_states.saturating_add(other.lost_states);
         self.lost_slots = self.lost_slots.saturating_add(other.lost_slots);
+        self.maybe_lost_slots = self.maybe_lost_slots.saturating_add(other.maybe_lost_slots);
     }
 }
 
 impl ClusterData {
     /// Returns the groups of keyed actors of all members, ordered by name.
     pub async fn actors(&self) -> Survey<ActorStatus> {
-        survey(&self.node).await
+        let mut groups = survey::<ActorStatus>(&self.node).await;
+        for group in &mut groups.items {
+            // Hosts of version 0.1.4 report only `lost_slots`, which counts a slot again for each loss.
+            let slots = group.maybe_lost_slots.max(group.lost_slots).min(SLOTS);
+            group.percent_maybe_lost = (100 * slots).div_ceil(SLOTS);
+        }
+        groups
     }
 
     /// Returns the node that owns `key` in the group `name`, or is about to own it. This starts no actor.

@@ -34,9 +34,9 @@ const dataTables = [
   },
   {
     route: "actors", field: "actors", header: ["Keyed actors", "Keys", "Without backup"],
-    row: ({ name, keys, states_at_risk, lost_states, lost_slots }) => {
-      const lost = joined([lost_states && "up to " + count(lost_states, "state"), lost_slots && count(lost_slots, "slot")], " and ");
-      return [name, amount(keys), amount(states_at_risk), lost && lost + " lost"];
+    row: ({ name, keys, states_at_risk, lost_states, percent_maybe_lost }) => {
+      const lost = joined([lost_states && count(lost_states, "state"), percent_maybe_lost && percent_maybe_lost + " % of the keys"], " and ");
+      return [name, amount(keys), amount(states_at_risk), lost && "up to " + lost + " lost"];
     },
   },
   {

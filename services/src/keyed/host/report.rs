@@ -41,6 +41,7 @@ impl Host {
         let is_standing_by = self.is_standing_by();
         let is_ready = (is_standing_by || self.has_its_slots()) && !self.is_held_back();
         let census = self.copies().map(|copies| copies.lock().census()).unwrap_or_default();
+        let maybe_lost_slots = self.copies().map_or(0, |copies| copies.lock().maybe_lost_slots(clock::now()));
         let evictions = self.copies().map_or(0, |copies| std::mem::take(&mut copies.lock().evictions));
         let mut reporter = self.reporter.borrow_mut();
         self.keys.shared.notices.report(&mut reporter);
@@ -70,6 +71,7 @@ impl Host {
             unprotected_states: census.unprotected,
             backups: census.backups,
             state_bytes: census.bytes,
+            maybe_lost_slots,
             is_ready,
             is_standing_by,
             cannot_read_states: self.backups.as_ref().is_some_and(|backups| backups.sampling.has_failed()),
@@ -125,6 +127,7 @@ impl Host {
             unprotected_states: 0,
             backups: 0,
             state_bytes: 0,
+            maybe_lost_slots: 0,
             is_ready: false,
             is_standing_by: false,
             ..reporter.stats

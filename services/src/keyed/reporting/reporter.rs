@@ -162,6 +162,7 @@ impl Reporter {
             unprotected_states,
             backups,
             state_bytes,
+            maybe_lost_slots,
             ..
         } = &mut *self.metrics();
         add(slots.entry("open").or_default(), |stats| stats.open_slots as u64);
@@ -172,6 +173,7 @@ impl Reporter {
         add(unprotected_states, |stats| stats.unprotected_states as u64);
         add(backups, |stats| stats.backups as u64);
         add(state_bytes, |stats| stats.state_bytes as u64);
+        add(maybe_lost_slots, |stats| stats.maybe_lost_slots as u64);
         let mut event = |name, field| add(events.entry(name).or_default(), field);
         event("started", |stats| stats.started);
         event("failed_start", |stats| stats.failed_starts);

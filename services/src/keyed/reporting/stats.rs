@@ -69,6 +69,8 @@ pub struct KeyedStats {
     pub failed_saves: u64,
     /// The number of slots that this node has opened without their states, because both copies were gone.
     pub lost_slots: u64,
+    /// The number of this node's slots that lost both copies within the lifetime of a state, here or at an earlier owner.
+    pub maybe_lost_slots: usize,
     /// The number of untouched states and backups that were dropped to make room for new keys, or as unreadable.
     pub evicted_states: u64,
     /// The number of actors with `keep_for` that stopped themselves where their state could not be saved. See

@@ -111,16 +111,21 @@ pub(super) async fn actors(node: &Client, options: Actors, json: bool) -> Result
     name.map_or(Ok(()), |name| keep_named(&mut answer, "actors", &name))?;
     print_object(&answer, json, |answer| {
         rows((answer, "actors"), ["NAME", "KEYS", "AT RISK", "LOST", "HOSTS"], "no keyed actors", |group| {
-            let [keys, at_risk, lost] =
-                ["keys", "states_at_risk", "lost_states"].map(|key| group[key].to_string());
-            let lost = if group["lost_slots"] == 0 {
-                lost
-            } else {
-                format!("{lost} and {} slots", group["lost_slots"])
-            };
-            [text(&group["name"]), keys, at_risk, lost, by_member(&group["hosts"])]
+            let [keys, at_risk] = ["keys", "states_at_risk"].map(|key| group[key].to_string());
+            [text(&group["name"]), keys, at_risk, lost(group), by_member(&group["hosts"])]
         })
     })
+}
+
+fn lost(group: &Value) -> String {
+    let states = &group["lost_states"];
+    let share = match group["percent_maybe_lost"].as_u64() {
+        Some(percent @ 1..) => format!("up to {percent} % of the keys"),
+        // A node of version 0.1.4 reports no percentage.
+        None if group["lost_slots"] != 0 => format!("the keys in {} of 1,024 slots", group["lost_slots"]),
+        _ => return states.to_string(),
+    };
+    if *states == 0 { share } else { format!("{states}, and {share}") }
 }
 
 async fn delete_state(node: &Client, name: &str, key: &str, json: bool) -> Result<(), Failure> {
@@ -153,4 +158,23 @@ pub(super) async fn topics(node: &Client, json: bool) -> Result<(), Failure> {
             ]
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_slots_are_shown_as_a_share_of_the_keys() {
+        for (states, slots, percent, expected) in [
+            (0, 0, Some(0), "0"),
+            (3, 0, None, "3"),
+            (0, 105, Some(11), "up to 11 % of the keys"),
+            (3, 0, Some(1), "3, and up to 1 % of the keys"),
+            (0, 105, None, "the keys in 105 of 1,024 slots"),
+        ] {
+            let group = json!({ "lost_states": states, "lost_slots": slots, "percent_maybe_lost": percent });
+            assert_eq!(lost(&group), expected);
+        }
+    }
 }

@@ -22,6 +22,8 @@ pub(super) struct Summary {
     has_unchecked_states: bool,
     /// The earliest time at which another owned slot must be checked.
     next_expiry: Option<Instant>,
+    /// When each owned slot that has lost both copies did so, in order.
+    losses: Vec<Instant>,
 }
 
 impl Summary {
@@ -30,6 +32,10 @@ impl Summary {
         for slot in slots.iter().filter(|slot| slot.copy.bytes() > 0) {
             summary.add(slot);
         }
+
+        let lost = slots.iter().filter(|slot| slot.copy.lost_at.is_some() && slot.active_tenure().is_some());
+        summary.losses.extend(lost.filter_map(|slot| slot.copy.lost_at));
+        summary.losses.sort_unstable();
         summary
     }
 
@@ -62,6 +68,12 @@ impl Summary {
 impl Store {
     pub(crate) fn census(&self) -> Census {
         self.slots.summary(Summary::of).census
+    }
+
+    /// Returns the number of owned slots whose lost states would not have expired yet.
+    pub(crate) fn maybe_lost_slots(&self, now: Instant) -> usize {
+        let losses = &self.slots.summary(Summary::of).losses;
+        losses.len() - losses.partition_point(|at| now.saturating_duration_since(*at) >= self.lifetime())
     }
 
     /// Returns `false` if [`expire`](Self::expire) has nothing to do in any slot.
