@@ -23,7 +23,7 @@ fn serve() -> SocketAddr {
 }
 
 /// Like [`serve`], but first runs `start` and keeps its result alive.
-fn serve_beside<T>(start: impl AsyncFnOnce(&Cluster) -> T + Send + 'static) -> SocketAddr {
+pub(crate) fn serve_beside<T>(start: impl AsyncFnOnce(&Cluster) -> T + Send + 'static) -> SocketAddr {
     serve_node(async move || {
         let node = local("inside").start().await.unwrap();
         let kept = start(&node).await;

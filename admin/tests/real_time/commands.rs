@@ -4,6 +4,7 @@ use crate::real_time::agents::{Agent, TestDir, count};
 
 mod changes;
 mod findings;
+mod forms;
 mod leaks;
 mod rollouts;
 mod signals;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
@@ -43,6 +43,8 @@ pub(crate) enum NodeCommand {
         /// Keep running and print each change
         #[arg(long)]
         watch: bool,
+        #[command(flatten)]
+        _list: List,
     },
     /// Print a one-line health summary; exits with status 1 if there is a problem
     Status,
@@ -142,12 +144,19 @@ pub(crate) enum NodeCommand {
     /// Count the sessions, or end the sessions of a user
     Sessions {
         #[command(subcommand)]
-        end: Option<data::End>,
+        action: Option<data::Sessions>,
     },
     /// Count the keyed actors, show which replica has a key, or delete a key's state
     Actors(data::Actors),
     /// List the busiest topics, and the replicas that miss messages
-    Topics,
+    Topics(List),
+}
+
+// Accepts the word `list` after a command that lists anyway.
+#[derive(Args)]
+pub(crate) struct List {
+    #[arg(hide = true, value_name = "COMMAND", value_parser = ["list"])]
+    _list: Option<String>,
 }
 
 #[derive(Subcommand)]
@@ -177,7 +186,7 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
             status::wait(&node, json, members, agree, begin, timeout).await
         }
         NodeCommand::Status => status::status(&node, json).await,
-        NodeCommand::Members { state, tag, compare, watch } => {
+        NodeCommand::Members { state, tag, compare, watch, .. } => {
             let compare = if compare { "always" } else { "few" };
             let mut answer = node.get(&format!("/v1/members?compare={compare}")).await?;
             let wanted = |member: &Value| {
@@ -259,9 +268,9 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         NodeCommand::Raft(command) => raft::run(&node, command, json).await,
         NodeCommand::Maps(command) => maps::run(&node, command, json).await,
         NodeCommand::Jobs(command) => jobs::run(&node, command, json).await,
-        NodeCommand::Sessions { end } => data::sessions(&node, end, json).await,
+        NodeCommand::Sessions { action } => data::sessions(&node, action, json).await,
         NodeCommand::Actors(options) => data::actors(&node, options, json).await,
-        NodeCommand::Topics => data::topics(&node, json).await,
+        NodeCommand::Topics(_) => data::topics(&node, json).await,
         NodeCommand::Label { label, force } => {
             let answer = node.post(&format!("/v1/label?force={force}"), &json!({ "label": label })).await?;
             print_rollout(&answer, json, &format!("the label {label:?}"), "")

@@ -36,6 +36,11 @@ pub(super) fn with_gaps(mut output: String, answer: &Value) -> String {
 
 /// Removes all items except the one called `name`. Fails if it does not exist.
 pub(super) fn keep_named(answer: &mut Value, field: &str, name: &str) -> Result<(), Failure> {
+    // `maps list` and the like list everything, unless an item has that name.
+    if name == "list" && !items(answer, field).any(|item| item["name"] == name) {
+        return Ok(());
+    }
+
     let known: Value = items(answer, field).map(|item| item["name"].clone()).collect();
     answer[field] = items(answer, field).filter(|item| item["name"] == name).cloned().collect();
     if items(answer, field).next().is_some() {
@@ -52,7 +57,9 @@ fn by_member(counts: &Value) -> String {
 }
 
 #[derive(Subcommand)]
-pub(crate) enum End {
+pub(crate) enum Sessions {
+    #[command(hide = true)]
+    List,
     /// End all sessions that have this value, on all replicas
     End {
         /// A field of the session and its value, such as user=ann. A field that starts with / is a JSON pointer
@@ -68,8 +75,8 @@ fn filter(text: &str) -> Result<(String, String), &'static str> {
         .ok_or("expected FIELD=VALUE, such as user=ann")
 }
 
-pub(super) async fn sessions(node: &Client, end: Option<End>, json: bool) -> Result<(), Failure> {
-    let Some(End::End { filter: (field, value) }) = end else {
+pub(super) async fn sessions(node: &Client, action: Option<Sessions>, json: bool) -> Result<(), Failure> {
+    let Some(Sessions::End { filter: (field, value) }) = action else {
         return print_object(&node.get("/v1/sessions").await?, json, |answer| {
             rows((answer, "stores"), ["STORE", "SESSIONS", "FULL", "EVICTED"], "no session store", |store| {
                 let [sessions, full, evicted] =

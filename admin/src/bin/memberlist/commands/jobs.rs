@@ -18,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OWNER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
+#[command(
+    override_usage = "memberlist jobs [OPTIONS] [NAME]\n       memberlist jobs [OPTIONS] <COMMAND> <NAME>"
+)]
 pub(crate) struct Jobs {
     /// Show only this job
     name: Option<String>,

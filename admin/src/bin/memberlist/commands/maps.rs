@@ -18,6 +18,13 @@ use super::escaped;
 use crate::client::Client;
 use crate::output::{Failure, names, print, print_json, print_object, size, table, text};
 
+// The usage lines that clap generates lack the map's name.
+const GET_USAGE: &str = "memberlist maps <NAME> get <KEY>";
+const SET_USAGE: &str = "memberlist maps <NAME> set <KEY> <VALUE>";
+const DELETE_USAGE: &str = "memberlist maps <NAME> delete <KEY>";
+const EXPORT_USAGE: &str = "memberlist maps <NAME> export";
+const IMPORT_USAGE: &str = "memberlist maps <NAME> import [OPTIONS] <FILE>";
+
 #[derive(Args)]
 #[command(override_usage = "memberlist maps [OPTIONS] [NAME [COMMAND]]")]
 pub(crate) struct Maps {
@@ -30,12 +37,14 @@ pub(crate) struct Maps {
 #[derive(Subcommand)]
 enum Action {
     /// Print the value of a key
+    #[command(override_usage = GET_USAGE)]
     Get {
         /// The key: a string, or JSON for other types
         #[arg(allow_negative_numbers = true)]
         key: String,
     },
     /// Set a key on all replicas
+    #[command(override_usage = SET_USAGE)]
     Set {
         /// The key: a string, or JSON for other types
         #[arg(allow_negative_numbers = true)]
@@ -45,14 +54,17 @@ enum Action {
         value: String,
     },
     /// Delete a key on all replicas
+    #[command(override_usage = DELETE_USAGE)]
     Delete {
         /// The key: a string, or JSON for other types
         #[arg(allow_negative_numbers = true)]
         key: String,
     },
     /// Print all entries as a JSON object, which `import` restores
+    #[command(override_usage = EXPORT_USAGE)]
     Export,
     /// Set the entries of an exported file on all replicas; an invalid file changes nothing
+    #[command(override_usage = IMPORT_USAGE)]
     Import {
         /// Path of the file, or - for standard input
         file: PathBuf,
@@ -60,6 +72,18 @@ enum Action {
         #[arg(long)]
         replace: bool,
     },
+}
+
+impl Action {
+    fn usage(&self) -> &'static str {
+        match self {
+            Self::Get { .. } => GET_USAGE,
+            Self::Set { .. } => SET_USAGE,
+            Self::Delete { .. } => DELETE_USAGE,
+            Self::Export => EXPORT_USAGE,
+            Self::Import { .. } => IMPORT_USAGE,
+        }
+    }
 }
 
 /// The answer about one or all entries. A `Value` would round large numbers.
@@ -73,8 +97,8 @@ struct Contents<'a> {
 pub(super) async fn run(node: &Client, Maps { name, action }: Maps, json: bool) -> Result<(), Failure> {
     let (name, action) = match (name, action) {
         (Some(name), Some(action)) => (name, action),
-        (None, Some(_)) => {
-            return Err(Failure::usage("name the map first, as in `memberlist maps flags export`"));
+        (None, Some(action)) => {
+            return Err(Failure::usage(format!("name the map first: `{}`", action.usage())));
         }
         (name, None) => return list(node, name, json).await,
     };
@@ -104,7 +128,7 @@ async fn list(node: &Client, name: Option<String>, json: bool) -> Result<(), Fai
     let mut answer = node.get("/v1/maps").await?;
     if let Some(name) = name {
         keep_named(&mut answer, "maps", &name)?;
-        if answer["maps"][0]["exposed"] == true {
+        if answer["maps"][0]["name"] == name && answer["maps"][0]["exposed"] == true {
             return show(node, &format!("/v1/maps/{}", escaped(&name)), json, entries).await;
         }
     }

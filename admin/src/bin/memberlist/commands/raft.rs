@@ -19,6 +19,8 @@ pub(crate) struct Raft {
 
 #[derive(Subcommand)]
 enum Change {
+    #[command(hide = true)]
+    List,
     /// Replace a voter with another node
     Replace {
         /// Name of the voter to remove. The voter may be down
@@ -40,7 +42,7 @@ enum Change {
 
 pub(super) async fn run(node: &Client, Raft { group, change }: Raft, json: bool) -> Result<(), Failure> {
     let (remove, add) = match change {
-        None => {
+        None | Some(Change::List) => {
             let answer = node.get(&format!("/v1/raft?group={}", escaped(&group))).await?;
             print_object(&answer, json, status)?;
             return match answer["leader"].is_null() {
