@@ -68,6 +68,36 @@ fn typed_keys_and_large_numbers_survive_an_export_and_an_import() {
 }
 
 #[test]
+fn dry_run_counts_the_changes_of_the_import_and_makes_none() {
+    TestCluster::run(6, async |cluster| {
+        let (admin, [own, other]) = start(&cluster, MapOptions::new()).await;
+        let plan = |limit| Json(Plan { limit, note: String::new() });
+        for (key, limit) in [(1, 1), (2, u128::MAX), (3, u128::MAX - 1), (4, 4)] {
+            own.insert((key, true), plan(limit)).unwrap();
+        }
+        let backup = admin.data().export("plans").await.unwrap();
+        let saved = own.to_vec();
+        let import = async |query: &str| {
+            let request = TestRequest::post().uri(&format!("/v1/maps/plans/import?{query}"));
+            let (_, body) = call(&admin, Access::Anybody, request.set_payload(backup.clone())).await;
+            let answer: Value = serde_json::from_str(&body).unwrap();
+            ["written", "unchanged", "removed"].map(|count| answer[count].clone())
+        };
+
+        own.insert((3, true), plan(u128::MAX)).unwrap();
+        own.remove(&(4, true)).unwrap();
+        own.insert((5, true), plan(5)).unwrap();
+        let changed = own.to_vec();
+        assert_eq!(import("replace=true&dry_run=true").await, [4, 2, 1]);
+        assert_eq!(own.to_vec(), changed);
+
+        assert_eq!(import("replace=true").await, [4, 2, 1]);
+        assert_eq!(other.to_vec(), saved);
+        assert_eq!(import("replace=true").await, [4, 4, 0]);
+    });
+}
+
+#[test]
 fn unusable_file_changes_nothing_and_its_error_names_the_line() {
     TestCluster::run(2, async |cluster| {
         let (admin, [own, _]) = start(&cluster, MapOptions::new().max_bytes(1 << 20)).await;

@@ -18,9 +18,18 @@ use super::map_file::{self, Entries, quoted, without_position};
 #[derive(Default)]
 pub(super) struct Counts {
     pub(super) written: usize,
+    /// The written keys that already had the imported value.
+    pub(super) unchanged: usize,
     pub(super) removed: usize,
     /// The keys that an imported file lacks, and that were not removed.
     pub(super) kept: usize,
+}
+
+/// Whether an import changes the map, or only checks the file and counts.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Run {
+    Real,
+    Dry,
 }
 
 /// A shared map of any types.
@@ -31,7 +40,7 @@ pub(super) trait ExposedMap: Send + Sync {
     fn get(&self, key: &str) -> Result<Box<RawValue>, DataError>;
     fn set(&self, key: &str, value: &str) -> Result<Counts, DataError>;
     fn delete(&self, key: &str) -> Result<Counts, DataError>;
-    fn import(&self, file: &str, removes_others: bool) -> Result<Counts, DataError>;
+    fn import(&self, file: &str, removes_others: bool, run: Run) -> Result<Counts, DataError>;
     fn flush(&self, within: Duration) -> BoxFuture<'_, FlushReport>;
 }
 
@@ -74,7 +83,7 @@ impl<K: Shareable + Clone, V: Shareable> ExposedMap for SharedMap<K, V> {
         Ok(Counts { removed: 1, ..Counts::default() })
     }
 
-    fn import(&self, file: &str, removes_others: bool) -> Result<Counts, DataError> {
+    fn import(&self, file: &str, removes_others: bool, run: Run) -> Result<Counts, DataError> {
         let invalid = |why| DataError::Invalid(format!("{why}; nothing was imported"));
         let (entries, copy) = (map_file::read(file).map_err(invalid)?, LocalCopy::of_map(self));
         let (mut lines, mut insertions) = (BTreeMap::new(), Vec::new());
@@ -91,7 +100,12 @@ impl<K: Shareable + Clone, V: Shareable> ExposedMap for SharedMap<K, V> {
         let mut changes: Vec<_> =
             keys.filter(|key| !imported.contains(&key_text(key))).map(|key| (key, None)).collect();
         let kept = if removes_others { 0 } else { changes.drain(..).count() };
-        let counts = Counts { written: insertions.len(), removed: changes.len(), kept };
+        let is_unchanged = |(key, new): &&(K, Option<V>)| {
+            SharedMap::get(self, key).is_some_and(|old| is_same_json(&Some(old), new))
+        };
+        let unchanged = insertions.iter().filter(is_unchanged).count();
+        let counts = Counts { written: insertions.len(), unchanged, removed: changes.len(), kept };
+
         // The removals come first, because they make room.
         changes.extend(insertions);
         let place = |index: usize| {
@@ -100,6 +114,11 @@ impl<K: Shareable + Clone, V: Shareable> ExposedMap for SharedMap<K, V> {
         copy.check_changes(&changes).map_err(|(index, error)| {
             DataError::Refused(format!("{}: {error}; nothing was imported", place(index)))
         })?;
+        if run == Run::Dry {
+            return Ok(counts);
+        }
+
+        // Unchanged entries are written too, which restarts their TTL and overrides writes that have not arrived yet.
         for (index, (key, value)) in changes.into_iter().enumerate() {
             let result = match value {
                 Some(value) => self.insert(key, value),
@@ -127,6 +146,14 @@ fn existing_key<K: Shareable + Clone, V: Shareable>(
     let key = parse_key(text).map_err(|why| DataError::Invalid(format!("key {}: {why}", quoted(text))))?;
     let missing = || DataError::NotFound(format!("the map has no key {}", quoted(text)));
     map.contains_key(&key).then_some(key).ok_or_else(missing)
+}
+
+/// Equal hash maps can have different texts, whereas a `Value` cannot hold the largest numbers.
+fn is_same_json<V: Serialize>(one: &V, other: &V) -> bool {
+    match [one, other].map(serde_json::to_value) {
+        [Ok(one), Ok(other)] => one == other,
+        _ => matches!([one, other].map(serde_json::to_string), [Ok(one), Ok(other)] if one == other),
+    }
 }
 
 /// Returns a string key as it is, and any other key as JSON.

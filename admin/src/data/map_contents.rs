@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use tokio::task::spawn_blocking;
 
 use super::error::DataError;
-use super::exposed_map::{Counts, ExposedMap};
+use super::exposed_map::{Counts, ExposedMap, Run};
 use super::handle::ClusterData;
 use super::map_file::{self, MAX_FILE};
 
@@ -34,6 +34,8 @@ pub enum Import {
 pub struct MapChange {
     /// The number of keys that were set.
     pub written: usize,
+    /// The number of those keys that an import has set to the value that they already had.
+    pub unchanged: usize,
     /// The number of keys that were removed.
     pub removed: usize,
     /// The number of keys that an import has kept although its file lacks them.
@@ -114,7 +116,20 @@ impl ClusterData {
     pub async fn import(&self, map: &str, file: String, mode: Import) -> Result<MapChange, DataError> {
         let map = self.synced_map(map)?;
         let importing = map.clone();
-        confirm(&*map, off_thread(move || importing.import(&file, mode == Import::Replace)).await?).await
+        confirm(&*map, off_thread(move || importing.import(&file, mode == Import::Replace, Run::Real)).await?)
+            .await
+    }
+
+    /// Checks a file and counts its changes like [`import`](Self::import), but changes nothing.
+    ///
+    /// # Errors
+    /// Returns a [`DataError`] if the map is unavailable or the file is unusable.
+    #[doc(alias = "dry run")]
+    pub async fn check_import(&self, map: &str, file: String, mode: Import) -> Result<MapChange, DataError> {
+        let map = self.synced_map(map)?;
+        let check = move || map.import(&file, mode == Import::Replace, Run::Dry);
+        let Counts { written, unchanged, removed, kept } = off_thread(check).await?;
+        Ok(MapChange { written, unchanged, removed, kept, confirmed: Vec::new(), pending: Vec::new() })
     }
 
     fn synced_map(&self, name: &str) -> Result<Arc<dyn ExposedMap>, DataError> {
@@ -150,7 +165,7 @@ async fn off_thread<T: Send + 'static>(
 
 async fn confirm(
     map: &dyn ExposedMap,
-    Counts { written, removed, kept }: Counts,
+    Counts { written, unchanged, removed, kept }: Counts,
 ) -> Result<MapChange, DataError> {
     let report = map.flush(FLUSH_TIMEOUT).await;
     if !report.is_complete() {
@@ -166,5 +181,5 @@ async fn confirm(
         names
     };
     let pending = names(&[report.unreachable, report.unsynced].concat());
-    Ok(MapChange { written, removed, kept, confirmed: names(&report.confirmed), pending })
+    Ok(MapChange { written, unchanged, removed, kept, confirmed: names(&report.confirmed), pending })
 }

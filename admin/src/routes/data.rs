@@ -118,6 +118,8 @@ pub(super) async fn export(admin: Admin, map: Path<String>) -> Answer {
 pub(super) struct ImportOptions {
     #[serde(default)]
     replace: bool,
+    #[serde(default)]
+    dry_run: bool,
 }
 
 pub(super) async fn import(
@@ -131,9 +133,16 @@ pub(super) async fn import(
     let bytes = bytes.map_err(|error| Refused(StatusCode::BAD_REQUEST, error.to_string()))?;
     let (mode, flag) = if options.replace { (Import::Replace, " --replace") } else { (Import::Merge, "") };
     let change = match decode_text(&bytes) {
+        Ok(file) if options.dry_run => admin.data.check_import(&map, file, mode).await,
         Ok(file) => admin.data.import(&map, file, mode).await,
         Err(why) => Err(DataError::Invalid(format!("{why}; nothing was imported"))),
     };
+
+    if options.dry_run {
+        let mut planned = json!(change?);
+        planned["dry_run"] = true.into();
+        return answer(&admin, planned);
+    }
     answer(&admin, json!(changed(format_args!("maps {map} import{flag}"), change)?))
 }
 

@@ -71,6 +71,9 @@ enum Action {
         /// Also delete the keys that the file lacks
         #[arg(long)]
         replace: bool,
+        /// Check the file and count the changes, but change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -115,10 +118,12 @@ pub(super) async fn run(node: &Client, Maps { name, action }: Maps, json: bool) 
             node.post(&format!("{path}/set"), &json!({ "key": key, "value": value })).await?
         }
         Action::Delete { key } => node.post(&format!("{path}/delete"), &json!({ "key": key })).await?,
-        Action::Import { file, replace } => {
+        Action::Import { file, replace, dry_run } => {
             let bytes =
                 read(&file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
-            node.ask(Method::POST, &format!("{path}/import?replace={replace}"), bytes.into()).await?
+            // A node of version 0.1.4 refuses this parameter, so it never mistakes a dry run for an import.
+            let dry_run = if dry_run { "&dry_run=true" } else { "" };
+            node.ask(Method::POST, &format!("{path}/import?replace={replace}{dry_run}"), bytes.into()).await?
         }
     };
     print_object(&answer, json, change)
@@ -182,27 +187,38 @@ fn read(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn change(answer: &Value) -> String {
-    let keys = |field: &str| match answer[field].as_u64().unwrap_or_default() {
+fn keys(count: u64) -> Option<String> {
+    match count {
         0 => None,
         1 => Some("1 key".to_owned()),
         count => Some(format!("{count} keys")),
-    };
-    let done = [
-        keys("written").map(|keys| format!("set {keys}")),
-        keys("removed").map(|keys| format!("deleted {keys}")),
-    ];
-    let done =
-        Some(done.into_iter().flatten().collect::<Vec<_>>().join(" and ")).filter(|done| !done.is_empty());
+    }
+}
+
+fn change(answer: &Value) -> String {
+    let count = |field: &str| answer[field].as_u64().unwrap_or_default();
+    let is_dry_run = answer["dry_run"] == true;
+    let [deleted, kept] = if is_dry_run { ["delete", "would keep"] } else { ["deleted", "kept"] };
+
+    let mut done = Vec::new();
+    done.extend(keys(count("written").saturating_sub(count("unchanged"))).map(|keys| format!("set {keys}")));
+    done.extend(keys(count("removed")).map(|keys| format!("{deleted} {keys}")));
     let copies: Value = [&answer["node"]].into_iter().chain(items(answer, "confirmed")).cloned().collect();
-    let mut lines = vec![
-        done.map_or_else(|| "nothing changed".to_owned(), |done| format!("{done} on {}", names(&copies))),
-    ];
+    let outcome = match (&*done.join(" and "), is_dry_run) {
+        ("", true) => "nothing would change".to_owned(),
+        ("", false) => "nothing changed".to_owned(),
+        (done, true) => format!("would {done}"),
+        (done, false) => format!("{done} on {}", names(&copies)),
+    };
+
+    let mut lines = vec![outcome];
+    lines.extend(keys(count("unchanged")).map(|keys| format!("{keys} already had the value in the file")));
     if items(answer, "pending").next().is_some() {
         lines.push(format!("unreachable or not synced, and updated later: {}", names(&answer["pending"])));
     }
     lines.extend(
-        keys("kept").map(|keys| format!("kept {keys} that the file lacks; --replace deletes such keys")),
+        keys(count("kept"))
+            .map(|keys| format!("{kept} {keys} that the file lacks; --replace deletes such keys")),
     );
     lines.join("\n")
 }

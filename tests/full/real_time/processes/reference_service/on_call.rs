@@ -58,9 +58,14 @@ fn restore_flags(deployment: &Deployment, replicas: &[Replica]) {
     assert_eq!(on_all(replicas, "/flags/beta", "")[0].0, 404);
 
     let file = files.write("flags.json", &backup);
-    assert!(run(&format!("maps flags import {}", file.display())).contains("kept 1 key"));
+    let import = |options: &str| run(&format!("maps flags import {}{options}", file.display()));
+    let planned = "would set 1 key and delete 1 key\n1 key already had the value in the file\n";
+    assert_eq!(import(" --replace --dry-run"), planned);
+    let printed = import("");
+    assert!(printed.starts_with("set 1 key on") && printed.contains("kept 1 key"), "{printed}");
+    assert!(import("").starts_with("nothing changed\n"));
     assert_eq!(on_all(replicas, "/flags/beta", ""), [(200, "true".into())]);
-    run(&format!("maps flags import {} --replace", file.display()));
+    import(" --replace");
     assert_eq!(deployment.command(&replicas[2], "maps flags export"), backup);
 
     assert!(run("maps actix-session").contains("private"));
