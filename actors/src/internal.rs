@@ -20,7 +20,7 @@ pub use crate::api::readiness::{eligibility, is_stopping, phase_changed, readine
 use crate::api::registration::Registration;
 pub use crate::api::relay::{Forwarder, Relayed, Waiting};
 pub use crate::api::shared_types::LocalCopy;
-pub use crate::assembly::agent::for_agent;
+pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;

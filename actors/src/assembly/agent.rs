@@ -1,5 +1,8 @@
 //! Hooks for the CLI, which builds its node from a settings file.
 
+use memberlist_protocol::config::ConfigError;
+use memberlist_protocol::keyring::Keys;
+
 use crate::assembly::builder::ClusterBuilder;
 
 /// Marks a configured builder as that of `memberlist agent`.
@@ -8,4 +11,16 @@ pub fn for_agent(mut builder: ClusterBuilder) -> ClusterBuilder {
     // The agent saves a drain with its other tags, where released versions read and change it too.
     builder.plan.drain_store = None;
     builder
+}
+
+/// Returns the errors in the builder's arguments with which a start would fail, apart from those in its `Config`.
+pub fn start_errors(builder: &ClusterBuilder) -> Vec<ConfigError> {
+    let plan = &builder.plan;
+    let address_error = plan.bad_argument.clone().or_else(|| plan.check_addresses().err());
+    plan.setting_errors().chain(address_error).collect()
+}
+
+/// Returns why a node would not start with these contents of its keyring file.
+pub fn keyring_error(contents: &[u8]) -> Option<String> {
+    Keys::decode(contents).err().map(|error| error.to_string())
 }

@@ -87,12 +87,33 @@ impl StartPlan {
             return Err(error.clone());
         }
         self.config.validate()?;
+        if let Some(error) = self.setting_errors().next() {
+            return Err(error);
+        }
+        self.check_addresses()
+    }
+
+    /// Returns the errors that depend neither on each other nor on the host.
+    pub(super) fn setting_errors(&self) -> impl Iterator<Item = ConfigError> {
+        let results = [
+            self.check_name(),
+            self.check_metadata(),
+            self.check_packets(),
+            self.labels.check(),
+            self.check_seeds(),
+        ];
+        results.into_iter().filter_map(Result::err)
+    }
+
+    fn check_name(&self) -> Result<(), ConfigError> {
         check_name(&self.name).map_err(|error| {
             let value: String = self.name.chars().take(40).collect();
             let value = format!("{value:?}, {} bytes", self.name.len());
             ConfigError::new("name", value, format!("1 to 255 bytes without control characters ({error})"))
-        })?;
-        self.check_metadata()?;
+        })
+    }
+
+    fn check_packets(&self) -> Result<(), ConfigError> {
         if self.ping_payload.len() > Ack::MAX_PAYLOAD {
             return Err(ConfigError::new(
                 "ping_payload",
@@ -104,8 +125,10 @@ impl StartPlan {
             let limit = "false with HashiCorp's wire protocol, which cannot carry packets over TCP";
             return Err(ConfigError::new("tcp_only", "true", limit));
         }
-        self.labels.check()?;
-        self.check_seeds()?;
+        Ok(())
+    }
+
+    pub(super) fn check_addresses(&self) -> Result<Advertised, ConfigError> {
         let advertised = advertise::choose(self.bind, self.advertise, &self.config, || self.network.host())?;
         self.check_encryption(advertised.addr)?;
         Ok(advertised)

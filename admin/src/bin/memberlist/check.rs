@@ -1,29 +1,33 @@
 //! The `check` command, which validates a settings file and describes the node that it configures.
 
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::SocketAddr;
 use std::path::Path;
 
 use actix_memberlist::config::address::Host;
-use actix_memberlist::{DEFAULT_PORT, without_secrets};
+use actix_memberlist::internal::{keyring_error, start_errors};
+use actix_memberlist::{DEFAULT_PORT, FileStore, Store, without_secrets};
+use actix_memberlist_admin::internal::sockets;
 use serde_json::json;
 
 use crate::client::Target;
 use crate::output::{Failure, print_object, sanitize};
+use crate::problems::Problems;
 use crate::settings::{Options, Settings};
+use crate::startup::with_flags;
 
 /// Runs the `check` command, which validates a settings file and the files that it refers to. The files are
 /// read as if an agent had been started with only `--config`.
 pub(crate) fn check(path: &Path, json: bool) -> Result<(), Failure> {
     let (settings, mut problems) = Settings::read(Options::with_only(path), &Target::default())?;
-    for setting in ["keyring_file", "rejoin_file"] {
-        let kept = settings.file.get(setting).and_then(toml::Value::as_str).map(Path::new);
-        let directory = kept.and_then(Path::parent).filter(|directory| !directory.as_os_str().is_empty());
-        if let Some(directory) = directory.filter(|directory| !directory.is_dir()) {
-            problems.add(setting, format!("directory {} does not exist", directory.display()));
-        }
-    }
-    problems.end()?;
-    let effects: Vec<_> = effects(&settings).iter().map(|effect| without_secrets(effect)).collect();
+    check_files(&settings, &mut problems);
     let is_empty = settings.file.is_empty();
+    let mut effects = effects(&settings);
+    effects.extend(check_node(settings, &mut problems));
+    problems.end()?;
+
+    let effects: Vec<_> = effects.iter().map(|effect| without_secrets(effect)).collect();
     print_object(&json!({ "file": path, "fine": true, "empty": is_empty, "effects": effects }), json, |_| {
         let remark = if is_empty { ", but contains no settings" } else { "" };
         let list: String = effects.iter().map(|effect| format!("\n  - {}", sanitize(effect))).collect();
@@ -32,6 +36,76 @@ pub(crate) fn check(path: &Path, json: bool) -> Result<(), Failure> {
             path.display()
         )
     })
+}
+
+/// Runs the node's own checks. Returns the failure that another host may not have, as an effect.
+fn check_node(settings: Settings, problems: &mut Problems) -> Option<String> {
+    let addresses = settings.addresses.clone();
+    let tags = settings.tags.clone();
+    let builder =
+        tags.into_iter().fold(settings.into_builder(), |builder, (name, value)| builder.tag(name, value));
+
+    let mut effect = None;
+    for error in start_errors(&builder) {
+        let why = with_flags(&error);
+        match error.field {
+            // A key usually comes from a flag or a variable. The effects state that the file has none.
+            "key" => {}
+            field if addresses.depends_on_network(field) => {
+                effect = Some(format!("fail to start on this host: {why}"))
+            }
+            "meta" => problems.add("tags", why),
+            field @ ("cidrs_allowed" | "gossip_verify_incoming") => {
+                problems.add(&format!("cluster.{field}"), why)
+            }
+            field => problems.add(field, why),
+        }
+    }
+    effect
+}
+
+/// Checks the files that the agent writes.
+fn check_files(settings: &Settings, problems: &mut Problems) {
+    let path_of = |setting| settings.file.get(setting).and_then(toml::Value::as_str).map(Path::new);
+    if let Some(path) = path_of("rejoin_file") {
+        problems.check("rejoin_file", check_directory(path));
+    }
+    if let Some(path) = path_of("keyring_file") {
+        problems.check("keyring_file", check_directory(path).and_then(|()| check_keyring(path)));
+    }
+
+    // The default path of the socket contains the node's name.
+    let setting = if path_of("socket").is_some() { "socket" } else { "name" };
+    problems.check(setting, check_socket(&settings.socket));
+}
+
+fn check_directory(path: &Path) -> Result<(), String> {
+    match path.parent() {
+        None => Err("expected the path of a file".to_owned()),
+        Some(directory) if directory.as_os_str().is_empty() || directory.is_dir() => Ok(()),
+        Some(directory) => Err(format!("directory {} does not exist", directory.display())),
+    }
+}
+
+fn check_keyring(path: &Path) -> Result<(), String> {
+    let error = match FileStore::new(path).load() {
+        Ok(contents) => contents.and_then(|contents| keyring_error(&contents)),
+        // The file is private to the agent's user, who may not be the current user.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
+        Err(error) => Some(error.to_string()),
+    };
+    error.map_or(Ok(()), |error| Err(format!("{}: {error}", path.display())))
+}
+
+fn check_socket(path: &Path) -> Result<(), String> {
+    SocketAddr::from_pathname(path)
+        .map_err(|error| format!("cannot listen on {}: {error}", path.display()))?;
+    if path.symlink_metadata().is_ok_and(|found| !found.file_type().is_socket()) {
+        return Err(format!("{} exists and is not a socket", path.display()));
+    }
+
+    // The agent creates its default directory.
+    if path.parent() == Some(&sockets::directory()) { Ok(()) } else { check_directory(path) }
 }
 
 /// Describes what an agent with these settings does. Each entry continues "the agent would".

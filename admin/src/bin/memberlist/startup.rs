@@ -34,9 +34,8 @@ pub(crate) fn io_failure(error: &io::Error, why: String) -> Failure {
     failure(is_transient(error), why)
 }
 
-/// Converts a node's startup error. Where the message names a builder method, the equivalent command-line flag
-/// is substituted.
-pub(crate) fn node_failure(error: &StartError, addresses: &Addresses) -> Failure {
+/// Returns the message of a node's error, with command-line flags in place of the builder's methods.
+pub(crate) fn with_flags(error: &impl ToString) -> String {
     let mut why = error.to_string();
     for (call, flag) in [
         (".advertise_addr(..)", "--advertise"),
@@ -46,13 +45,17 @@ pub(crate) fn node_failure(error: &StartError, addresses: &Addresses) -> Failure
     ] {
         why = why.replace(call, flag);
     }
+    why
+}
+
+pub(crate) fn node_failure(error: &StartError, addresses: &Addresses) -> Failure {
     let is_transient = match error {
         StartError::Config(error) => addresses.depends_on_network(error.field),
         StartError::KeyringFile { why, .. } => is_keyring_error_transient(why),
         StartError::Bind(_, error) => is_transient(error),
         _ => true,
     };
-    failure(is_transient, why)
+    failure(is_transient, with_flags(error))
 }
 
 /// Classifies the text of [`StartError::KeyringFile`]. That released variant cannot gain a field for the I/O

@@ -115,3 +115,40 @@ fn systemd_restarts_an_agent_after_a_transient_error() {
     limited.args(["--key-file", &dir.file("key"), "--keyring-file", &dir.file("keys")]);
     assert_exit(&limited.output().unwrap(), 1, "cannot be written");
 }
+
+#[test]
+fn check_refuses_each_setting_that_the_agent_refuses_and_names_its_line() {
+    let dir = TestDir::new("check-agrees");
+    let file = dir.file("wrong.toml");
+    let long = "x ".repeat(300);
+    for setting in [
+        "name = ''".to_owned(),
+        r#"name = "a\tb""#.to_owned(),
+        format!("name = '{}'", &long[..200]),
+        format!("label = '{long}'"),
+        format!("accept_labels = ['{long}']"),
+        format!("accept_labels = {:?}", ["old"; 17]),
+        format!("tags.role = '{long}'"),
+        "advertise = '0.0.0.0'".to_owned(),
+        "tcp_only = true\ncluster.wire = 'hashicorp'".to_owned(),
+        "cluster.cidrs_allowed = ['10.0.0.0/8']".to_owned(),
+        "cluster.gossip_verify_incoming = false\nadvertise = '192.0.2.1'".to_owned(),
+        format!("keyring_file = {file:?}"),
+        format!("keyring_file = {:?}", dir.file("")),
+        "socket = ''".to_owned(),
+        format!("socket = {file:?}"),
+        format!("socket = {:?}", dir.file("missing/socket")),
+    ] {
+        std::fs::write(&file, format!("bind = '127.0.0.1:0'\nkey_file = {:?}\n{setting}", dir.file("key")))
+            .unwrap();
+        assert_exit(&dir.ask(&["check", &file]), 2, "line 3: ");
+        assert_eq!(dir.ask(&["agent", "--config", &file]).status.code(), Some(2), "{setting}");
+    }
+}
+
+#[test]
+fn check_accepts_a_file_for_another_host_and_states_that_it_fails_here() {
+    let dir = TestDir::new("check-elsewhere");
+    let printed = check(&dir, "bind = '0.0.0.0'\ncluster.cidrs_allowed = ['203.0.113.77/32']");
+    assert!(printed.contains("fail to start on this host: "), "{printed}");
+}
