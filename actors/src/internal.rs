@@ -238,6 +238,18 @@ pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
     type_mismatches::report_undecodable(&peer.node, peer.id(), M::KIND, std::any::type_name::<M>());
 }
 
+/// Records that a request has failed because the keyed actors on `peer` do not handle its `kind`.
+pub fn report_unhandled(node: &Cluster, peer: &crate::NodeId, kind: &'static str) {
+    let mismatches = &node.node().mismatches;
+    mismatches.note_difference(
+        peer,
+        kind,
+        Direction::Outgoing,
+        "the keyed actors have no handler for this KIND",
+    );
+    mismatches.note_refusal(peer, kind, Direction::Outgoing);
+}
+
 /// Returns the counters of the topics whose messages have this `kind`.
 pub fn topic_counters(node: &Cluster, kind: &'static str) -> Arc<TopicCounters> {
     node.node().counters.topics.entry(kind)

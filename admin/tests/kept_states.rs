@@ -91,6 +91,7 @@ async fn refused_deletion_names_its_cause_and_changes_nothing(cluster: TestClust
         );
     }
     assert_eq!(add(&cluster.app(0), "ann").await, Some(2));
+    assert_eq!(findings(&admin).await, [""; 0]);
 }
 
 /// Rolls back a release that has saved the cart "ann" as `state`.

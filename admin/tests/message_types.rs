@@ -29,6 +29,11 @@ bids! {
     "u8" struct WithResult { step: Step }
 }
 
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "bid/2")]
+struct NextVersion;
+
 #[derive(Serialize, Deserialize)]
 enum Step {
     Pass,
@@ -154,7 +159,7 @@ fn refused_datagram_is_a_finding() {
 
 #[test]
 fn refused_request_to_a_keyed_actor_is_a_finding() {
-    fn check(bid: &(impl PeerMessage + Sync), why: &str) {
+    fn check(bid: &(impl PeerMessage + Sync), expected: [String; 1]) {
         with_cluster(1, Config::lan(), 2, async |world| {
             let admins = admins(&world);
             let host = Services::start(&world.nodes[0]).await.unwrap();
@@ -162,10 +167,14 @@ fn refused_request_to_a_keyed_actor_is_a_finding() {
             let _lots = host.keyed("lot", async |_| Ok(Lot)).handles::<Bid>().start().unwrap();
 
             assert!(caller.keys("lot").at("a").ask(bid, secs(15)).await.is_err());
-            assert_eq!(summaries(&admins[0]).await, refused("n001", why));
+            assert_eq!(summaries(&admins[0]).await, expected);
         });
     }
 
-    check(&WITH_NOTE, NOTE_DIFFERS);
-    check(&RAISE, LIMIT_DIFFERS);
+    check(&WITH_NOTE, refused("n001", NOTE_DIFFERS));
+    check(&RAISE, refused("n001", LIMIT_DIFFERS));
+
+    let unhandled =
+        "\"bid/2\" messages from n001 are refused by n000: the keyed actors have no handler for this KIND";
+    check(&NextVersion, [unhandled.to_owned()]);
 }

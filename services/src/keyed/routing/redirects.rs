@@ -3,15 +3,15 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use actix_memberlist::internal::{Eligibility, LogLimiter, lock, report_undecodable};
-use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer, PeerMessage, SendError};
+use actix_memberlist::internal::{Eligibility, LogLimiter, lock, report_undecodable, report_unhandled};
+use actix_memberlist::{AskError, Cause, Cluster, LogCause, NotSent, Peer, PeerMessage, SendError};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::answers::Answers;
 use super::error::{KeyedError, NotHandled};
-use super::messages::{Outcome, Refusal};
+use super::messages::{DeleteState, Outcome, Refusal};
 use super::queue::margin;
 use crate::eligibility;
 use crate::placement::hashing::{HostId, Rendezvous, Slot};
@@ -171,10 +171,19 @@ impl Route {
     /// Returns the error for a host that has no handler for `kind`. Also logs a warning, at most once a
     /// minute per message `KIND`.
     fn no_handler(&self, kind: &'static str, host: &HostId) -> NotHandled {
+        // A refused deletion is no sign of a difference between the application's releases.
+        if let Some(node) = self.inner.node.upgrade().filter(|_| kind != DeleteState::KIND) {
+            report_unhandled(&node, &host.node(), kind);
+        }
+
         let error = NotHandled::NoHandler { kind, node: host.node() };
         if self.warnings.allow(kind, Instant::now().into_std()).is_some() {
             let node = self.inner.read().id.clone();
-            tracing::warn!(node = node.name(), name = %self.name, %error, "request to a keyed actor was refused");
+            tracing::warn!(
+                name: LogCause::MessageTypes.event_name(),
+                node = node.name(), name = %self.name, %error,
+                "request to a keyed actor was refused"
+            );
         }
         error
     }
