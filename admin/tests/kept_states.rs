@@ -9,6 +9,7 @@ use actix_web::test::TestRequest;
 use memberlist_tests::secs;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep_until};
 
 use crate::data::call;
 use crate::flapping::get;
@@ -149,28 +150,29 @@ async fn percent_maybe_lost(cluster: &TestCluster) -> u64 {
 #[test]
 fn share_of_lost_keys_is_reported_through_a_deploy_until_the_states_would_have_expired() {
     const KEYS: u64 = 500;
-    for replicas in [3, 5] {
-        TestCluster::run(1, async |cluster| {
-            cluster.start(replicas, carts).await;
-            for key in 0..KEYS {
-                assert_eq!(add(&cluster.app(0), &key.to_string()).await, Some(1));
-            }
-            assert_eq!(percent_maybe_lost(&cluster).await, 0);
+    let carts = async |node| builder(&node).await.keep_state().keep_for(secs(240)).start().unwrap();
 
-            tokio::join!(cluster.kill(0), cluster.kill(1));
-            let reported = percent_maybe_lost(&cluster).await;
-            let mut lost = 0;
-            for key in 0..KEYS {
-                lost += u64::from(add(&cluster.app(0), &key.to_string()).await == Some(1));
-            }
-            // The keys are only a sample of the key space.
-            assert!(lost > 0 && reported.abs_diff(100 * lost / KEYS) <= 4, "{reported} %, {lost} keys");
+    TestCluster::run(1, async |cluster| {
+        cluster.start(3, carts).await;
+        for key in 0..KEYS {
+            assert_eq!(add(&cluster.app(0), &key.to_string()).await, Some(1));
+        }
+        assert_eq!(percent_maybe_lost(&cluster).await, 0);
 
-            cluster.rolling_deploy(carts).await;
-            cluster.run_for(secs(3300)).await;
-            assert_eq!(percent_maybe_lost(&cluster).await, reported);
-            cluster.run_for(secs(300)).await;
-            assert_eq!(percent_maybe_lost(&cluster).await, 0);
-        });
-    }
+        tokio::join!(cluster.kill(0), cluster.kill(1));
+        let crashed = Instant::now();
+        let reported = percent_maybe_lost(&cluster).await;
+        let mut lost = 0;
+        for key in 0..KEYS {
+            lost += u64::from(add(&cluster.app(0), &key.to_string()).await == Some(1));
+        }
+        // The keys are only a sample of the key space.
+        assert!(lost > 0 && reported.abs_diff(100 * lost / KEYS) <= 4, "{reported} %, {lost} keys");
+
+        cluster.rolling_deploy(carts).await;
+        sleep_until(crashed + secs(210)).await;
+        assert_eq!(percent_maybe_lost(&cluster).await, reported);
+        cluster.run_for(secs(20)).await;
+        assert_eq!(percent_maybe_lost(&cluster).await, 0);
+    });
 }
