@@ -50,7 +50,7 @@ pub(crate) mod paths;
 mod pings;
 mod raft;
 pub(crate) mod reach;
-pub(crate) mod readiness;
+mod readiness;
 pub(crate) mod recent;
 mod refusals;
 mod released;

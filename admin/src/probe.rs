@@ -4,8 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use actix_memberlist::internal::{DRAIN_TAG, Eligibility, eligibility, readiness};
 use actix_memberlist::{Cluster, Readiness};
-
-use crate::state::AdminState;
+use serde::{Deserialize, Serialize};
 
 /// The reason that the report of a drained node gives, in every release.
 pub(crate) const DRAINED: &str = "drained";
@@ -16,10 +15,10 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    pub(crate) fn of(admin: &AdminState) -> Self {
+    pub(crate) fn of(node: &Cluster, awaits_startup: bool) -> Self {
         Self {
-            readiness: run_checks(&admin.node, admin.awaits_startup),
-            is_drained: admin.node.view().local().tags().contains_key(DRAIN_TAG),
+            readiness: run_checks(node, awaits_startup),
+            is_drained: node.view().local().tags().contains_key(DRAIN_TAG),
         }
     }
 
@@ -30,6 +29,16 @@ impl Probe {
     pub(crate) fn why_unready(&self) -> Option<String> {
         if self.is_drained { Some(DRAINED.to_owned()) } else { reason(&self.readiness) }
     }
+}
+
+/// The result of a member's readiness probe.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ProbeReport {
+    /// Why the probe fails, or `None` if it passes.
+    pub(crate) unready: Option<String>,
+    /// How long the probe has had this result, if that is known.
+    pub(crate) seconds: Option<u64>,
 }
 
 /// Returns why the node gets no keyed actors and no jobs, or `None` if it is eligible.

@@ -17,10 +17,9 @@ use crate::absent::{self, AskForceLeave};
 use crate::doctor::finding::Finding;
 use crate::doctor::onsets::SettingAges;
 use crate::doctor::reach::Reach;
-use crate::doctor::readiness::ProbeReport;
 use crate::doctor::recent::TICK_INTERVAL;
 use crate::doctor::{failed, jobs, local, network};
-use crate::probe::why_no_work;
+use crate::probe::{ProbeReport, why_no_work};
 use crate::state::AdminState;
 use crate::{clock, round_trips};
 
@@ -128,7 +127,7 @@ impl Report {
             keeps_label: metrics.rejoin_saves > 0,
             is_configured_in_code: is_configured_in_code(&admin.node),
             no_work: why_no_work(&admin.node),
-            probe: Some(ProbeReport::of(admin)),
+            probe: Some(admin.record_probe()),
             findings: local::findings(admin),
             failed: failed::for_report(&admin.node),
             expected_back: absent::for_report(&admin.node),
@@ -160,7 +159,7 @@ impl Actor for Reporter {
         ctx.run_interval(TICK_INTERVAL, |reporter, ctx| match reporter.0.upgrade() {
             Some(admin) if local::tick(&admin) => {
                 Report::of_settings(&admin);
-                ProbeReport::of(&admin);
+                admin.record_probe();
                 ctx.spawn(wrap_future(local::check(admin)));
             }
             Some(_) => {}

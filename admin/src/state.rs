@@ -7,12 +7,14 @@ use actix_memberlist::Cluster;
 use actix_memberlist::internal::lock;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use crate::clock::now;
 use crate::data::ClusterData;
 use crate::doctor::onsets::Onsets;
 use crate::doctor::recent::Recent;
 use crate::exporter::Exporter;
 use crate::history::History;
 use crate::logs::LogLines;
+use crate::probe::{Probe, ProbeReport};
 
 /// A function that persists a node's current tags.
 pub(crate) type SaveTags = Arc<dyn Fn(&Cluster) -> io::Result<()> + Send + Sync>;
@@ -48,6 +50,17 @@ impl AdminState {
     pub(crate) fn is_own_host(&self, host: &str) -> bool {
         let is_host = |name: &str| name.eq_ignore_ascii_case(host);
         is_host(self.node.view().local().name()) || lock(&self.hosts).iter().any(|name| is_host(name))
+    }
+
+    pub(crate) fn probe(&self) -> Probe {
+        Probe::of(&self.node, self.awaits_startup)
+    }
+
+    /// Runs the readiness probe, and records whether its result has changed.
+    pub(crate) fn record_probe(&self) -> ProbeReport {
+        let probe = self.probe();
+        let seconds = self.onsets().note_probe(&probe, now());
+        ProbeReport { unready: probe.why_unready(), seconds: Some(seconds) }
     }
 
     /// Locks the record of when the node's problems began.

@@ -44,7 +44,7 @@ impl Onsets {
     }
 
     /// Records the result of the readiness probe, and returns its age in seconds.
-    pub(super) fn note_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
+    pub(crate) fn note_probe(&mut self, probe: &Probe, now: Instant) -> u64 {
         let result = [probe.is_ready(), probe.is_drained];
         self.probe.take_if(|(before, _)| *before != result);
         seconds(self.probe.get_or_insert((result, now)).1, now)

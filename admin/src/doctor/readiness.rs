@@ -8,14 +8,11 @@ use std::time::Duration;
 
 use actix_memberlist::internal::DRAIN_TAG;
 use actix_memberlist::{Member, View};
-use serde::{Deserialize, Serialize};
 
 use super::causes::{Located, blamed};
 use super::finding::{Finding, Kind, MAX_NAMES, finding, list_names};
-use crate::clock::now;
-use crate::probe::{DRAINED, Probe};
+use crate::probe::{DRAINED, ProbeReport};
 use crate::reports::Report;
-use crate::state::AdminState;
 
 /// The time after which Kubernetes considers a rollout as stalled, by default.
 const MAX_UNREADY: Duration = Duration::from_secs(600);
@@ -29,29 +26,10 @@ const CUT_OFF: [Kind; 2] = [Kind::Join, Kind::Alone];
 /// The findings that explain why a readiness check of their culprits fails.
 const FAILED_CHECKS: [Kind; 2] = [Kind::MapUnsynced, Kind::UnreadableStates];
 
-/// The result of a member's readiness probe.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct ProbeReport {
-    /// Why the probe fails, or `None` if it passes.
-    unready: Option<String>,
-    /// How long the probe has had this result, if that is known.
-    seconds: Option<u64>,
-}
-
-impl ProbeReport {
-    /// Runs this node's probe, and records whether the result has changed.
-    pub(crate) fn of(admin: &AdminState) -> Self {
-        let probe = Probe::of(admin);
-        let seconds = admin.onsets().note_probe(&probe, now());
-        Self { unready: probe.why_unready(), seconds: Some(seconds) }
-    }
-
-    /// Returns what is known about a member that reports no probe, because it is older or has no admin routes.
-    fn infer(member: &Member, report: Option<&Report>) -> Self {
-        let drained = member.tags().contains_key(DRAIN_TAG).then(|| DRAINED.to_owned());
-        Self { unready: drained.or_else(|| report?.no_work.clone()), seconds: None }
-    }
+/// Returns what is known about a member that reports no probe, because it is older or has no admin routes.
+fn infer_probe(member: &Member, report: Option<&Report>) -> ProbeReport {
+    let drained = member.tags().contains_key(DRAIN_TAG).then(|| DRAINED.to_owned());
+    ProbeReport { unready: drained.or_else(|| report?.no_work.clone()), seconds: None }
 }
 
 struct Unready<'v> {
@@ -104,7 +82,7 @@ fn unready_members<'v>(view: &'v View, known: &BTreeMap<&str, &Report>) -> Vec<U
     for member in view.alive() {
         let report = known.get(member.name()).copied();
         let probe = report.and_then(|report| report.probe.clone());
-        let probe = probe.unwrap_or_else(|| ProbeReport::infer(member, report));
+        let probe = probe.unwrap_or_else(|| infer_probe(member, report));
         if let Some(why) = probe.unready {
             unready.push(Unready { name: member.name(), why, seconds: probe.seconds });
         }

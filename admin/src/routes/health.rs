@@ -28,7 +28,7 @@ pub(super) async fn readyz(
     access: Data<Access>,
     request: HttpRequest,
 ) -> HttpResponse {
-    let probe = Probe::of(&admin);
+    let probe = admin.probe();
     let is_ready = probe.is_ready();
     let Probe { readiness, is_drained } = probe;
 
@@ -60,7 +60,7 @@ pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
     HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(admin.exporter.render(
         &admin.node,
         &local::reach(&admin),
-        &Probe::of(&admin),
+        &admin.probe(),
     ))
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
     let object = json!({
         "addr": local.addr,
         "state": local.state,
-        "ready": Probe::of(&admin).readiness.is_ready(),
+        "ready": admin.probe().readiness.is_ready(),
         "join": node.join_state().to_string(),
         "probation": crate::doctor::own_probation(node),
         "members": view.alive_count(),

@@ -140,7 +140,7 @@ fn rollout() -> u64 {
 
 /// The query of a cluster-wide change. Older nodes ignore the query, but would reject an unknown field in the body.
 #[derive(Deserialize)]
-pub(super) struct Options {
+pub(super) struct RolloutOptions {
     #[serde(default)]
     force: bool,
 }
@@ -151,7 +151,7 @@ pub(super) struct Options {
 /// that `reverts` to its settings when it restarts.
 async fn locked_out(
     admin: &AdminState,
-    options: &Options,
+    options: &RolloutOptions,
     reverts: impl Fn(&reports::Report) -> bool,
     why: &str,
 ) -> Option<Value> {
@@ -184,7 +184,7 @@ async fn locked_out(
 pub(super) async fn rotate(
     admin: Data<AdminState>,
     asked: Json<Rotation>,
-    options: Query<Options>,
+    options: Query<RolloutOptions>,
 ) -> Answer {
     let given = read(&asked.key).and_then(|key| Ok((key, keyring(&admin)?)));
     let (key, ring) = given.or_else(|refused| logged("keys rotate", Err(refused)))?;
@@ -214,7 +214,11 @@ pub(super) struct NewLabel {
 }
 
 /// Changes the label on all nodes in several steps, like a key rotation.
-pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>, options: Query<Options>) -> Answer {
+pub(super) async fn label(
+    admin: Data<AdminState>,
+    asked: Json<NewLabel>,
+    options: Query<RolloutOptions>,
+) -> Answer {
     if admin.node.keyring().is_none() {
         let why = "a cluster-wide label change requires encryption; change the label in the settings of \
                 each node instead";
