@@ -19,6 +19,9 @@ const PROBE_INTERVAL: Duration = ms(100);
 /// them dead, and then waits for another minute.
 const WORK_TIMEOUT: Duration = secs(150);
 
+/// Longer than the pause between two searches of an unready replica.
+const STABLE_TIME: Duration = secs(13);
+
 const SLOTS: usize = 1024;
 
 const AUDITED_KEYS: usize = 12;
@@ -175,6 +178,18 @@ impl Campaign {
         let add_item = async |key: usize| carts.at(&key.to_string()).ask(&AddItem, secs(30)).await;
         for result in join_all((0..AUDITED_KEYS).map(add_item)).await {
             result.map_err(|error| (Check::Works, format!("a request to a cart failed: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the work stays in place, which it does not while a broken member dies and returns.
+    pub async fn audit_stability(&mut self) -> Verdict {
+        let end = Instant::now() + STABLE_TIME;
+        while self.plan.has_work && Instant::now() < end {
+            self.watch(PROBE_INTERVAL).await?;
+            if let Some(problem) = self.misplaced_work() {
+                return Err((Check::Works, format!("the work has moved again: {problem}")));
+            }
         }
         Ok(())
     }

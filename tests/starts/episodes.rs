@@ -156,7 +156,11 @@ impl Campaign {
                 return Err((Check::UndialableStaysUnready, format!("{replica} does not name the cause")));
             }
         }
+
         self.audit_work().await?;
+        if defect == Defect::UNDIALABLE {
+            self.audit_stability().await?;
+        }
         self.audit_maps().await
     }
 

@@ -7,14 +7,15 @@
 //!
 //! # Excuses
 //!
-//! Replicas may found a second cluster in these cases:
+//! Replicas may found a second cluster, and take work, in these cases:
 //!
 //! - DNS hides the running cluster for 15 s or longer.
 //! - No seed refuses them, and they hold most of the listed addresses, or all other ports are closed, or they have
 //!   rejoin files.
 //!
 //! Healthy replicas may need `bootstrap` if they hold at most half of the listed addresses, and another address is
-//! silent, and they have no rejoin files. Behind a sidecar, neither closed ports nor rejoin files help.
+//! silent, and they have no rejoin files. Behind a sidecar, neither closed ports nor rejoin files help. They
+//! also need it if the only ready replicas have founded a second cluster, and cannot dial out.
 //!
 //! The campaign does not draw these cases, in which no rule can tell the healthy replicas from the broken ones:
 //!

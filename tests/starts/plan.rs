@@ -239,9 +239,3 @@ impl DnsOutage {
         Self { fault: pick(rng, &faults), duration: secs(pick(rng, &[2, 5, 9, 14, 17, 40])) }
     }
 }
-
-impl DnsFault {
-    pub fn fails_lookups(self) -> bool {
-        matches!(self, Self::Timeout | Self::ServerFailure | Self::NotFound)
-    }
-}

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use memberlist_tests::one_way::Blocked;
 use memberlist_tests::secs;
 
 use super::campaign::Campaign;
@@ -17,8 +18,18 @@ pub const READY_TIMEOUT: Duration = secs(60);
 impl Campaign {
     /// Returns whether the healthy replicas must become ready without an operator.
     pub fn must_become_ready(&self) -> bool {
-        let is_file_enough = !self.plan.has_sidecars();
-        self.healthy().any(|replica| replica.was_ready || replica.has_rejoin_file && is_file_enough)
+        if self.healthy().any(|replica| replica.was_ready) {
+            return true;
+        }
+
+        // These replicas are now the running cluster, and they report that the healthy replicas are unreachable.
+        let mut unable_to_dial = self.group(Some(Defect::Firewall(Blocked::Outbound)));
+        if unable_to_dial.any(|replica| replica.was_ready && replica.may_found) {
+            return false;
+        }
+
+        let has_rejoin_file = self.healthy().any(|replica| replica.has_rejoin_file);
+        has_rejoin_file && !self.plan.has_sidecars()
             || self.has_majority(None)
             || self.are_other_seeds_gone(None)
     }
@@ -37,10 +48,17 @@ impl Campaign {
 
     /// Returns whether `replica` may now take keys and jobs.
     pub fn may_work(&self, replica: &Replica) -> bool {
-        // A replica gives up if its lookups fail from the start, because it then learns of no obstacle.
-        let is_new = replica.started.elapsed() < secs(1);
-        let gives_up = is_new && self.long_dns_fault().is_some_and(DnsFault::fails_lookups);
-        replica.may_found || gives_up || !self.is_barred(replica)
+        replica.may_found || self.has_no_addresses(replica) || !self.is_barred(replica)
+    }
+
+    /// Returns whether DNS leaves `replica` without any seed's address for a whole search period.
+    fn has_no_addresses(&self, replica: &Replica) -> bool {
+        match self.long_dns_fault() {
+            Some(DnsFault::NotFound) => true,
+            // A failed lookup does not erase the results of earlier searches.
+            Some(DnsFault::Timeout | DnsFault::ServerFailure) => replica.started.elapsed() < secs(1),
+            _ => false,
+        }
     }
 
     /// Returns whether a running seed refuses `replica`, or fails to dial it.
@@ -57,10 +75,8 @@ impl Campaign {
                 self.replicas.iter().any(|other| other.defect != replica.defect)
             }
             // A rejoin file lets a replica continue without its seeds.
-            Some(fault) if fault.fails_lookups() || fault == DnsFault::Stale => {
-                replica.has_rejoin_file && replica.started.elapsed() < secs(1)
-            }
-            _ => false,
+            Some(DnsFault::Stale) => replica.has_rejoin_file && replica.started.elapsed() < secs(1),
+            _ => replica.has_rejoin_file && self.has_no_addresses(replica),
         }
     }
 
