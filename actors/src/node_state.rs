@@ -209,9 +209,8 @@ impl NodeState {
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,
     ) -> bool {
         match self.decide(rule) {
-            Ok(decision) if decision.refutes() && self.node.is_withdrawn.load(Relaxed) => false,
             Ok(decision) => {
-                let refutes = decision.refutes();
+                let refutes = decision.refutes() && !self.node.is_withdrawn.load(Relaxed);
                 self.carry_out(decision, now);
                 refutes
             }
@@ -225,6 +224,10 @@ impl NodeState {
     /// Applies a decision to the membership table and performs the resulting actions. All code in this
     /// function must be infallible.
     fn carry_out(&self, decision: Decision, now: Instant) {
+        if decision.refutes() && self.node.is_withdrawn.load(Relaxed) {
+            return;
+        }
+
         let (actions, local, members) = {
             let members = &mut self.state.borrow_mut().members;
             let actions = members.carry_out(decision, now);
