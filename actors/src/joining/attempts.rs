@@ -213,10 +213,10 @@ impl AttemptsState {
         self.decision = decide(self.decision, &self.known);
     }
 
-    /// Returns the end of the latest search if a lookup has failed in it, and will be repeated.
+    /// Returns the start of the latest search if a lookup has failed in it, and will be repeated.
     fn failed_lookup(&self) -> Option<Instant> {
         let failed = self.seed_results().filter(|(result, _)| result.unresolved + result.unknown_names > 0);
-        failed.map(|(_, ended)| *ended).min().filter(|_| self.has_seeds())
+        failed.map(|(result, _)| result.began).min().filter(|_| self.has_seeds())
     }
 
     /// Returns the results that count as the seed list. An explicit join is not repeated, so a refusal in its result

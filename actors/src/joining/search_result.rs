@@ -72,7 +72,11 @@ impl SearchResult {
     pub(super) fn may_run(&self, addr: SocketAddr, count_refusals: bool) -> bool {
         match self.outcomes.get(&addr) {
             Some(outcome) => contact(outcome, count_refusals) != Contact::Gone,
-            None => self.listed.contains(&addr) || self.unresolved > 0,
+            None => {
+                // If no name exists at all, DNS is more likely to be broken than all replicas to be gone.
+                let is_list_unknown = self.unresolved > 0 || self.unknown_names > 0 && self.listed.is_empty();
+                is_list_unknown || self.listed.contains(&addr)
+            }
         }
     }
 
