@@ -215,3 +215,36 @@ fn log_names_the_kubernetes_setting_if_dns_lists_no_replica() {
         assert_eq!((ready(&world), log.with("publishNotReadyAddresses").len()), (vec![false], 1));
     });
 }
+
+#[test]
+fn searching_group_of_more_than_16_nodes_joins_only_a_sample_again() {
+    let [small, large] = [16, 17].map(|size| {
+        paused(async move {
+            let mut world = World::new(10, Config::lan());
+            let names = dns(0..size);
+            for _ in 0..size {
+                world.add(replica(&world, &names)).await;
+            }
+            sleep(secs(5)).await;
+
+            let before = world.nodes[0].metrics();
+            sleep(secs(11)).await;
+            assert_eq!(ready(&world), vec![true; size]);
+            let after = world.nodes[0].metrics();
+            (after.streams_dialled - before.streams_dialled) / (after.discoveries - before.discoveries)
+        })
+    });
+    assert!(small >= 7 && large < 7, "{small} and {large} dials for each search");
+}
+
+#[test]
+fn explicit_join_returns_with_the_decision() {
+    paused(async {
+        let mut world = World::cluster(11, Config::lan(), 1).await;
+        world.add(world.builder(1).seeds(seed(9))).await;
+        sleep(secs(20)).await;
+
+        world.nodes[1].join(&[&seed(0)]).await.unwrap();
+        assert_eq!(world.nodes[1].join_state(), JoinState::Joined);
+    });
+}

@@ -45,6 +45,12 @@ const MAX_ADDRS: usize = 64;
 /// Maximum number of members that a searching node checks in each search, in addition to its seeds.
 const MAX_CHECKED_MEMBERS: usize = 3;
 
+/// The largest group in which a searching node joins all of its seeds again in each search.
+const MAX_REDIALLED_GROUP: usize = 16;
+
+/// The interval at which an explicit join checks whether its peers have reported.
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The state shared by all connection attempts of one join operation.
 struct Joining {
     node: Arc<JoiningNode>,
@@ -63,9 +69,7 @@ struct Joining {
 impl Joining {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
         let mut known = SortedSet::new();
-        // A node that is still searching skips no address. It may have learnt of its seeds from another
-        // joining node, while the seeds do not know it yet.
-        if requester != JoinRequester::Program && !node.attempts.is_searching() {
+        if requester != JoinRequester::Program && skips_members(&node) {
             let view = node.view.borrow();
             let others = view.alive().filter(|member| member.id != view.local().id);
             known.extend(others.map(|member| member.addr));
@@ -106,10 +110,12 @@ impl Joining {
         };
 
         lock(&self.result).listed.extend(addrs.iter().copied());
+        addrs.iter().filter(|addr| self.known.contains(addr)).for_each(|addr| self.note(*addr, Ok(())));
         let all = addrs.len();
         addrs.retain(|addr| !self.known.contains(addr));
         let own = self.node.view.borrow().local().addr;
         if addrs.len() < all && addrs.iter().all(|addr| *addr == own) {
+            addrs.iter().for_each(|own| self.note(*own, Err(JoinError::Oneself.into())));
             return Ok(Vec::new());
         }
 
@@ -218,6 +224,13 @@ impl Joining {
     }
 }
 
+/// Returns whether a search leaves out the seeds that are members. A searching node needs their reports, but in a large
+/// group a sample must do, because each report costs a full state exchange.
+fn skips_members(node: &JoiningNode) -> bool {
+    let is_large = node.view().alive_count() > MAX_REDIALLED_GROUP;
+    !node.attempts.is_searching() || is_large && node.attempts.has_report()
+}
+
 /// Joins all seeds concurrently, and waits until every attempt has finished or timed out.
 pub(crate) async fn join(
     node: Arc<JoiningNode>,
@@ -259,19 +272,21 @@ pub(crate) async fn retry_seeds(
     (outcomes.into_iter().flatten().flatten().flatten().collect(), joining.into_resolved())
 }
 
-/// Lets a searching node join a few members that are not seeds, because one of them may have found the cluster.
+/// Lets a searching node join a few members that its search leaves out, because they may have found the cluster.
 pub(super) async fn check_members(node: &Arc<JoiningNode>) {
     let view = node.view();
     if view.alive_count() <= 1 || !node.attempts.is_searching() {
         return;
     }
 
-    let seeds = node.attempts.listed_addrs();
-    let others = view.alive().filter(|member| member.id != view.local().id && !seeds.contains(&member.addr));
+    let dialled = if skips_members(node) { SortedSet::new() } else { node.attempts.listed_addrs() };
+    let others =
+        view.alive().filter(|member| member.id != view.local().id && !dialled.contains(&member.addr));
     let chosen = others.sample(&mut *lock(&node.shared_rng), MAX_CHECKED_MEMBERS);
 
     // `Changing` prevents the addresses from being remembered as seeds.
-    let joining = Joining::new(node.clone(), JoinRequester::Changing(0));
+    let joining =
+        Joining { known: SortedSet::new(), ..Joining::new(node.clone(), JoinRequester::Changing(0)) };
     join_all(chosen.into_iter().map(|member| joining.seed(Seed::Addr(member.addr)))).await;
 }
 
@@ -323,6 +338,9 @@ async fn join_parsed(
 
     let result = SearchResult { failed: joined.failed.clone(), ..lock(&joining.result).clone() };
     node.attempts.record(node, requester, result);
+    if requester == JoinRequester::Program {
+        let _ = timeout_at(joining.deadline, wait_for_reports(node)).await;
+    }
 
     // If all other seeds failed, report this node's own address too, because it may be listed by mistake.
     if !found
@@ -337,6 +355,13 @@ async fn join_parsed(
         (true, [(_, JoinError::Timeout)]) => Err(JoinError::NoneReached(joined.failed)),
         (true, [(_, error)]) => Err(error.clone()),
         (true, _) => Err(JoinError::NoneReached(joined.failed)),
+    }
+}
+
+/// Waits for the running join checks, because the caller of a join expects the join state to reflect it.
+async fn wait_for_reports(node: &JoiningNode) {
+    while node.attempts.is_searching() && node.attempts.awaits_report() {
+        sleep(REPORT_POLL_INTERVAL).await;
     }
 }
 

@@ -94,6 +94,10 @@ impl Attempts {
         state.is_searching() && (status == PeerStatus::WasReady || !has_succeeded)
     }
 
+    pub(crate) fn has_report(&self) -> bool {
+        !lock(&self.0).known.peers.is_empty()
+    }
+
     pub(crate) fn has_ready_peer(&self) -> bool {
         lock(&self.0).known.has_peer(PeerStatus::WasReady)
     }
