@@ -180,13 +180,22 @@ fn first_replicas_that_see_only_themselves_in_dns_found_one_cluster() {
 }
 
 #[test]
-fn shared_value_of_a_first_replica_opens_when_the_cluster_is_founded() {
-    paused(async {
-        let world = World::new(7, Config::lan());
-        let node = replica(&world, &dns(0..1)).start().await.unwrap();
-        let cell = node.shared_cell::<u8>("cell").await.unwrap();
-        assert_eq!((cell.sync_state(), node.readiness().is_ready()), (SyncState::First, true));
-    });
+fn shared_value_of_a_first_start_opens_when_the_cluster_is_founded() {
+    for (running, listed, has_dead_host) in [(1, 1, false), (2, 3, true), (2, 5, false)] {
+        paused(async move {
+            let mut world = World::new(7, Config::lan());
+            if has_dead_host {
+                world.network.unplug(addr(2));
+            }
+            for _ in 0..running {
+                world.add(replica(&world, &dns(0..listed))).await;
+            }
+
+            let cell = world.nodes[running - 1].shared_cell::<u8>("cell").await.unwrap();
+            assert_eq!(cell.sync_state(), SyncState::First, "{running} of {listed}");
+            assert!(ready(&world)[running - 1]);
+        });
+    }
 }
 
 #[test]

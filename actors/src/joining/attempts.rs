@@ -133,9 +133,10 @@ impl Attempts {
         self.current().is_searching()
     }
 
-    /// Returns true if the node's group holds most of the seeds, and waits to found the cluster.
-    pub(crate) fn is_founding(&self) -> bool {
-        self.current().is_founding()
+    /// Returns true if the node's group waits to found the cluster, or has yet to learn whether it may.
+    pub(crate) fn may_be_founding(&self, view: &View) -> bool {
+        let state = self.current();
+        state.is_founding() || state.decision == Decision::Searching && view.alive_count() > 1
     }
 
     /// Returns the addresses that the seed sources listed in their latest searches.

@@ -216,7 +216,9 @@ impl Replication {
 
     /// Suspends the timeout of the opening, because applications expect a synced copy on their first start.
     async fn wait_for_founding(&self) {
-        while self.node.joining.attempts.is_founding() && !self.replica.common.is_shutting_down.load(SeqCst) {
+        while self.node.joining.attempts.may_be_founding(&self.node.view())
+            && !self.replica.common.is_shutting_down.load(SeqCst)
+        {
             self.search.borrow_mut().began = Some(now());
             sleep(JOIN_POLL_INTERVAL).await;
         }
