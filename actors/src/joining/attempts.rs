@@ -9,7 +9,7 @@ use memberlist_protocol::membership::{MemberState, View};
 
 use self::callers::UndialableCallers;
 use self::peer_reports::PeerReports;
-use self::reporting::Reported;
+use self::reporting::JoinHistory;
 use crate::joining::decision::{Basis, Contact, Decision, Knowledge, SEARCH_PERIOD, SeedList, decide};
 use crate::joining::discover::MAX_SOURCES;
 use crate::joining::search_result::SearchResult;
@@ -56,7 +56,7 @@ struct AttemptsState {
     has_exact_names: bool,
     searching_since: Option<Instant>,
     claiming_since: Option<Instant>,
-    reported: Reported,
+    reported: JoinHistory,
 }
 
 impl Attempts {
@@ -202,7 +202,7 @@ impl AttemptsState {
             return;
         }
 
-        // One incomplete lookup can hide a refusal, so the wait begins anew when the refusal ends.
+        // One incomplete lookup can hide a refusal, so the wait restarts when the refusal ends.
         if self.decision == Decision::Refused {
             self.searching_since = Some(now());
         }

@@ -40,7 +40,7 @@ pub enum Basis {
     MostSeeds,
     /// No seed outside the group is running.
     OthersGone,
-    /// The node was a member before its restart, and nobody outside its group responds. It may be cut off.
+    /// The node was a member before its restart, and no node outside its group responds. It may be cut off.
     RejoinFile,
 }
 
@@ -56,7 +56,7 @@ pub(crate) enum Contact {
     Admits,
     /// The port is closed, or the name does not exist.
     Gone,
-    /// A searching node at the address dials this node, but nobody can dial it.
+    /// A searching node at the address dials this node, but no node can dial it.
     OneWay,
     /// Something accepts connections, but does not complete a join. That may be a proxy without a backend, or
     /// HashiCorp's memberlist with another key.
@@ -125,16 +125,16 @@ pub(crate) fn decide(previous: Decision, known: &Knowledge) -> Decision {
     match previous {
         // Shared values trust a rejoin file less than any other basis, so a better basis replaces it.
         Decision::Found(Basis::RejoinFile) => {
-            decide_anew(known).filter(|decision| decision.is_found()).unwrap_or(previous)
+            evaluate(known).filter(|decision| decision.is_found()).unwrap_or(previous)
         }
         // Otherwise a broken replica among the seeds could make the healthy replicas unready.
         Decision::Found(basis) if basis != Basis::NoSeeds => previous,
-        _ => decide_anew(known).unwrap_or(previous),
+        _ => evaluate(known).unwrap_or(previous),
     }
 }
 
 /// Returns `None` if the decision must wait for responses that are due.
-fn decide_anew(known: &Knowledge) -> Option<Decision> {
+fn evaluate(known: &Knowledge) -> Option<Decision> {
     let found = |basis| Some(Decision::Found(basis));
     if known.list == SeedList::None && (known.seeds.contains(&Contact::Admits) || known.is_only_seed()) {
         return found(Basis::NoSeeds);

@@ -12,7 +12,7 @@ use crate::public_types::errors::JoinError;
 #[non_exhaustive]
 pub enum JoinState {
     /// The first attempt to reach the [seeds](crate::ClusterBuilder::seeds) is still in progress, or the node holds
-    /// most of its seeds and waits for up to 15 s before it founds the cluster.
+    /// a majority of its seeds and waits for up to 15 s before it founds the cluster.
     Joining,
     /// The node has found its cluster, and sees other members.
     Joined,

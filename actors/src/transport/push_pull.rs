@@ -101,11 +101,7 @@ pub(super) async fn push_pull(
     let merged = merge(node, peer, addr, why, start).await?;
     node.counters.push_pull.observe(start.elapsed());
     if tentative && let Some((stream, _)) = &mut open {
-        let confirmation = merged.as_ref().err().map(|refusal| State::refuse(refusal.clone()));
-        let sent = stream.write(&[confirmation.as_deref().unwrap_or_default()]).await;
-        if let Err(failure) = sent {
-            count(node, &failure);
-        }
+        confirm(stream, merged.as_ref().err()).await;
     }
     merged.map_err(|refusal| refusal_error(node, refusal, &id, addr, versions))?;
     merge_shared(node, id.clone(), join, user);
@@ -120,6 +116,15 @@ pub(super) async fn push_pull(
 
     let check = open.and_then(|(stream, permit)| JoinCheck::begin(node, stream, permit, &id, addr));
     Ok((id, check))
+}
+
+/// Confirms a tentative join, or sends the reason why this node refuses it.
+async fn confirm(stream: &mut FramedStream<'_>, refusal: Option<&Refusal>) {
+    let confirmation = refusal.map(|refusal| State::refuse(refusal.clone()));
+    let sent = stream.write(&[confirmation.as_deref().unwrap_or_default()]).await;
+    if let Err(failure) = sent {
+        count(stream.node, &failure);
+    }
 }
 
 /// Builds the first message that this node sends in a push/pull, as three byte buffers. The returned flag is

@@ -455,7 +455,7 @@ impl Handler<MemberEvent> for Exchange {
             self.away = Some((member.id.clone(), since));
         }
         let was_alone = inner.read().registry.members() <= 1;
-        // Until the startup is over, nobody has subscribed to anything.
+        // Until the startup is over, there are no subscribers.
         if let MemberEvent::Joined { member, .. } = &event
             && *inner.started_up.borrow()
             && let Some((node, started)) = inner.node.upgrade().zip(member.started())

@@ -1,4 +1,4 @@
-//! Recognizes the searching peers that can dial this node, but that nobody can dial. They belong to this node's group,
+//! Recognizes the searching peers that can dial this node, but that no node can dial. They belong to this node's group,
 //! and must not keep it from founding the cluster.
 
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use memberlist_protocol::internal::{SortedMap, SortedSet};
 use crate::joining::discover::MAX_SEEDS;
 
 /// A little more than the longest pause between two searches of a node with peers. A peer that still asks for dials
-/// after this time has found nobody else who can dial it. If it stops asking, this node is the one at fault.
+/// after this time has found no other node that can dial it. If it stops asking, this node is the one at fault.
 const RETRY_PERIOD: Duration = Duration::from_secs(7);
 
 /// The times of the first and the last failed dial of each address.

@@ -14,11 +14,11 @@ use crate::runtime::now;
 /// The reports and the running checks, by the address that this node has dialled.
 #[derive(Default)]
 pub(super) struct PeerReports {
-    received: SortedMap<SocketAddr, Received>,
+    received: SortedMap<SocketAddr, ReceivedReport>,
     due: SortedSet<SocketAddr>,
 }
 
-struct Received {
+struct ReceivedReport {
     peer: NodeId,
     report: PeerReport,
     /// The explanation of a failed dial.
@@ -58,7 +58,7 @@ impl<'a> DueReport<'a> {
         let has_failed =
             received.get(&self.addr).is_some_and(|earlier| earlier.peer == peer && earlier.failure.is_some());
         if !(has_failed && report.dial == Dial::Unknown) {
-            received.insert(self.addr, Received { peer, report, failure });
+            received.insert(self.addr, ReceivedReport { peer, report, failure });
         }
     }
 }
@@ -115,7 +115,7 @@ impl AttemptsState {
 
     /// Forgets the reports of former members. A seed's failed dial lasts as long as its refusal would.
     pub(super) fn forget_outdated_reports(&mut self, view: &View, count_refusals: bool) {
-        self.reports.received.retain(|addr, Received { peer, failure, .. }| {
+        self.reports.received.retain(|addr, ReceivedReport { peer, failure, .. }| {
             let is_member =
                 view.get(peer.name()).is_some_and(|member| member.id == *peer && member.state.is_present());
             let is_listed = || self.results.values().any(|(result, _)| result.may_run(*addr, count_refusals));

@@ -19,7 +19,7 @@ use crate::runtime::{Core, LogLine, log};
 
 /// The history of the join state.
 #[derive(Default)]
-pub(super) struct Reported {
+pub(super) struct JoinHistory {
     /// The state that was last published, without regard to reachability.
     state: Option<JoinState>,
     is_unreachable: bool,
@@ -32,7 +32,7 @@ pub(super) struct Reported {
     notices: SortedSet<Notice>,
 }
 
-impl Reported {
+impl JoinHistory {
     pub(super) fn is_joined(&self) -> bool {
         self.state == Some(JoinState::Joined)
     }
@@ -53,7 +53,7 @@ impl Attempts {
         self.publish_reachability(core);
     }
 
-    /// Forgets the missing probes without an event, because nobody probes a node that has left.
+    /// Forgets the missing probes without an event, because no node probes a node that has left.
     pub(crate) fn forget_missing_probes(&self) {
         let mut state = lock(&self.0);
         state.reported.missing_probes = None;
@@ -114,7 +114,8 @@ impl Attempts {
         };
         log!(
             core, LogLine::Unreachable, warn[Unreachable], addr = %core.view().local().addr,
-            "this node is unreachable: {}; check the advertised address and that UDP and TCP traffic can reach it",
+            "this node is unreachable: {}; check the advertised address and that UDP and TCP traffic can reach it, \
+                and that it has the current key and label",
             Unreachable(&why)
         );
         core.node_events.publish(&NodeEvent::Unreachable { why });

@@ -57,7 +57,7 @@ fn cases() -> Vec<(Knowledge, Decision, Decision)> {
         always(explicit_join(&[Admits, Refuses]), Found(NoSeeds)),
         always(explicit_join(&[Refuses]), Refused),
         later(explicit_join(&[Own, Gone]), GaveUp),
-        // Most of the seeds.
+        // A majority of the seeds.
         always(fixed(&[Own]), Found(MostSeeds)),
         always(fixed(&[Admits]), Found(MostSeeds)),
         always(fixed(&[Own, Admits, Silent]), Found(MostSeeds)),
