@@ -31,8 +31,9 @@ fn job_leaves_a_blocked_owner_even_for_a_drained_replica_and_skips_nothing() {
 }
 
 #[test]
-fn run_moves_after_a_block_of_30_seconds_if_the_owner_has_a_peer() {
-    for (replicas, block, moves) in [(2, 28, false), (2, 32, true), (1, 60, false)] {
+fn run_moves_after_a_block_of_30_seconds_if_the_owner_is_drained_and_has_a_peer() {
+    let cases = [(2, true, 28, false), (2, true, 32, true), (2, false, 60, false), (1, true, 60, false)];
+    for (replicas, is_drained, block, moves) in cases {
         in_mode(false, Schedule::every(HOUR), async |cluster, app, _| {
             let origin = midnight(&cluster);
             app.work.set(secs(10));
@@ -41,7 +42,13 @@ fn run_moves_after_a_block_of_30_seconds_if_the_owner_has_a_peer() {
             let owner = app.runner(&cluster);
             let services = Services::start(&cluster.node(owner)).await.unwrap();
 
-            cluster.block(owner, secs(block)).await;
+            let drain = async {
+                sleep(secs(1)).await;
+                if is_drained {
+                    cluster.drain(owner).await;
+                }
+            };
+            tokio::join!(cluster.block(owner, secs(block)), drain);
             assert_eq!(services.jobs()[0].owner.is_none(), moves);
 
             sleep(MINUTE).await;
@@ -65,6 +72,7 @@ async fn idle_singleton_job_moves_only_if_its_thread_is_blocked(cluster: TestClu
             counter.set(counter.get() + 1);
             pending::<()>().await;
         };
+        #[expect(clippy::disallowed_methods, reason = "the task belongs to the application")]
         actix::spawn(async move { services.while_claimed("outbox", job).await });
         starts
     };

@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 
 use crate::registry::extension::Extension;
 use crate::registry::inner::Inner;
-use crate::singleton::watchdog::Watchdog;
+use crate::singleton::watchdog::{RunInProgress, Watchdog};
 
 /// A graceful departure of this node from the cluster.
 #[derive(Clone)]
@@ -103,6 +103,10 @@ impl NodeJobs {
 
     fn watchdogs(&self) -> Vec<Arc<Watchdog>> {
         lock(&self.watchdogs).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn begin_run(&self, name: &str) -> Option<RunInProgress> {
+        self.watchdogs().iter().find_map(|watchdog| watchdog.begin_run(name))
     }
 
     /// Returns the names of the jobs that this node has claimed, and whose threads other code is blocking.

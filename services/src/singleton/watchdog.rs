@@ -2,6 +2,7 @@
 //!
 //! The job is then suspended at an `await`, and is never polled again. If the job's own code blocks the thread, the
 //! claim stays, because a second instance would overlap with this one, and would probably block its thread too.
+//! A run of a scheduled job may also be waiting for the blocking code, so it moves only from a drained node.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -9,7 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Poll, Waker};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::lock;
+use actix_memberlist::internal::{DRAIN_TAG, lock};
 
 use crate::registry::entry::Ended;
 use crate::registry::inner::Inner;
@@ -36,8 +37,18 @@ struct Activity {
     /// The registration number of the claim, while this node has the claim.
     claim: Option<u64>,
     is_in_job: bool,
+    has_run: bool,
     ticks_since_poll: u32,
     waker: Option<Waker>,
+}
+
+/// A guard that marks a run of a scheduled job as being in progress.
+pub(crate) struct RunInProgress(Arc<Watchdog>);
+
+impl Drop for RunInProgress {
+    fn drop(&mut self) {
+        lock(&self.0.state).has_run = false;
+    }
 }
 
 impl Watchdog {
@@ -47,6 +58,17 @@ impl Watchdog {
 
     pub(super) fn set_claim(&self, number: u64) {
         lock(&self.state).claim = Some(number);
+    }
+
+    /// Returns `None` unless this watchdog has the claim to the job `name`.
+    pub(super) fn begin_run(self: &Arc<Self>, name: &str) -> Option<RunInProgress> {
+        let mut state = lock(&self.state);
+        if *self.name != *name || state.claim.is_none() {
+            return None;
+        }
+
+        state.has_run = true;
+        Some(RunInProgress(self.clone()))
     }
 
     pub(super) fn blocked_job(&self) -> Option<Box<str>> {
@@ -83,8 +105,9 @@ impl Watchdog {
         state.ticks_since_poll = state.ticks_since_poll.saturating_add(1);
         let ticks = state.ticks_since_poll;
         let waker = state.waker.take_if(|_| ticks >= TICKS_PER_SECOND);
+        let may_move = !state.has_run || view.local().tags().contains_key(DRAIN_TAG);
         // Any member may be a successor, because an ineligible standby has no registry entry.
-        let ended = state.claim.take_if(|_| ticks >= MOVE_AFTER_TICKS && view.alive_count() > 1);
+        let ended = state.claim.take_if(|_| ticks >= MOVE_AFTER_TICKS && may_move && view.alive_count() > 1);
         drop(state);
 
         // An idle job has no other reason to be polled.
@@ -97,6 +120,12 @@ impl Watchdog {
         if let Some((number, inner)) = ended.zip(self.inner.upgrade()) {
             inner.end(number, Ended::Stopped);
             tracing::error!(node, name, "the thread of a job is blocked; leaving the job to other nodes");
+        } else if ticks == MOVE_AFTER_TICKS && !may_move {
+            tracing::warn!(
+                node,
+                name,
+                "the thread of a job is blocked during a run; drain this node to move the job"
+            );
         } else if ticks == MOVE_AFTER_TICKS {
             tracing::error!(node, name, "the thread of a job is blocked, and no other node can take over");
         }

@@ -16,6 +16,7 @@ use crate::scheduler::run::{Run, Stop};
 use crate::scheduler::status::JobOutcome;
 use crate::scheduler::store::Version;
 use crate::scheduler::time::{Millis, display, millis, system_time};
+use crate::singleton::node_jobs::NodeJobs;
 
 enum RunEnd {
     Completed,
@@ -139,6 +140,7 @@ impl Turn<'_> {
         Call { time, attempt, deadline }: Call,
         work: &mut impl Work,
     ) -> RunEnd {
+        let _in_progress = NodeJobs::of(self.mode.inner()).begin_run(&self.job.settings.name);
         let stop = watch::Sender::new(*self.stop.borrow());
         let run = Run {
             scheduled_for: system_time(time),
