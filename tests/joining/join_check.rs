@@ -37,11 +37,13 @@ fn replica_that_nobody_can_dial_is_unready_and_runs_no_job_until_its_firewall_op
             network.block(addr(3), Some(Blocked::Inbound));
             world.add(builder).await;
             let services = Services::start(&world.nodes[3]).await.unwrap();
+            #[expect(clippy::disallowed_methods, reason = "the task belongs to the application")]
             let job = spawn(async move { services.while_claimed("job", async || ()).await });
 
             assert_eq!(world.wait_until(secs(120), is_ready).await, None);
             assert!(!job.is_finished());
-            assert_eq!(world.state(0, 3), Some(MemberState::Dead));
+            let is_back = |world: &World| world.state(0, 3) != Some(MemberState::Dead);
+            assert_eq!(world.wait_until(secs(60), is_back).await, None);
             let state = world.nodes[3].join_state();
             assert!(matches!(state, JoinState::Unreachable { .. }), "{state}");
             assert!(state.to_string().contains(&format!("peers try to reach it at {}", addr(3))), "{state}");
