@@ -12,6 +12,7 @@ use tokio::task::yield_now;
 use super::budget::Writer;
 use super::replication::{MAX_PAGE_BYTES, Replication};
 use super::wire::Fetched;
+use super::writes::DEFAULT_TIME;
 use super::writes::Merged;
 use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
@@ -143,7 +144,11 @@ impl Replication {
             after = self.replica.update(|contents, _| {
                 let Page { mut writes, next } =
                     contents.map.page(&Digest::default(), after.as_deref(), MAX_PAGE_BYTES);
-                writes.retain(|write| write.time() < before && !confirmed.contains_key(&write.shared_key()));
+                // A default looks old, but may just have been written.
+                let restored = DEFAULT_TIME + 1..before;
+                writes.retain(|write| {
+                    restored.contains(&write.time()) && !confirmed.contains_key(&write.shared_key())
+                });
                 dropped += writes.iter().filter(|write| write.value().is_some()).count();
                 self.replica
                     .account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));

@@ -1,7 +1,8 @@
 //! Default values, which lose against all other writes.
 
 use actix_memberlist::store::MemoryStore;
-use actix_memberlist::{Config, MapOptions, ShareError};
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::{Cluster, Config, MapOptions, ShareError, SharedMap, cluster_test};
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, paused, secs, seed};
 use tokio::time::sleep;
@@ -62,4 +63,28 @@ fn default_is_saved_and_is_refused_with_a_ttl() {
         let expiring = node.shared_map_with::<u32, u32>("expiring", ttl(60)).await.unwrap();
         assert!(matches!(expiring.insert_default(1, 9), Err(ShareError::Options(_))));
     });
+}
+
+#[cluster_test]
+async fn default_on_a_copy_from_an_old_file_survives_a_fresher_holder(cluster: TestCluster) {
+    let [fresh, old] = [MemoryStore::new(), MemoryStore::new()].map(|file| {
+        async move |node: Cluster| open_with(&node, MapOptions::new().persist_in_memory(file.clone())).await
+    });
+    let map = |replica| cluster.app::<SharedMap<u32, u32>>(replica);
+    cluster.start(1, fresh.clone()).await;
+    cluster.start(1, old.clone()).await;
+    map(0).insert(1, 1).unwrap();
+    sleep(secs(30)).await;
+
+    cluster.terminate(1, secs(5)).await;
+    cluster.advance_clocks(secs(30 * 86_400));
+    sleep(secs(300)).await;
+    map(0).insert(2, 2).unwrap();
+    cluster.terminate(0, secs(5)).await;
+
+    cluster.start(1, old).await;
+    map(0).insert_default(7, 7).unwrap();
+    cluster.start(1, fresh).await;
+    sleep(secs(120)).await;
+    assert_eq!([map(0).get(&7), map(1).get(&7)], [Some(7); 2]);
 }
