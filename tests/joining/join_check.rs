@@ -1,9 +1,9 @@
 //! A joining replica asks a peer to dial it.
 
-use actix::spawn;
 use actix_memberlist::testing::memory::{Link, Sidecar};
 use actix_memberlist::{ClusterBuilder, Config, JoinState, MemberState};
 use actix_memberlist_services::Services;
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::one_way::{Blocked, OneWayNetwork};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{sleep, timeout};
@@ -37,7 +37,6 @@ fn replica_that_nobody_can_dial_is_unready_and_runs_no_job_until_its_firewall_op
             network.block(addr(3), Some(Blocked::Inbound));
             world.add(builder).await;
             let services = Services::start(&world.nodes[3]).await.unwrap();
-            #[expect(clippy::disallowed_methods, reason = "the task belongs to the application")]
             let job = spawn(async move { services.while_claimed("job", async || ()).await });
 
             assert_eq!(world.wait_until(secs(120), is_ready).await, None);

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, cluster_test};
 use actix_memberlist_services::{Schedule, Services};
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::secs;
 use tokio::time::sleep;
 
@@ -72,8 +73,7 @@ async fn idle_singleton_job_moves_only_if_its_thread_is_blocked(cluster: TestClu
             counter.set(counter.get() + 1);
             pending::<()>().await;
         };
-        #[expect(clippy::disallowed_methods, reason = "the task belongs to the application")]
-        actix::spawn(async move { services.while_claimed("outbox", job).await });
+        spawn(async move { services.while_claimed("outbox", job).await });
         starts
     };
     let starts = || [0, 1].map(|replica| cluster.app::<Rc<Cell<u32>>>(replica).get());
