@@ -238,12 +238,8 @@ impl AttemptsState {
         self.known.former_members = contacts(of_file, &callers, count_refusals);
         self.known.has_untried_source = !self.untried.is_empty();
 
-        let may_lag = self.results.iter().any(|(requester, (result, _))| match requester {
-            JoinRequester::Program => false,
-            JoinRequester::Source(_) => result.may_lag && !self.has_exact_names,
-            JoinRequester::Changing(_) => true,
-        });
-        if may_lag {
+        let may_lag = self.seed_results().any(|(result, _)| result.may_lag);
+        if may_lag && self.has_seeds() && !self.has_exact_names {
             self.known.list = SeedList::MayLag;
         }
     }

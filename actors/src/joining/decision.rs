@@ -98,7 +98,7 @@ pub(crate) enum SeedList {
     #[default]
     None,
     Exact,
-    /// DNS or another changing source may not list all running nodes yet.
+    /// DNS may not list all running nodes yet.
     MayLag,
 }
 
