@@ -186,10 +186,11 @@ async fn search(
             (name_taken, ()) = tokio::join!(search, join::check_members(node));
         }
         let progress = Progress::of(&view.see());
+        let searches_with_peers = progress == Progress::Joined && node.attempts.is_searching();
         let pause = pace.pause(match progress {
             Progress::Joined | Progress::Alone if name_taken => Progress::Refused,
             // Keep searching often if the only peers are nodes that are looking for the same seeds.
-            Progress::Joined if node.attempts.is_searching() => Progress::Refused,
+            Progress::Joined if searches_with_peers => Progress::Refused,
             _ => progress,
         });
         let pause = pause.map(|pause| node.attempts.shorten_pause(pause));
@@ -199,8 +200,12 @@ async fn search(
                 let _ = changed.await;
                 false
             }
-            // Also search after a membership change, because a new member may be one of the seeds.
-            Some(pause) => timeout(pause, changed).await.is_err() || node.attempts.is_searching(),
+            Some(pause) => {
+                let has_elapsed = timeout(pause, changed).await.is_err();
+                // A searching node also searches after a membership change, because the new member may be a seed. If a
+                // peer's report has ended the search in the meantime, the short pause no longer applies.
+                node.attempts.is_searching() || has_elapsed && (name_taken || !searches_with_peers)
+            }
         };
     }
 }
