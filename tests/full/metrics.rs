@@ -146,6 +146,7 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
         };
         let job = node.schedule_metrics("billing");
         assert_scrape(&[
+            r#"open_pause_seconds{name="billing"} 0"#,
             r#"overdue_seconds{name="billing"} 0"#,
             r#"paused{name="billing"} 0"#,
             r#"record_ahead{name="billing"} 0"#,
@@ -163,6 +164,7 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
             r#"last_success_timestamp_seconds{name="billing"} 100"#,
             r#"last_duration_seconds{name="billing"} 1.5"#,
             r#"paused{name="billing"} 1"#,
+            r#"open_pause_seconds{name="billing"} 0"#,
             r#"overdue_seconds{name="billing"} 30"#,
             r#"failures{name="billing",reason="panic"} 2"#,
             r#"skipped{name="billing",reason="overrun"} 3"#,

@@ -180,6 +180,8 @@ fn peer_that_does_not_read_its_response_times_out() {
         sent.write_all(&[0; 4]).await.expect("the node should be listening");
         sleep(secs(1)).await;
         assert!(world.nodes[0].view().all().count() > 4000);
+        // The node keeps the stream of a join open for the join check.
+        drop(sent);
         for _ in 0..3 {
             let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
             // This joiner sends nothing more, so the node waits only until its answer is read.
