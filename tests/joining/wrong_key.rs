@@ -74,7 +74,8 @@ fn nodes_with_a_changed_key_stay_unready_while_nodes_with_the_old_key_join() {
             }
             sleep(secs(14)).await;
             assert_eq!(ready(&world), [false; 5]);
-            sleep(secs(10)).await;
+            // Each node needs up to three searches to learn that neither it nor its peer is refused any more.
+            sleep(secs(21)).await;
             assert_eq!(ready(&world), [false, false, true, true, false]);
         });
     }
