@@ -1,6 +1,6 @@
 //! The deployment of one run: its network, its hosts and its running replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 
@@ -9,6 +9,7 @@ use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::memory::{Link, MemoryNetwork};
 use actix_memberlist::{Cluster, ClusterBuilder, Key};
 use futures_util::future::join_all;
+use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::addr;
 use memberlist_tests::campaign::Story;
 use memberlist_tests::log::Log;
@@ -31,8 +32,6 @@ pub struct Campaign {
     pub firewalls: OneWayNetwork,
     network: MemoryNetwork,
     rejoin_files: BTreeMap<usize, MemoryStore>,
-    /// The hosts whose rejoin files list members. A graceful leave empties that list.
-    files_with_members: BTreeSet<usize>,
     /// The number of hosts that have been used.
     hosts: usize,
     totals: Totals,
@@ -56,7 +55,6 @@ impl Campaign {
             firewalls: OneWayNetwork::new(&network),
             network,
             rejoin_files: BTreeMap::new(),
-            files_with_members: BTreeSet::new(),
             hosts: plan.replicas + plan.dead_addresses,
             totals: Totals::new(),
             story: Story::new(log.is_some()),
@@ -107,8 +105,10 @@ impl Campaign {
             builder = builder.memory_store(self.rejoin_files.entry(host).or_default());
         }
 
+        let rejoin_file = self.rejoin_files.get(&host).and_then(MemoryStore::record);
         let mut replica = Replica::start(builder, host, defect).await;
-        replica.has_rejoin_file = self.files_with_members.remove(&host);
+        replica.has_rejoin_file =
+            rejoin_file.is_some_and(|file| !Snapshot::decode(&file).unwrap().peers.is_empty());
         if self.plan.has_work {
             replica.start_application(self.plan.keeps_state);
         }
@@ -172,10 +172,6 @@ impl Campaign {
         self.tell(|| format!("the replicas {hosts:?} stop"));
         let stopping: Vec<_> =
             self.replicas.extract_if(.., |replica| hosts.contains(&replica.host)).collect();
-        if self.plan.has_rejoin_files && !is_graceful {
-            let with_peers = stopping.iter().filter(|replica| replica.node.view().alive_count() > 1);
-            self.files_with_members.extend(with_peers.map(|replica| replica.host));
-        }
 
         join_all(stopping.into_iter().map(|replica| replica.stop(is_graceful))).await;
         hosts.iter().for_each(|host| self.make_idle(*host));
