@@ -114,7 +114,12 @@ fn deploy_reports_no_loss_to_subscribers_that_start_with_their_replica() {
                 (deploy.order, deploy.ready_delay) = (order, secs(1));
                 cluster.deploy(&deploy, app).await;
                 cluster.run_for(secs(30)).await;
-                assert!(numbers(&received).iter().all(Option::is_some), "{replicas} replicas, {order:?}");
+                let numbers = numbers(&received);
+                assert!(
+                    numbers.len() >= 2 * replicas,
+                    "each replica receives at least its own message: {numbers:?}"
+                );
+                assert!(!numbers.contains(&None), "{replicas} replicas, {order:?}");
             });
         }
     }
