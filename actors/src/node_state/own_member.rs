@@ -35,7 +35,9 @@ impl NodeState {
             None => members.update(tags, meta, rng),
         });
         let updated = decision.map(|decision| self.carry_out(decision, now)).map_err(|_| UpdateError::Left);
-        if let (Ok(()), Some(is_on)) = (&updated, drain) {
+        if updated.is_ok()
+            && let Some(is_on) = drain
+        {
             self.node.joining.drain.set(is_on);
         }
         self.publish();

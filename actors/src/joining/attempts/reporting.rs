@@ -241,7 +241,8 @@ fn log_left_alone(core: &Core, view: &View, has_seeds: bool) {
 }
 
 fn describe_retries(core: &Core, dead: bool, searches: bool) -> String {
-    let (heal, seeds) = (core.config.heal_interval, pause_alone(core.config.discover_interval));
+    let heal = core.config.heal_interval;
+    let seeds = pause_alone(core.config.discover_interval);
     match (dead && !heal.is_zero(), searches) {
         (true, true) => format!("dead members every {heal:?} and seeds every {seeds:?}"),
         (true, false) => format!("dead members every {heal:?}"),
