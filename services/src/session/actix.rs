@@ -4,16 +4,29 @@ use std::time::Duration;
 
 use actix_web::cookie::time::Duration as Ttl;
 
-use self::request::{Intent, Request};
-use super::cookie_key::Secret;
+use super::calls::{Calls, log_discarded_write};
+use super::ending::Ending;
 use super::error::SessionError;
-use super::id::Session;
+use super::id::{Hash, Id, Session, hash};
 use super::key::KeyPrefix;
-use super::record::{Record, State};
-use super::sessions::{Ending, Origin};
+use super::lookup::{Key, Status};
+use super::options::microseconds;
+use super::request::Plan;
+use super::sessions::{Origin, Sessions};
+use super::state::State;
 use super::store::{Caller, ClusterSessionStore};
 
-pub(super) mod request;
+pub(super) mod cookies;
+
+impl Key for &str {
+    fn hash(&self) -> Hash {
+        hash(self)
+    }
+
+    fn id(&self, _: &Sessions) -> Option<Id> {
+        Some(KeyPrefix::of(self)?.id())
+    }
+}
 
 /// A negative TTL counts as zero.
 fn duration(ttl: &Ttl) -> Duration {
@@ -21,108 +34,69 @@ fn duration(ttl: &Ttl) -> Duration {
 }
 
 /// A clone of the store, as `actix-session` uses it.
-pub(super) struct Calls<'s>(pub(super) &'s ClusterSessionStore);
+pub(super) struct Adapter<'s>(Calls<'s>);
 
-impl Calls<'_> {
-    /// Calls `change` with the current request, if a `ClusterSessionMiddleware` is calling.
-    fn request<R>(&self, change: impl FnOnce(&mut Request) -> R) -> Option<R> {
-        if matches!(self.0.caller, Caller::Middleware) { Request::with(change) } else { None }
-    }
-
-    /// Logs an error, and converts it to the type that `SessionStore` methods return.
-    pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
-        let error = self.0.report(error);
-        self.request(|request| request.is_unavailable |= error.is_local());
-        error.into()
-    }
-
-    /// Our own middleware responds immediately, because another replica can serve the request.
-    async fn synced(&self) -> Result<(), SessionError> {
-        if matches!(self.0.caller, Caller::Middleware) {
-            self.0.check_synced()
-        } else {
-            self.0.wait_until_synced().await
+impl<'s> Adapter<'s> {
+    pub(super) fn of(store: &'s ClusterSessionStore) -> Self {
+        match store.caller {
+            Caller::Middleware => Self(Calls::new(store)),
+            Caller::Builder(..) | Caller::Unknown => Self(Calls::without_request(store)),
         }
+    }
+
+    pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
+        self.0.report(error).into()
+    }
+
+    pub(super) async fn load(&self, key: &str) -> Result<Option<State>, SessionError> {
+        let Calls { store, sessions, .. } = self.0;
+        if let Caller::Builder(deletion, _) = &store.caller {
+            deletion.finish_logout();
+        }
+
+        let (status, stored) = self.0.load(&key).await?;
+        let keeps_key = match (status, &store.caller) {
+            // A write through the plain middleware continues the session's lifetime, so the session must be young.
+            (Status::Missing(session), Caller::Builder(..)) => {
+                sessions.now().saturating_sub(session.id.created) < microseconds(sessions.options.ttl)
+            }
+            (Status::Missing(_), Caller::Middleware) => true,
+            _ => false,
+        };
+        Ok(stored.map(|stored| stored.record.state).or_else(|| keeps_key.then(State::new)))
+    }
+
+    pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
+        let Calls { store, sessions, .. } = self.0;
+        let mut plan = self.0.plan(&state);
+        let mut old_prefix = self.0.request(|request| request.cookie.prefix.take()).flatten();
+        if let Caller::Builder(deletion, _) = &store.caller
+            && let Some((prefix, renewal)) = deletion.take_renewal()
+        {
+            plan = Plan::Renew(Box::new(renewal));
+            old_prefix = Some(prefix);
+        }
+
+        self.0.synced().await?;
+        self.check_cookie_key()?;
+        let issue = |parent: Option<&Session>| {
+            let prefix = match parent.and(old_prefix) {
+                Some(prefix) => prefix.renewed(sessions.now()),
+                None => KeyPrefix::random(&sessions.random, sessions.now()),
+            };
+            prefix.issue_key(&sessions.random)
+        };
+        self.0.create(plan, state, duration(ttl), issue).await
     }
 
     /// Fails if the caller would issue a cookie that the other replicas cannot decrypt.
     fn check_cookie_key(&self) -> Result<(), SessionError> {
-        let secret: Option<Secret> = match &self.0.caller {
-            Caller::Unknown => None,
-            Caller::Builder(_, secret) => secret.as_deref().copied(),
-            Caller::Middleware => self.request(|request| request.secret).flatten(),
+        let key = &self.0.sessions.cookie_key;
+        let is_usable = match &self.0.store.caller {
+            Caller::Builder(_, Some(secret)) => key.current() == Some(**secret),
+            _ => self.0.request(|request| request.cookie.secret).flatten().is_none_or(|own| key.accepts(own)),
         };
-        if secret.is_none() || secret == self.0.sessions.cookie_key.current() {
-            Ok(())
-        } else {
-            Err(SessionError::CookieKey)
-        }
-    }
-
-    pub(super) async fn load(&self, key: &str) -> Result<Option<State>, SessionError> {
-        if let Caller::Builder(deletion, _) = &self.0.caller {
-            deletion.finish_logout();
-        }
-        self.synced().await?;
-        let (sessions, Some(session)) = (&self.0.sessions, KeyPrefix::session_of(key)) else {
-            return Ok(None);
-        };
-        let stored = if sessions.has_ended(&session) { None } else { sessions.find(session.key).await? };
-        let state = match stored {
-            Some(stored) => {
-                sessions.mark(&session, &stored);
-                Some(stored.record.state)
-            }
-            // Without a state, the middleware forgets the key, and would not pass a logout on to the store.
-            None => self.may_arrive_later(&session).then(State::new),
-        };
-        self.request(|request| match state {
-            Some(_) => request.loaded = Some(session),
-            None => {
-                request.has_old_key =
-                    sessions.revocations.was_just_renewed(session.id.session, session.id.lineage)
-            }
-        });
-        Ok(state)
-    }
-
-    /// Returns whether a session may have been created on the other side of a partition. This is assumed if this
-    /// replica has no entry of the session, and the session is younger than the usual TTL.
-    fn may_arrive_later(&self, session: &Session) -> bool {
-        let sessions = &self.0.sessions;
-        let age = Duration::from_micros(sessions.now().saturating_sub(session.id.created));
-        !matches!(self.0.caller, Caller::Unknown)
-            && age < sessions.options.ttl
-            && sessions.entries(session.key).next().is_none()
-            && sessions.may_recreate(session)
-            && !sessions.has_ended(session)
-    }
-
-    pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
-        let renewed = match &self.0.caller {
-            Caller::Builder(deletion, _) => deletion.take_renewal(),
-            _ => self.request(|request| request.renewed.take()).flatten(),
-        };
-        let (intent, has_old_key) =
-            self.request(|request| (request.intent, request.has_old_key)).unwrap_or_default();
-        let now = self.0.sessions.now();
-        let random = &self.0.sessions.random;
-        let (prefix, origin) = match renewed {
-            Some((old, key)) => (old.renewed(now), Origin::Renewal(key)),
-            None if intent == Intent::Renew => (KeyPrefix::random(random, now), Origin::KnownClient),
-            None => (KeyPrefix::random(random, now), Origin::FirstVisit),
-        };
-        self.0.sessions.check_size(&state)?;
-        self.synced().await?;
-        self.check_cookie_key()?;
-        let (key, session) = prefix.issue_key(random);
-        // The middleware withholds the cookie of a request that has an old key.
-        if self.0.sessions.has_ended(&session) || has_old_key && origin == Origin::FirstVisit {
-            discard_write();
-        } else {
-            self.0.sessions.create(&session, state, duration(ttl), origin).await?;
-        }
-        Ok(key)
+        if is_usable { Ok(()) } else { Err(SessionError::CookieKey) }
     }
 
     /// Writes the state of a session, and returns the key that the client should use.
@@ -131,59 +105,49 @@ impl Calls<'_> {
     /// - If the session is missing or has expired, a new key is issued.
     /// - If the session may have ended, nothing is written, and `key` is returned.
     pub(super) async fn update(&self, key: String, state: State, ttl: &Ttl) -> Result<String, SessionError> {
-        let (sessions, Some(prefix)) = (&self.0.sessions, KeyPrefix::of(&key)) else {
+        let Some(prefix) = KeyPrefix::of(&key).filter(|_| !self.0.is_missing(&&*key)) else {
             return self.save(state, ttl).await;
         };
+        let sessions = self.0.sessions;
         sessions.check_size(&state)?;
-        self.synced().await?;
-        let session = prefix.session(&key);
-        match self.find(&session).await? {
-            Some(old) => sessions.update(&session, old, state, duration(ttl)).await?,
-            None if sessions.has_ended(&session) || !sessions.may_recreate(&session) => discard_write(),
-            None => {
-                // The new key keeps the ID, so that a revocation that has not arrived yet applies to it too.
-                let (key, session) = prefix.issue_key(&sessions.random);
-                return sessions
-                    .create(&session, state, duration(ttl), Origin::KnownClient)
-                    .await
-                    .map(|()| key);
-            }
+
+        if let Some((session, old)) = self.0.find(&&*key).await? {
+            sessions.update(&session, old, self.0.base(session.key), state, duration(ttl)).await?;
+            return Ok(key);
         }
+
+        // The new key keeps the ID, so that a revocation that has not arrived yet applies to it too.
+        let old = prefix.session(&key);
+        let (new_key, new) = prefix.issue_key(&sessions.random);
+        let base = self.0.base(old.key).or_else(|| sessions.record(old.key));
+        let is_stored = !sessions.has_ended(&old)
+            && sessions.may_recreate(&old)
+            && sessions.create(&new, base.as_ref(), state, duration(ttl), Origin::KnownClient).await?;
+
+        self.0.request(|request| request.has_new_key = Some(is_stored));
+        if is_stored {
+            return Ok(new_key);
+        }
+        log_discarded_write();
         Ok(key)
     }
 
     pub(super) async fn update_ttl(&self, key: &str, ttl: &Ttl) -> Result<(), SessionError> {
-        self.synced().await?;
-        let Some(session) = KeyPrefix::session_of(key) else { return Ok(()) };
-        let Some(old) = self.find(&session).await? else { return Ok(()) };
+        let Some((session, old)) = self.0.find(&key).await? else { return Ok(()) };
         self.0.sessions.extend(&session, old, duration(ttl)).await
-    }
-
-    async fn find(&self, session: &Session) -> Result<Option<Record>, SessionError> {
-        let stored = self.0.sessions.find(session.key).await?;
-        Ok(stored.filter(|_| !self.0.sessions.has_ended(session)).map(|stored| stored.record))
     }
 
     pub(super) async fn delete(&self, key: &str) -> Result<(), SessionError> {
         // No replica can have a session under a key of another format.
-        let (sessions, Some(prefix)) = (&self.0.sessions, KeyPrefix::of(key)) else { return Ok(()) };
-        let session = prefix.session(key);
-        match (&self.0.caller, self.request(|request| request.intent)) {
-            (Caller::Builder(deletion, _), _) => {
-                let result = sessions.tolerate(sessions.end(&session, Ending::Renewal).await);
-                deletion.set((prefix, session.key));
-                result.inspect_err(|_| deletion.finish_logout())
+        let Some(prefix) = KeyPrefix::of(key) else { return Ok(()) };
+        let Calls { store, sessions, .. } = self.0;
+        match &store.caller {
+            Caller::Middleware => {
+                self.0.request(|request| request.cookie.prefix = Some(prefix));
+                self.0.delete(&key).await
             }
-            (_, Some(Intent::Renew)) => {
-                self.request(|request| request.renewed = Some((prefix, session.key)));
-                sessions.tolerate(sessions.end(&session, Ending::Renewal).await)
-            }
-            (_, Some(_)) => sessions.end(&session, Ending::Logout).await,
-            (_, None) => sessions.tolerate(sessions.end(&session, Ending::Logout).await),
+            Caller::Builder(deletion, _) => deletion.delete(prefix.session(key), prefix).await,
+            Caller::Unknown => sessions.tolerate(sessions.end(&prefix.session(key), Ending::Logout).await),
         }
     }
-}
-
-fn discard_write() {
-    tracing::debug!("discarding a write to a session that has ended");
 }

@@ -11,7 +11,7 @@ use actix_session_0_11 as upstream;
 use serde_json::{Value, json};
 
 pub use self::adapter::ClusterSessionMiddleware;
-use super::record::State;
+use super::state::State;
 
 #[path = "actix/adapter.rs"]
 #[allow(clippy::duplicate_mod, reason = "the file is compiled for each version of actix-session")]

@@ -23,7 +23,7 @@ use actix_web::cookie::Key;
 pub use self::adapter::ClusterSessionMiddleware;
 use super::cookie_key::Secret;
 use super::deletion::PendingDeletion;
-use super::record::State;
+use super::state::State;
 use super::store::{Caller, ClusterSessionStore};
 
 #[path = "actix/adapter.rs"]

@@ -13,12 +13,10 @@ use actix_memberlist::{Cluster, MapOptions, ShareError, SharedMap};
 use serde::{Deserialize, Serialize};
 
 use super::id::Hash;
+use super::options::MAX_CLOCK_SKEW;
 
 /// Maximum number of sessions in one part of a list, so that a part fits into a map entry.
 const MAX_PART_LEN: usize = 1 << 16;
-
-/// The maximum difference between the clocks of two replicas, in microseconds.
-const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 
 /// The first bytes of the hash of a session key.
 pub(super) type Token = u64;

@@ -6,13 +6,15 @@ use actix_memberlist::internal::lock;
 use tokio::runtime::Handle;
 use tokio::task;
 
-use super::id::Hash;
+use super::ending::Ending;
+use super::error::SessionError;
+use super::id::Session;
 use super::key::KeyPrefix;
-use super::revocations::Revocation;
+use super::renewal::Renewal;
 use super::sessions::Sessions;
 
-/// The prefix and the hash of a key that was deleted.
-pub(super) type DeletedKey = (KeyPrefix, Hash);
+/// The prefix of a key that was deleted, and the renewal that may follow.
+type DeletedKey = (KeyPrefix, Renewal);
 
 /// The session that a middleware deleted most recently. A deletion is either a logout or part of a renewal,
 /// and it stays pending until that is known.
@@ -31,8 +33,25 @@ impl PendingDeletion {
         Arc::new(Self { sessions, slot: Mutex::default() })
     }
 
+    pub(super) async fn delete(
+        self: &Arc<Self>,
+        session: Session,
+        prefix: KeyPrefix,
+    ) -> Result<(), SessionError> {
+        let sessions = &self.sessions;
+        let renewal = if sessions.was_ended_by_this_task(session.key) {
+            Renewal::after_ending(session)
+        } else {
+            Renewal::of(session, sessions.record(session.key))
+        };
+
+        let result = sessions.tolerate(sessions.end(&session, Ending::Renewal).await);
+        self.set((prefix, renewal));
+        result.inspect_err(|_| self.finish_logout())
+    }
+
     /// Records that the current task has deleted `session`. Called just before `delete` returns.
-    pub(super) fn set(self: &Arc<Self>, session: DeletedKey) {
+    fn set(self: &Arc<Self>, session: DeletedKey) {
         self.finish_logout();
         *lock(&self.slot) = Some((task::try_id(), session));
         let guard = LogoutGuard(self.clone());
@@ -50,9 +69,8 @@ impl PendingDeletion {
 
     /// Treats the pending deletion as a logout.
     pub(super) fn finish_logout(&self) {
-        let Some((_, (prefix, key))) = lock(&self.slot).take() else { return };
-        self.sessions.remove(key, false);
-        if let Err(error) = self.sessions.revoke(Revocation::Lineage(prefix.id().lineage)) {
+        let Some((_, (_, renewal))) = lock(&self.slot).take() else { return };
+        if let Err(error) = self.sessions.complete_logout(&renewal.old) {
             self.sessions.errors.log(&error);
         }
     }

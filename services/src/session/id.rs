@@ -24,6 +24,13 @@ pub(super) struct Id {
     pub(super) created: u64,
 }
 
+impl Id {
+    /// Returns the ID of a session of `tower-sessions` that was never renewed.
+    pub(super) fn first(key: Hash, created: u64) -> Self {
+        Self { session: key, lineage: key, created }
+    }
+}
+
 impl From<Id> for String {
     fn from(id: Id) -> Self {
         BASE64_NOPAD.encode(&[&id.session, &id.lineage, &id.created.to_le_bytes()[..]].concat())

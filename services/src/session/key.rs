@@ -47,10 +47,6 @@ impl KeyPrefix {
         Some(Self { lineage: lineage.to_owned(), created })
     }
 
-    pub(super) fn session_of(key: &str) -> Option<Session> {
-        Some(Self::of(key)?.session(key))
-    }
-
     /// Returns the prefix that the session gets when it is renewed. It always has a later creation time than the
     /// current prefix, even if the local clock is behind.
     pub(super) fn renewed(self, now: u64) -> Self {

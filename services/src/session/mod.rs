@@ -24,21 +24,31 @@ pub mod actix_session_0_11;
 #[cfg(feature = "actix-session-0_12")]
 pub mod actix_session_0_12;
 mod allow_lists;
+mod calls;
+mod catch_up;
 mod confirmation;
 mod cookie_key;
 mod deletion;
+mod ending;
 mod error;
 mod files;
 mod id;
 mod key;
+mod lookup;
 mod options;
 mod random;
+mod recent;
 mod record;
 #[cfg(test)]
 mod released;
+mod renewal;
+mod request;
 mod revocations;
+mod rules;
 mod scan;
 mod sessions;
+mod stamp;
+mod state;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -50,5 +60,5 @@ mod upkeep;
 pub use self::actix_session_0_12::ClusterSessionMiddleware;
 pub use self::error::SessionError;
 pub use self::options::SessionOptions;
+pub(crate) use self::state::field_of;
 pub use self::store::ClusterSessionStore;
-pub(crate) use self::store::field_of;

@@ -15,6 +15,9 @@ use super::record::EVICTION;
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
+/// The maximum difference between the clocks of two replicas, in microseconds.
+pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
+
 /// The upper limit for `max_lifetime` (ten years), which keeps time calculations from overflowing.
 const LONGEST_DURATION: Duration = Duration::from_secs(3650 * 24 * 3600);
 
@@ -24,6 +27,9 @@ const MAX_NAME_LEN: usize = 48;
 
 /// The minimum memory budget of the allow lists, in bytes. One list needs about a sixtieth of the sessions' memory.
 const MIN_ALLOW_LIST_BYTES: usize = 1 << 20;
+
+/// The minimum memory budget of the rules, in bytes.
+const MIN_RULE_BYTES: usize = 1 << 20;
 
 /// Options for [`ClusterSessionStore::open_with`](super::ClusterSessionStore::open_with). Use the same options on all
 /// replicas. A deploy may change all of them except the name. A replica whose budgets are too small for the existing
@@ -42,7 +48,7 @@ pub struct SessionOptions {
     pub(super) max_lifetime: Duration,
     pub(super) max_session_bytes: usize,
     pub(super) timeout: Duration,
-    max_bytes: usize,
+    pub(super) max_bytes: usize,
     pub(super) max_revocation_bytes: usize,
     place: Place,
 }
@@ -63,7 +69,7 @@ impl SessionOptions {
     }
 
     /// Sets the name of the store, which must be 1 to 48 bytes long. Default: `actix-session`. The store
-    /// opens the shared values `NAME`, `NAME.revoked`, `NAME.allowed` and `NAME.cookie-key`.
+    /// opens the shared values `NAME`, `NAME.revoked`, `NAME.allowed`, `NAME.rules` and `NAME.cookie-key`.
     pub fn name(self, name: impl Into<String>) -> Self {
         Self { name: name.into(), ..self }
     }
@@ -93,6 +99,8 @@ impl SessionOptions {
     ///
     /// A logout or a renewal adds a revocation of about 225 bytes. The oldest are evicted before the budget is full, but
     /// none that is younger than an hour. The default is therefore enough for 270,000 logouts and renewals an hour.
+    ///
+    /// The rules of `end_where` have an additional quarter of this budget, and at least 1 MiB.
     pub fn max_revocation_bytes(self, max_revocation_bytes: usize) -> Self {
         Self { max_revocation_bytes, ..self }
     }
@@ -165,6 +173,11 @@ impl SessionOptions {
     pub(super) fn for_allow_lists(&self, files: &Files<'_>) -> MapOptions {
         let options = files.map("allowed").ttl(self.revocation_retention());
         options.max_bytes((self.max_bytes / 4).max(MIN_ALLOW_LIST_BYTES))
+    }
+
+    pub(super) fn for_rules(&self, files: &Files<'_>) -> MapOptions {
+        let options = files.map("rules").ttl(self.revocation_retention());
+        confirming_when_saved(options.max_bytes((self.max_revocation_bytes / 4).max(MIN_RULE_BYTES)))
     }
 
     /// Returns the TTL of the shared map of sessions.

@@ -5,8 +5,7 @@ use actix_memberlist::{Json, SharedMap};
 use serde::{Deserialize, Serialize};
 
 use super::id::{Hash, Id};
-
-pub(super) type State = serde_json::Map<String, serde_json::Value>;
+use super::state::State;
 
 pub(super) type Records = SharedMap<(Hash, Slot), Json<Record>>;
 
@@ -65,6 +64,9 @@ pub(super) struct Record {
     /// Whether the session's cookie has never come back, as with a crawler.
     #[serde(default, rename = "unused", skip_serializing_if = "is_default")]
     pub(super) is_unused: bool,
+    /// The encoded [`Stamp`](super::stamp::Stamp) of the state. Version 0.1.4 drops it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) stamp: Option<String>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -93,6 +95,8 @@ pub(super) struct Stored {
     pub(super) record: Record,
     /// The time of the latest write to either entry, which decides when the session is evicted.
     pub(super) last_write: u64,
+    /// The entry that has provided the state.
+    pub(super) source: Write,
 }
 
 impl Stored {
@@ -100,9 +104,10 @@ impl Stored {
     pub(super) fn merge(copy: &LocalCopy, writes: impl IntoIterator<Item = Write>) -> Option<Self> {
         let decode = |write: Write| {
             let Json(record) = copy.decode(write.value()?)?;
-            Some(Self { record, last_write: write.time() })
+            Some(Self { record, last_write: write.time(), source: write })
         };
         writes.into_iter().filter_map(decode).reduce(|one, other| Self {
+            source: if other.record.overrides(&one.record) { other.source } else { one.source },
             record: one.record.merge(other.record),
             last_write: one.last_write.max(other.last_write),
         })
@@ -111,14 +116,27 @@ impl Stored {
 
 impl Record {
     pub(super) fn new(id: Id, state: State, now: u64, expires: u64) -> Self {
-        Self { state, changed: now, written: now, expires, keep_until: 0, id: Some(id), is_unused: false }
+        Self {
+            state,
+            changed: now,
+            written: now,
+            expires,
+            keep_until: 0,
+            id: Some(id),
+            is_unused: false,
+            stamp: None,
+        }
+    }
+
+    fn overrides(&self, other: &Self) -> bool {
+        self.changed > other.changed
     }
 
     fn merge(self, other: Self) -> Self {
         let (written, expires) = (self.written, self.expires).max((other.written, other.expires));
         let (last_expiry, id) = (self.last_expiry().max(other.last_expiry()), self.id.or(other.id));
         let is_unused = self.is_unused && other.is_unused;
-        let latest = if other.changed > self.changed { other } else { self };
+        let latest = if other.overrides(&self) { other } else { self };
         Self {
             written,
             expires,

@@ -1,14 +1,17 @@
 //! The entries of the session store's shared values, compared with those of each release.
 
 use memberlist_catalog::Catalog;
+use serde_json::json;
 
 use super::allow_lists::{Part, token};
 use super::id::{Hash, hash};
 use super::record::{Record, Slot};
 use super::revocations::Revocation;
+use super::rules::{Rule, hash_of};
+use super::stamp::Stamp;
 
 const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires":3,"keep_until":4,
-    "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true}"#;
+    "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true,"stamp":"AQAA"}"#;
 
 #[test]
 fn session_entries_are_compatible_with_each_release() {
@@ -16,6 +19,13 @@ fn session_entries_are_compatible_with_each_release() {
     catalog.entry("session").value::<(Hash, Slot)>("key").json::<Record>("value", &[RECORD]);
     catalog.entry("revocation").value::<Revocation>("key");
     catalog.entry("allow list").constant("token of the key abc", token(hash("abc"))).value::<Part>("value");
+    let hashes = [json!("ann"), json!(7)].map(|value| u128::from_le_bytes(hash_of(&value)));
+    catalog
+        .entry("rule")
+        .constant("hash of ann", hashes[0])
+        .constant("hash of 7", hashes[1])
+        .value::<Rule>("key");
+    catalog.entry("stamp").value::<Stamp>("value");
 
     catalog.assert_compatible("sessions");
 }

@@ -1,14 +1,18 @@
 //! The records of ended sessions. All times are microseconds since 1970.
 
-use actix_memberlist::SharedSet;
-use actix_memberlist::internal::{LocalCopy, encode_value};
+use std::time::Duration;
+
+use actix_memberlist::internal::{LocalCopy, Write, encode_value};
+use actix_memberlist::{MapEvent, SharedSet};
 use serde::{Deserialize, Serialize};
 
 use super::allow_lists::AllowLists;
-use super::id::{Hash, Id};
+use super::id::{Hash, Id, hash};
+use super::options::{MAX_CLOCK_SKEW, microseconds};
+use super::recent::Recent;
 
 /// For how long after a renewal a request with the old key counts as one that was sent before the renewal.
-const IN_FLIGHT_TIME: u64 = 10_000_000;
+const IN_FLIGHT_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Revocation {
@@ -18,29 +22,75 @@ pub(super) enum Revocation {
     Lineage(Hash),
 }
 
+impl Revocation {
+    /// Returns a revocation that ends nothing, and announces that the client of `id` is getting a new key.
+    pub(super) fn notice_of_new_key(id: &Id) -> Self {
+        Self::Session(hash(id.session))
+    }
+}
+
 pub(super) struct Revocations {
     pub(super) set: SharedSet<Revocation>,
     pub(super) copy: LocalCopy,
     pub(super) allow_lists: AllowLists,
+    /// The revocations of single sessions that have just reached this replica.
+    arrivals: Recent<Hash>,
 }
 
 impl Revocations {
+    pub(super) fn new(set: SharedSet<Revocation>, allow_lists: AllowLists) -> Self {
+        Self { copy: LocalCopy::of_set(&set), set, allow_lists, arrivals: Recent::new(IN_FLIGHT_TIME) }
+    }
+
     /// Returns whether the session with this key was ended. Version 0.1.3 stores no `id` in its records.
     pub(super) fn has_ended(&self, key: Hash, id: Option<&Id>) -> bool {
         self.set.contains(&Revocation::Session(key))
             || id.is_some_and(|id| {
                 id.session != key && self.set.contains(&Revocation::Session(id.session))
-                    || self.set.contains(&Revocation::Lineage(id.lineage))
+                    || self.has_lineage(id)
                     || self.allow_lists.excludes(key, id.created)
             })
     }
 
-    /// Returns whether a session was renewed a moment ago, so that its client may already have the new key.
-    pub(super) fn was_just_renewed(&self, session: Hash, lineage: Hash) -> bool {
+    pub(super) fn has_lineage(&self, id: &Id) -> bool {
+        self.set.contains(&Revocation::Lineage(id.lineage))
+    }
+
+    /// Returns the revocation of a single session, or the tombstone that remains if a logout has replaced it.
+    pub(super) fn of_session(&self, session: Hash) -> Option<Write> {
         let mut write = None;
         let _ = encode_value(&Revocation::Session(session), &mut |key| write = self.copy.get(key));
-        write.is_some_and(|write| {
-            write.value().is_some() && self.copy.now().saturating_sub(write.time()) < IN_FLIGHT_TIME
-        }) && !self.set.contains(&Revocation::Lineage(lineage))
+        write
+    }
+
+    /// Returns whether a request may still be about to issue a new key for this session.
+    pub(super) fn may_be_renewing(&self, id: &Id) -> bool {
+        self.apparent_age(id.session).is_some_and(|age| age < MAX_CLOCK_SKEW) && !self.has_lineage(id)
+    }
+
+    /// Returns whether a session was renewed a moment ago, so that its client may already have the new key.
+    pub(super) fn was_just_renewed(&self, id: &Id) -> bool {
+        self.is_new(id.session) && !self.has_lineage(id) || self.is_new(hash(id.session))
+    }
+
+    fn is_new(&self, session: Hash) -> bool {
+        let Some(age) = self.apparent_age(session) else { return false };
+        // The timestamp covers a revocation whose arrival is not recorded, as on a replica that has just started.
+        age < microseconds(IN_FLIGHT_TIME) || age < MAX_CLOCK_SKEW && self.arrivals.contains(session)
+    }
+
+    fn apparent_age(&self, session: Hash) -> Option<u64> {
+        let write = self.of_session(session).filter(|write| write.value().is_some())?;
+        Some(self.copy.now().abs_diff(write.time()))
+    }
+
+    /// Records when each revocation arrives, because its timestamp comes from another clock. Runs until the node stops.
+    pub(super) async fn record_arrivals(&self) {
+        let mut events = self.set.events();
+        while let Some(event) = events.recv().await {
+            if let MapEvent::Written(Revocation::Session(session)) = event {
+                self.arrivals.insert(session);
+            }
+        }
     }
 }

@@ -1,15 +1,19 @@
 //! Operations on all sessions. They yield after each page of the local copy, so they stall no thread.
 
-use actix_memberlist::MapEvent;
 use actix_memberlist::internal::Write;
+use actix_memberlist::{MapEvent, ShareError};
 use futures_util::FutureExt;
-use tokio::task::{unconstrained, yield_now};
+use serde_json::Value;
+use tokio::task::{self, unconstrained, yield_now};
 
+use super::confirmation::confirm;
 use super::error::SessionError;
-use super::id::Hash;
-use super::record::{State, Stored};
+use super::id::{Hash, Id, Session};
+use super::record::Record;
+use super::request::Request;
 use super::revocations::Revocation;
-use super::sessions::Sessions;
+use super::sessions::{Detached, Sessions};
+use super::state::{State, field_of};
 
 /// How often a search starts over because it has missed changes.
 const MAX_ATTEMPTS: usize = 3;
@@ -37,13 +41,13 @@ impl Sessions {
 
     pub(super) async fn count(&self) -> usize {
         let mut count = 0;
-        let is_valid = |key, Stored { record, .. }| {
-            self.now() < record.expires && !self.revocations.has_ended(key, record.id.as_ref())
+        let is_valid = |key, record: Record| {
+            self.now() < record.expires
+                && !self.revocations.has_ended(key, record.id.as_ref())
+                && !self.rules.have_ended(&record)
         };
         self.scan(|key, _| {
-            count += usize::from(
-                Stored::merge(&self.copy, self.entries(key)).is_some_and(|stored| is_valid(key, stored)),
-            );
+            count += usize::from(self.record(key).is_some_and(|record| is_valid(key, record)))
         })
         .await;
         count
@@ -68,6 +72,29 @@ impl Sessions {
         is_complete
     }
 
+    /// Ends the sessions that have `value` under `field`, including those that this replica cannot see.
+    pub(super) async fn end_where(&self, field: &str, value: &Value) -> Result<usize, SessionError> {
+        // A request whose session another rule has ended must not exempt itself.
+        let base = Request::with(self, |request| request.base()).flatten();
+        let is_valid = base.is_some_and(|base| !self.rules.have_ended(&base));
+        let added = self.rules.add(field, value);
+        if is_valid && let Ok(rule) = added {
+            Request::with(self, |request| request.rules.push(rule));
+        }
+
+        let timeout = self.options.timeout;
+        let (confirmed, count) = tokio::join!(
+            confirm(timeout, self.rules.map.flush(timeout)),
+            self.end_matching(|state| field_of(state, field) == Some(value)),
+        );
+
+        added.map_err(|error| match error {
+            ShareError::Full { .. } => SessionError::Rule(error),
+            _ => SessionError::of_write(error),
+        })?;
+        confirmed?.map_or(count, |error| Err(SessionError::Unsaved(error)))
+    }
+
     /// Ends the valid sessions whose state matches, and returns their number.
     pub(super) async fn end_matching(
         &self,
@@ -75,10 +102,9 @@ impl Sessions {
     ) -> Result<usize, SessionError> {
         let (mut count, mut revoked, mut is_complete) = (0, Ok(()), false);
         let mut visit = |key| {
-            let Some(Stored { record, .. }) = Stored::merge(&self.copy, self.entries(key)) else { return };
+            let Some(record) = self.record(key) else { return };
             // During a renewal, the old entries are the only trace of the session.
-            let is_renewing =
-                || record.id.is_some_and(|id| self.revocations.was_just_renewed(id.session, id.lineage));
+            let is_renewing = || record.id.is_some_and(|id| self.revocations.may_be_renewing(&id));
             if !matches(&record.state)
                 || self.revocations.has_ended(key, record.id.as_ref()) && !is_renewing()
             {
@@ -86,9 +112,7 @@ impl Sessions {
             }
             // An expired session is ended too, because the other side of a partition may have extended it.
             count += usize::from(self.now() < record.expires);
-            let revocation = record.id.map_or(Revocation::Session(key), |id| Revocation::Lineage(id.lineage));
-            revoked = revoked.clone().and(self.revoke(revocation));
-            self.remove(key, true);
+            revoked = revoked.clone().and(self.end_found(key, record.id));
         };
         for _ in 0..MAX_ATTEMPTS {
             is_complete = is_complete || self.search(&mut visit).await;
@@ -100,5 +124,24 @@ impl Sessions {
         } else {
             Err(SessionError::Incomplete)
         }
+    }
+
+    fn end_found(&self, key: Hash, id: Option<Id>) -> Result<(), SessionError> {
+        // The caller may log its own client in again.
+        let is_own = |own: Session| own.key == key || id.is_some_and(|id| id.lineage == own.id.lineage);
+        let recorded =
+            Request::with(self, |request| request.has_ended_itself |= request.session().is_some_and(is_own));
+        if recorded.is_none()
+            && let Some(task) = task::try_id()
+        {
+            self.detached.insert(Detached::Ended(key, task));
+        }
+
+        let revoked = match id {
+            Some(id) => self.revoke_lineage(&Session { key, id }),
+            None => self.revoke(Revocation::Session(key)),
+        };
+        self.remove(key, true);
+        revoked
     }
 }

@@ -1,30 +1,45 @@
-//! The core of the store: the state, expiry and revocation of sessions, without a web framework. All times are
+//! The core of the store: the state and expiry of sessions, without a web framework. All times are
 //! microseconds since 1970.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, Write};
 use actix_memberlist::{Cluster, Json, MissingReason, SendError, ShareError, SyncState};
+use tokio::task;
 
 use super::allow_lists::AllowLists;
+use super::catch_up::CatchUp;
 use super::confirmation::confirm;
 use super::cookie_key::CookieKey;
 use super::error::{ErrorLog, SessionError};
 use super::id::{Hash, Id, Session};
 use super::options::{SessionOptions, microseconds};
 use super::random::Random;
-use super::record::{Record, Records, SLOTS, Slot, State, Stored, Summary, entry_key};
-use super::revocations::{Revocation, Revocations};
+use super::recent::Recent;
+use super::record::{Record, Records, SLOTS, Slot, Stored, entry_key};
+use super::revocations::Revocations;
+use super::rules::Rules;
+use super::stamp::Stamp;
+use super::state::State;
 
 /// The minimum time between two marks that a session is in use. The eviction order is exact to this time.
 const MARK_INTERVAL: u64 = 3600 * 1_000_000;
 
-/// Why a session ends.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
-    /// A new key replaces the session's key, or may replace it.
-    Renewal,
-    Logout,
+/// Replaces [`MARK_INTERVAL`] once half of the budget is used, because a bot can fill the rest within minutes.
+const CROWDED_MARK_INTERVAL: u64 = 30 * 1_000_000;
+
+/// For how long a request can continue what another task has begun.
+const DETACHED_TIME: Duration = Duration::from_secs(600);
+
+/// What a task without the state of a request has done to the session with this key.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Detached {
+    Deleted(Hash),
+    /// The task has ended the session with `end_where` or `end_matching`.
+    Ended(Hash, task::Id),
+    /// The same task has then deleted the key, as a new login does.
+    EndedAndDeleted(Hash),
 }
 
 /// The reason for a new key, which decides the eviction order of its session.
@@ -34,8 +49,6 @@ pub(super) enum Origin {
     FirstVisit,
     /// A login, or an earlier request of the same client.
     KnownClient,
-    /// The key with this hash, which was [ended](Sessions::end) for a renewal.
-    Renewal(Hash),
 }
 
 /// The shared values of a store. They do not keep the node running.
@@ -47,22 +60,38 @@ pub(super) struct Sessions {
     pub(super) cookie_key: CookieKey,
     pub(super) random: Random,
     pub(super) errors: ErrorLog,
+    pub(super) rules: Rules,
+    pub(super) catch_up: CatchUp,
+    pub(super) detached: Recent<Detached>,
+    lifetime_warning: Once,
 }
 
 impl Sessions {
     pub(super) async fn open(node: &Cluster, options: SessionOptions) -> Result<Self, ShareError> {
-        let (name, files) = (&options.name, options.prepare_files()?);
-        let (revoked, allowed) = (format!("{name}.revoked"), format!("{name}.allowed"));
-        let (records, set, allow_lists, cookie_key) = tokio::try_join!(
+        let name = &options.name;
+        let files = options.prepare_files()?;
+        let [revoked, allowed, rules] = ["revoked", "allowed", "rules"].map(|part| format!("{name}.{part}"));
+        let (records, revoked, allow_lists, rules, cookie_key) = tokio::try_join!(
             node.shared_map_with(name, options.for_sessions(&files)),
             node.shared_set_with(&revoked, options.for_revocations(&files)),
             AllowLists::open(node, &allowed, options.for_allow_lists(&files)),
+            node.shared_map_with(&rules, options.for_rules(&files)),
             CookieKey::open(node, name, files.map("cookie-key")),
         )?;
-        let revocations = Revocations { copy: LocalCopy::of_set(&set), set, allow_lists };
-        let copy = LocalCopy::of_map(&records);
-        let random = Random::of(node);
-        Ok(Self { options, records, copy, revocations, cookie_key, random, errors: ErrorLog::default() })
+
+        Ok(Self {
+            options,
+            copy: LocalCopy::of_map(&records),
+            records,
+            revocations: Revocations::new(revoked, allow_lists),
+            cookie_key,
+            random: Random::of(node),
+            errors: ErrorLog::default(),
+            rules: Rules::new(rules),
+            catch_up: CatchUp::default(),
+            detached: Recent::new(DETACHED_TIME),
+            lifetime_warning: Once::new(),
+        })
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -75,9 +104,9 @@ impl Sessions {
             self.revocations.set.sync_state(),
             self.cookie_key.proposals.sync_state(),
         ];
-        // Version 0.1.3 has no allow lists, so a replica can be the first to have them in an existing cluster.
-        if states.contains(&SyncState::Unsynced) || !self.revocations.allow_lists.map.sync_state().is_synced()
-        {
+        // Older versions lack these values, so a replica can be the first to have them in an existing cluster.
+        let newer = [self.revocations.allow_lists.map.sync_state(), self.rules.map.sync_state()];
+        if states.contains(&SyncState::Unsynced) || newer.contains(&SyncState::Unsynced) {
             SyncState::Unsynced
         } else if states.contains(&SyncState::First) {
             SyncState::First
@@ -92,6 +121,7 @@ impl Sessions {
             self.records.synced(),
             revoked.synced(),
             allowed.synced(),
+            self.rules.map.synced(),
             self.cookie_key.proposals.synced()
         );
         synced.map(drop).map_err(|_| SessionError::Stopped)
@@ -111,13 +141,24 @@ impl Sessions {
         SLOTS.into_iter().filter_map(move |slot| self.copy.get(&entry_key(key, slot)))
     }
 
+    pub(super) fn has_entries(&self, key: Hash) -> bool {
+        self.entries(key).next().is_some()
+    }
+
+    /// Returns this replica's record of a session, which may have expired or ended.
+    pub(super) fn record(&self, key: Hash) -> Option<Record> {
+        Stored::merge(&self.copy, self.entries(key)).map(|stored| stored.record)
+    }
+
     /// Returns the session with this key unless it has expired. The session may have ended.
     pub(super) async fn find(&self, key: Hash) -> Result<Option<Stored>, SessionError> {
         let mut stored = Stored::merge(&self.copy, self.entries(key));
         if stored.is_none() && self.copy.may_lack_entries(false) {
             let keys = SLOTS.map(|slot| entry_key(key, slot).to_vec()).into();
-            stored =
-                Stored::merge(&self.copy, self.copy.look_up(keys).await.ok_or(SessionError::Incomplete)?);
+            stored = Stored::merge(
+                &self.copy,
+                Box::pin(self.copy.look_up(keys)).await.ok_or(SessionError::Incomplete)?,
+            );
         }
         Ok(stored.filter(|stored| self.now() < stored.record.expires))
     }
@@ -130,11 +171,15 @@ impl Sessions {
     }
 
     /// Records that a session is in use, unless a recent write shows that already.
-    pub(super) fn mark(&self, session: &Session, Stored { record, last_write }: &Stored) {
-        // Beyond the capacity, even sessions that were used within the usual interval may be evicted.
-        let (now, cutoff) = (self.now(), self.copy.cutoffs().protected);
-        let interval = MARK_INTERVAL.min(now.saturating_sub(cutoff) / 4);
-        if record.is_unused || now.saturating_sub(*last_write) >= interval {
+    pub(super) fn mark(&self, session: &Session, Stored { record, last_write, .. }: &Stored) {
+        let now = self.now();
+        let age = now.saturating_sub(*last_write);
+        // Beyond the capacity, even sessions that were used within these intervals may be evicted.
+        let is_due = age >= MARK_INTERVAL
+            || age >= CROWDED_MARK_INTERVAL && self.copy.memory() > self.options.max_bytes / 2
+            || age >= now.saturating_sub(self.copy.cutoffs().protected) / 4;
+
+        if record.is_unused || is_due {
             // Without the mark, the session is only evicted earlier.
             let _ = self.write(session.key, Slot::Extension, record.clone().used(session.id));
         }
@@ -153,6 +198,18 @@ impl Sessions {
         if ttl.is_zero() {
             return 0;
         }
+
+        let max_lifetime = self.options.max_lifetime;
+        if ttl > max_lifetime {
+            self.lifetime_warning.call_once(|| {
+                tracing::warn!(
+                    ?ttl,
+                    ?max_lifetime,
+                    "sessions will end before their TTL; raise SessionOptions::max_lifetime"
+                );
+            });
+        }
+
         // The expiry is capped at the maximum lifetime here, because a deploy may raise that lifetime after a
         // revocation has expired.
         self.now().saturating_add(microseconds(ttl)).min(self.end_of_life(id))
@@ -173,31 +230,49 @@ impl Sessions {
         confirm(self.options.timeout, flush).await.map(drop)
     }
 
-    /// Stores a session under a new key.
+    pub(super) fn new_record(&self, session: &Session, state: State, ttl: Duration, stamp: &Stamp) -> Record {
+        let record = Record::new(session.id, state, self.now(), self.expiry(&session.id, ttl));
+        Record { stamp: stamp.encode(), ..record }
+    }
+
+    pub(super) fn insert(&self, session: &Session, record: Record) -> Result<(), SessionError> {
+        self.write(session.key, Slot::Update, record)
+    }
+
+    /// Stores a session under a new key. Returns false, and stores nothing, if a rule has ended the state, which comes
+    /// from the record `base`.
     pub(super) async fn create(
         &self,
         session: &Session,
+        base: Option<&Record>,
         state: State,
         ttl: Duration,
         origin: Origin,
-    ) -> Result<(), SessionError> {
-        let record = Record::new(session.id, state, self.now(), self.expiry(&session.id, ttl));
-        self.write(session.key, Slot::Update, Record { is_unused: origin == Origin::FirstVisit, ..record })?;
-        if let Origin::Renewal(old) = origin {
-            self.remove(old, false);
+    ) -> Result<bool, SessionError> {
+        let stamp = self.rules.stamp(base, &state, self.now());
+        let record = self.new_record(session, state, ttl, &stamp);
+        if self.rules.have_ended(&record) {
+            return Ok(false);
         }
-        self.confirm_records().await
+
+        self.insert(session, Record { is_unused: origin == Origin::FirstVisit, ..record })?;
+        self.confirm_records().await.map(|()| true)
     }
 
+    /// Replaces the state of the record `old`. The new state comes from `base`, if that is known.
     pub(super) async fn update(
         &self,
         session: &Session,
         old: Record,
+        base: Option<Record>,
         state: State,
         ttl: Duration,
     ) -> Result<(), SessionError> {
-        let record = old.used(session.id).expiring(self.expiry(&session.id, ttl), self.now());
-        self.write(session.key, Slot::Update, Record { state, changed: record.written, ..record })?;
+        let now = self.now();
+        let stamp = self.rules.stamp(base.as_ref().or(Some(&old)), &state, now).encode();
+        let record = old.used(session.id).expiring(self.expiry(&session.id, ttl), now);
+
+        self.insert(session, Record { state, stamp, changed: record.written, ..record })?;
         self.confirm_records().await
     }
 
@@ -214,71 +289,5 @@ impl Sessions {
             expires < old.expires || old.expires.saturating_sub(now) < microseconds(self.options.timeout);
         self.write(session.key, Slot::Extension, old.used(session.id).expiring(expires, now))?;
         if is_urgent { self.confirm_records().await } else { Ok(()) }
-    }
-
-    /// Ends a session on all reachable replicas.
-    ///
-    /// After [`SessionError::Revoke`] and [`SessionError::Unsaved`], the session has ended too, but not for certain
-    /// for good. Pass the result to [`tolerate`](Self::tolerate) unless the request is known to be a logout.
-    pub(super) async fn end(&self, session: &Session, ending: Ending) -> Result<(), SessionError> {
-        let mut revoked = self.revoke(match ending {
-            Ending::Renewal => Revocation::Session(session.id.session),
-            Ending::Logout => Revocation::Lineage(session.id.lineage),
-        });
-        // An entry of version 0.1.3 has no ID, so only this revocation identifies it if it comes back.
-        let lacks_id =
-            |write: Write| write.value().and_then(Summary::of).is_some_and(|summary| summary.id.is_none());
-        if self.entries(session.key).any(lacks_id) {
-            revoked = revoked.and(self.revoke(Revocation::Session(session.key)));
-        }
-        // A renewal keeps the old entries until the new entry exists, so that a search always finds the session.
-        if ending == Ending::Logout {
-            self.remove(session.key, false);
-        }
-        let result = match revoked {
-            Ok(()) => self.confirm_revocations().await,
-            Err(error) => Err(error),
-        };
-        if let Err(SessionError::Revoke(_) | SessionError::Unconfirmed { reason: MissingReason::Full, .. }) =
-            result
-        {
-            self.remove(session.key, true);
-            self.confirm_records().await?;
-        }
-        result
-    }
-
-    /// Turns the errors of [`end`](Self::end) that must not fail a login into a log line.
-    pub(super) fn tolerate(&self, result: Result<(), SessionError>) -> Result<(), SessionError> {
-        match result {
-            Err(error) if error.leaves_session_ended() => {
-                self.errors.log(&error);
-                Ok(())
-            }
-            result => result,
-        }
-    }
-
-    pub(super) fn revoke(&self, revocation: Revocation) -> Result<(), SessionError> {
-        self.revocations.set.insert(revocation).map_err(|error| match error {
-            ShareError::Full { .. } => SessionError::Revoke(error),
-            _ => SessionError::of_write(error),
-        })
-    }
-
-    pub(super) async fn confirm_revocations(&self) -> Result<(), SessionError> {
-        let save_error =
-            confirm(self.options.timeout, self.revocations.set.flush(self.options.timeout)).await?;
-        save_error.map_or(Ok(()), |error| Err(SessionError::Unsaved(error)))
-    }
-
-    /// Removes the entries of a session. With `even_absent`, this also overrides entries that have not arrived yet.
-    pub(super) fn remove(&self, key: Hash, even_absent: bool) {
-        for entry in SLOTS.map(|slot| (key, slot)) {
-            if even_absent || self.records.contains_key(&entry) {
-                // This fails only if the node is stopping, which the caller learns from its other writes.
-                let _ = self.records.remove(&entry);
-            }
-        }
     }
 }

@@ -91,6 +91,9 @@ impl ClusterSessionStore {
     /// Ends all sessions whose state has `value` under `field`, for example after a user has changed their password.
     /// Returns the number of ended sessions, which includes the session of the current request.
     ///
+    /// The call is final, like a logout. It stores a rule, which also ends the matching sessions that this replica
+    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` afterwards, in the same task.
+    ///
     /// A `field` that starts with `/` is a [JSON pointer](Value::pointer), such as `/axum-login.data/user_id`.
     ///
     /// ```
@@ -102,8 +105,9 @@ impl ClusterSessionStore {
     /// ```
     ///
     /// # Errors
-    /// The same errors as [`end_matching`](Self::end_matching), or [`SessionError::Write`] if `value` cannot be
-    /// converted to JSON.
+    /// - [`SessionError::Rule`] if there is no room for the rule.
+    /// - [`SessionError::Write`] if `value` cannot be converted to JSON.
+    /// - The errors of [`end_matching`](Self::end_matching).
     #[doc(alias = "log out everywhere")]
     pub async fn end_where<T: Serialize + ?Sized>(
         &self,
@@ -113,13 +117,15 @@ impl ClusterSessionStore {
         let value = serde_json::to_value(value);
         let value =
             value.map_err(|error| SessionError::Write(SendError::Encode(error.to_string()).into()))?;
-        self.end_matching(|state| field_of(state, field) == Some(&value)).await
+
+        self.wait_until_synced().await?;
+        self.sessions.end_where(field, &value).await.map_err(|error| self.explain(error))
     }
 
     /// Ends all sessions whose state matches, as if each had been logged out. Returns their number.
     ///
-    /// This reads every session on the caller's task, and yields regularly. It can miss the logins that happen in the
-    /// meantime, or on the other side of a partition.
+    /// This reads every session on the caller's task, and yields regularly. Unlike [`end_where`](Self::end_where), it
+    /// misses the sessions that were evicted, or are only on an unreachable replica.
     ///
     /// # Errors
     /// Some matching sessions may remain valid after an error, so call this method again.
@@ -135,7 +141,8 @@ impl ClusterSessionStore {
     }
 
     /// Replaces the key that encrypts the cookies of `actix-session` with a random key, on all replicas. Existing
-    /// cookies stop working, so **every user must log in again**. Use this after the cluster key has leaked.
+    /// cookies stop working, so **every user must log in again**. Use this after the cluster key has leaked. With
+    /// `tower-sessions`, it ends no session; call [`end_matching`](Self::end_matching) instead.
     ///
     /// A replica that does not use `ClusterSessionMiddleware` cannot adopt the new key, and is unready until it
     /// restarts.
@@ -194,16 +201,6 @@ impl ClusterSessionStore {
         self.sessions.errors.log(&error);
         error
     }
-}
-
-pub(crate) fn field_of<'s>(state: &'s Map<String, Value>, field: &str) -> Option<&'s Value> {
-    if let Some(value) = state.get(field) {
-        return Some(value);
-    }
-
-    let path = field.strip_prefix('/')?;
-    let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
-    state.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest)
 }
 
 /// Creates a readiness check that passes when the store is [synced](ClusterSessionStore::sync_state).

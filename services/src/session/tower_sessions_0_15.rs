@@ -4,6 +4,8 @@
 //! Pass a [`ClusterSessionStore`] to `SessionManagerLayer::new`, and add a [`ClusterSessionLayer`] around that layer.
 //!
 //! - `create` always chooses a new ID.
+//! - `load` returns an empty record if it is the first load of a request, and the session may be valid on another
+//!   replica. If you call `load` yourself, check the record's data.
 //! - `save` changes only a valid session. As with Redis, it ignores an ID that is unknown, expired or deleted.
 //! - A `save` with an unchanged state, as with `with_always_save`, only extends the session. It neither waits for the
 //!   other replicas nor undoes a concurrent change.
@@ -16,24 +18,15 @@ use tower_sessions_core::session::{Id as SessionId, Record};
 use tower_sessions_core::session_store::{Error, SessionStore};
 
 pub use self::layer::{ClusterSessionLayer, ClusterSessionService};
-use self::request::{Deleted, Request};
+use super::calls::{Calls, log_discarded_write};
 use super::error::SessionError;
-use super::id::{Hash, Id, Session, hash};
-use super::record::{State, Stored};
-use super::sessions::{Ending, Origin};
+use super::lookup::Key;
+use super::request::Intent;
+use super::state::State;
 use super::store::ClusterSessionStore;
 
+mod ids;
 mod layer;
-mod request;
-
-fn key_of(id: &SessionId) -> Hash {
-    hash(id.0.to_le_bytes())
-}
-
-/// Returns the session that has this key if it was never renewed.
-fn first_session(key: Hash, created: u64) -> Session {
-    Session { key, id: Id { session: key, lineage: key, created } }
-}
 
 fn state_of(record: &Record) -> State {
     record.data.iter().map(|(field, value)| (field.clone(), value.clone())).collect()
@@ -44,127 +37,132 @@ fn ttl_of(record: &Record) -> Duration {
     (record.expiry_date - OffsetDateTime::now_utc()).try_into().unwrap_or_default()
 }
 
-/// A clone of the store, as `tower-sessions` uses it.
-struct Calls<'s>(&'s ClusterSessionStore);
+/// Returns the ID of the empty record that stands in for a missing session, or the reverse. `cycle_id` deletes the
+/// record's ID, whereas `flush` deletes the cookie's, so the difference tells them apart.
+fn stand_in(id: SessionId) -> SessionId {
+    SessionId(!id.0)
+}
 
-impl Calls<'_> {
-    fn request<R>(&self, change: impl FnOnce(&mut Request) -> R) -> Option<R> {
-        Request::with(&self.0.sessions, change)
+/// Returns whether `axum-login` has logged a user in with a new password. It does not call `cycle_id` for a user who is
+/// logged in already.
+fn has_new_password(old: &State, new: &State) -> bool {
+    old.iter().any(|(field, old)| {
+        let hashes = old.get("auth_hash").zip(new.get(field).and_then(|new| new.get("auth_hash")));
+        hashes.is_some_and(|(old, new)| old != new)
+    })
+}
+
+/// A clone of the store, as `tower-sessions` uses it.
+struct Adapter<'s>(Calls<'s>);
+
+impl<'s> Adapter<'s> {
+    fn of(store: &'s ClusterSessionStore) -> Self {
+        Self(Calls::new(store))
     }
 
     fn report(&self, error: SessionError) -> Error {
-        let error = self.0.report(error);
-        self.request(|request| request.is_unavailable |= error.is_local());
-        Error::Backend(error.to_string())
+        Error::Backend(self.0.report(error).to_string())
     }
 
-    /// Our own layer responds immediately, because another replica can serve the request.
-    async fn synced(&self) -> Result<(), SessionError> {
-        if self.request(|_| ()).is_some() { self.0.check_synced() } else { self.0.wait_until_synced().await }
-    }
-
-    async fn find(&self, key: Hash) -> Result<Option<(Session, Stored)>, SessionError> {
-        self.synced().await?;
-        let found = self
-            .0
-            .sessions
-            .find(key)
-            .await?
-            .and_then(|stored| Some((Session { key, id: stored.record.id? }, stored)));
-        Ok(found.filter(|(session, _)| !self.0.sessions.has_ended(session)))
-    }
-
-    async fn load(&self, id: &SessionId) -> Result<Option<Record>, SessionError> {
-        let (sessions, key) = (&self.0.sessions, key_of(id));
-        let Some((session, stored)) = self.find(key).await? else {
-            self.request(|request| request.has_old_key |= sessions.revocations.was_just_renewed(key, key));
-            return Ok(None);
-        };
-        sessions.mark(&session, &stored);
-        self.request(|request| request.record_load(session, &stored.record.state));
-        let ttl = Duration::from_micros(stored.record.expires.saturating_sub(sessions.now()));
-        let expiry_date =
-            OffsetDateTime::now_utc().saturating_add(ttl.try_into().unwrap_or(time::Duration::MAX));
-        Ok(Some(Record { id: *id, data: stored.record.state.into_iter().collect(), expiry_date }))
-    }
-
-    async fn create(&self, record: &mut Record) -> Result<(), SessionError> {
-        let (sessions, state, old_key) = (&self.0.sessions, state_of(record), key_of(&record.id));
-        sessions.check_size(&state)?;
-        self.synced().await?;
-        // The given ID may come from the client's cookie.
-        record.id = SessionId(i128::from_le_bytes(sessions.random.bytes()));
-        let mut session = first_session(key_of(&record.id), sessions.now());
-        // `cycle_id` gives the record another ID, whereas `flush` leaves the deleted one.
-        let renewed = self.request(|request| request.take_renewed(old_key)).flatten();
-        let origin = match renewed {
-            Some(Deleted { session: old, is_pending: true, .. }) => {
-                session.id.lineage = old.id.lineage;
-                Origin::Renewal(old.key)
-            }
-            Some(_) => Origin::KnownClient,
-            None => Origin::FirstVisit,
-        };
-        if sessions.has_ended(&session) || self.request(|request| request.is_discarded()) == Some(true) {
-            tracing::debug!("discarding a write to a session that has ended");
-            return Ok(());
+    /// Returns the ID under which the store has the session that the framework calls `id`.
+    fn resolve(&self, id: SessionId) -> SessionId {
+        match self.0.request(|request| request.cookie.substitution).flatten() {
+            Some((old, new)) if old == id.0 || old == stand_in(id).0 => SessionId(new),
+            _ => id,
         }
-        sessions.create(&session, state, ttl_of(record), origin).await
+    }
+
+    async fn load(&self, id: SessionId) -> Result<Option<Record>, SessionError> {
+        let (_, stored) = self.0.load(&self.resolve(id)).await?;
+        let now = OffsetDateTime::now_utc();
+        let Some(stored) = stored else {
+            let empty = || Record { id: stand_in(id), data: Default::default(), expiry_date: now };
+            return Ok(self.0.is_missing(&id).then(empty));
+        };
+
+        let ttl = Duration::from_micros(stored.record.expires.saturating_sub(self.0.sessions.now()));
+        let expiry_date = now.saturating_add(ttl.try_into().unwrap_or(time::Duration::MAX));
+        Ok(Some(Record { id, data: stored.record.state.into_iter().collect(), expiry_date }))
+    }
+
+    /// Stores a record under a new ID, because the record's ID may come from the client.
+    async fn create(&self, record: &Record) -> Result<SessionId, SessionError> {
+        let state = state_of(record);
+        let ttl = ttl_of(record);
+        let plan = self.0.plan(&state);
+        self.0.create(plan, state, ttl, |parent| ids::issue(self.0.sessions, parent, ttl)).await
+    }
+
+    /// Stores a record under a new ID although `save` cannot return one. The layer puts it into the cookie.
+    async fn substitute(&self, old: SessionId, record: &Record) -> Result<(), SessionError> {
+        let new = self.create(record).await?;
+        self.0.request(|request| {
+            request.cookie.substitution = (request.has_new_key == Some(true)).then_some((old.0, new.0));
+        });
+        Ok(())
     }
 
     async fn save(&self, record: &Record) -> Result<(), SessionError> {
-        let (sessions, state) = (&self.0.sessions, state_of(record));
+        let id = self.resolve(record.id);
+        if self.0.is_missing(&stand_in(id)) {
+            return self.substitute(stand_in(id), record).await;
+        }
+
+        let sessions = self.0.sessions;
+        let state = state_of(record);
         sessions.check_size(&state)?;
-        let Some((session, Stored { record: old, .. })) = self.find(key_of(&record.id)).await? else {
-            tracing::debug!("discarding a write to a session that has ended");
-            return Ok(());
+        let Some((session, old)) = self.0.find(&id).await? else {
+            return self.save_ended(record, &state).await;
         };
+
         // Compare with the state that this request has loaded, because a concurrent request may have changed it.
-        let is_unchanged =
-            self.request(|request| request.take_loaded_state(&session).as_ref() == Some(&state));
-        if is_unchanged == Some(true) || state == old.state {
+        let base = self.0.base(session.key);
+        let is_first_save = self.0.request(|request| request.record_save(session)) == Some(true);
+        if state == old.state || is_first_save && base.as_ref().is_some_and(|base| base.state == state) {
             sessions.extend(&session, old, ttl_of(record)).await
         } else {
-            sessions.update(&session, old, state, ttl_of(record)).await
+            sessions.update(&session, old, base, state, ttl_of(record)).await
         }
     }
 
-    async fn delete(&self, id: &SessionId) -> Result<(), SessionError> {
-        let (sessions, key) = (&self.0.sessions, key_of(id));
-        let loaded = self.request(|request| request.loaded).flatten().filter(|loaded| loaded.key == key);
-        let (session, ending) = match loaded {
-            // Only the end of the request shows whether the request's own session was renewed or logged out.
-            Some(session) => (session, Ending::Renewal),
-            None => match self.find(key).await? {
-                Some((session, _)) => (session, Ending::Logout),
-                // The ID may have been renewed, or belong to the other side of a partition. Its lineage is unknown.
-                None => (first_session(key, 0), Ending::Renewal),
-            },
-        };
-        let result = sessions.end(&session, ending).await;
-        let problem = result.clone().err().filter(SessionError::leaves_session_ended);
-        self.request(|request| {
-            request.record_deletion(Deleted { session, is_pending: loaded.is_some(), problem })
-        });
-        sessions.tolerate(result)
+    async fn save_ended(&self, record: &Record, state: &State) -> Result<(), SessionError> {
+        let is_login = self.0.base(record.id.hash()).is_some_and(|base| has_new_password(&base.state, state));
+        if is_login && self.0.request(|request| request.has_ended_itself) == Some(true) {
+            self.0.request(|request| request.intent = Intent::Renew);
+            return self.substitute(record.id, record).await;
+        }
+
+        log_discarded_write();
+        Ok(())
     }
 }
 
 #[async_trait]
 impl SessionStore for ClusterSessionStore {
     async fn create(&self, record: &mut Record) -> Result<(), Error> {
-        Calls(self).create(record).await.map_err(|error| Calls(self).report(error))
+        let adapter = Adapter::of(self);
+        let key = adapter.resolve(record.id).hash();
+        adapter.0.request(|request| {
+            request.infer_intent(key);
+            request.cookie.substitution.take_if(|_| request.intent != Intent::Keep);
+        });
+
+        record.id = adapter.create(record).await.map_err(|error| adapter.report(error))?;
+        Ok(())
     }
 
     async fn save(&self, record: &Record) -> Result<(), Error> {
-        Calls(self).save(record).await.map_err(|error| Calls(self).report(error))
+        let adapter = Adapter::of(self);
+        adapter.save(record).await.map_err(|error| adapter.report(error))
     }
 
     async fn load(&self, id: &SessionId) -> Result<Option<Record>, Error> {
-        Calls(self).load(id).await.map_err(|error| Calls(self).report(error))
+        let adapter = Adapter::of(self);
+        adapter.load(*id).await.map_err(|error| adapter.report(error))
     }
 
     async fn delete(&self, id: &SessionId) -> Result<(), Error> {
-        Calls(self).delete(id).await.map_err(|error| Calls(self).report(error))
+        let adapter = Adapter::of(self);
+        adapter.0.delete(&adapter.resolve(*id)).await.map_err(|error| adapter.report(error))
     }
 }

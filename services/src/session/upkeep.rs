@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use actix_memberlist::internal::{Write, spawn_supervised};
 use actix_memberlist::{Cluster, MemberState, ReadinessCheck, Stopped, WeakCluster};
+use futures_util::future::join;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
@@ -55,7 +56,10 @@ pub(super) fn start(node: &Cluster, sessions: &Arc<Sessions>) -> Result<(), Stop
             behind_since: None,
             has_key_conflict: false,
         };
-        Box::pin(upkeep.run())
+        let sessions = sessions.clone();
+        Box::pin(async move {
+            join(sessions.revocations.record_arrivals(), upkeep.run()).await;
+        })
     })
 }
 

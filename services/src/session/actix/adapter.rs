@@ -18,9 +18,10 @@ use super::upstream::config::{BrowserSession, SessionMiddlewareBuilder};
 use super::upstream::storage::{LoadError, SaveError, SessionKey, SessionStore, UpdateError};
 use super::upstream::{SessionExt, SessionMiddleware, SessionStatus};
 use super::{SessionState, from_state, into_state};
-use crate::session::actix::Calls;
-use crate::session::actix::request::{Intent, Request, unavailable};
+use crate::session::actix::Adapter;
+use crate::session::actix::cookies::{correct, record_response, session_created, unavailable};
 use crate::session::cookie_key::Secret;
+use crate::session::request::{Intent, Request};
 use crate::session::store::{Caller, ClusterSessionStore};
 
 pub(super) type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
@@ -29,13 +30,16 @@ type Response<B> = actix_web::Result<ServiceResponse<B>>;
 
 impl SessionStore for ClusterSessionStore {
     async fn load(&self, key: &SessionKey) -> Result<Option<SessionState>, LoadError> {
-        let state = Calls(self).load(key.as_ref()).await;
-        let state = state.map_err(|error| LoadError::Other(Calls(self).report(error)))?;
+        let state = Adapter::of(self).load(key.as_ref()).await;
+        let state = state.map_err(|error| LoadError::Other(Adapter::of(self).report(error)))?;
         Ok(state.map(from_state))
     }
 
     async fn save(&self, state: SessionState, ttl: &Ttl) -> Result<SessionKey, SaveError> {
-        let key = Calls(self).save(into_state(state), ttl).await.map_err(|error| Calls(self).report(error));
+        let key = Adapter::of(self)
+            .save(into_state(state), ttl)
+            .await
+            .map_err(|error| Adapter::of(self).report(error));
         key.and_then(|key| Ok(key.try_into()?)).map_err(SaveError::Other)
     }
 
@@ -45,19 +49,19 @@ impl SessionStore for ClusterSessionStore {
         state: SessionState,
         ttl: &Ttl,
     ) -> Result<SessionKey, UpdateError> {
-        let key = Calls(self)
+        let key = Adapter::of(self)
             .update(key.into(), into_state(state), ttl)
             .await
-            .map_err(|error| Calls(self).report(error));
+            .map_err(|error| Adapter::of(self).report(error));
         key.and_then(|key| Ok(key.try_into()?)).map_err(UpdateError::Other)
     }
 
     async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
-        Calls(self).update_ttl(key.as_ref(), ttl).await.map_err(|error| Calls(self).report(error))
+        Adapter::of(self).update_ttl(key.as_ref(), ttl).await.map_err(|error| Adapter::of(self).report(error))
     }
 
     async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
-        Calls(self).delete(key.as_ref()).await.map_err(|error| Calls(self).report(error))
+        Adapter::of(self).delete(key.as_ref()).await.map_err(|error| Adapter::of(self).report(error))
     }
 }
 
@@ -134,7 +138,7 @@ where
         ready(Ok(SessionService {
             settings: self.clone(),
             application: Rc::new(service),
-            inner: RefCell::new(None),
+            by_key: RefCell::new(None),
         }))
     }
 }
@@ -144,15 +148,31 @@ where
 pub struct SessionService<S, B> {
     settings: ClusterSessionMiddleware,
     application: Rc<S>,
-    inner: RefCell<Option<Rc<Inner<B>>>>,
+    by_key: RefCell<Option<Rc<ByKey<B>>>>,
+}
+
+/// One middleware for each cookie key that is in use.
+struct ByKey<B> {
+    current: Inner<B>,
+    /// The keys of replicas that started apart, each with the creation time from which it accepts sessions.
+    others: Vec<(u64, Inner<B>)>,
+    /// The revision of the cookie key at the time of the creation.
+    revision: u64,
+}
+
+impl<B> ByKey<B> {
+    fn select(&self, request: &ServiceRequest) -> &Inner<B> {
+        let other =
+            self.others.iter().find(|(since, inner)| session_created(request, &inner.key) >= Some(*since));
+        other.map_or(&self.current, |(_, inner)| inner)
+    }
 }
 
 /// The middleware of `actix-session` for one cookie key, around the application.
 struct Inner<B> {
     call: Box<dyn Fn(ServiceRequest) -> LocalBoxFuture<'static, Response<B>>>,
+    key: Key,
     secret: Option<Secret>,
-    /// The revision of the cookie key at the time of the creation.
-    revision: u64,
 }
 
 impl<S, B> SessionService<S, B>
@@ -160,24 +180,28 @@ where
     S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = actix_web::Error> + 'static,
     B: MessageBody + 'static,
 {
-    /// Returns the middleware for the current cookie key. While that key is unknown, the store rejects all calls.
-    fn inner(&self) -> Option<Rc<Inner<B>>> {
-        let ClusterSessionMiddleware { store, own_key, configure } = &self.settings;
-        let (mut inner, revision) = (self.inner.borrow_mut(), store.sessions.cookie_key.revision());
-        if inner.as_ref().is_none_or(|inner| inner.revision != revision) {
-            let secret = store.sessions.cookie_key.likely();
-            let key = own_key.clone().unwrap_or_else(|| Key::derive_from(&secret));
-            let middleware = configure(builder(store.clone(), key)).build();
-            let service =
-                middleware.new_transform(Application(self.application.clone())).now_or_never()?.ok()?;
-            let secret = own_key.is_none().then_some(secret);
-            *inner = Some(Rc::new(Inner {
-                call: Box::new(move |request| service.call(request)),
-                secret,
-                revision,
-            }));
+    /// Returns the middlewares for the current cookie keys. While those are unknown, the store rejects all calls.
+    fn by_key(&self) -> Option<Rc<ByKey<B>>> {
+        let cookie_key = &self.settings.store.sessions.cookie_key;
+        let revision = cookie_key.revision();
+        let mut by_key = self.by_key.borrow_mut();
+        if by_key.as_ref().is_none_or(|by_key| by_key.revision != revision) {
+            let current = self.build(cookie_key.likely())?;
+            let others = if self.settings.own_key.is_none() { cookie_key.others() } else { Vec::new() };
+            let others = others.into_iter().map(|(since, secret)| Some((since, self.build(secret)?)));
+            *by_key = Some(Rc::new(ByKey { current, others: others.collect::<Option<_>>()?, revision }));
         }
-        inner.clone()
+        by_key.clone()
+    }
+
+    fn build(&self, secret: Secret) -> Option<Inner<B>> {
+        let ClusterSessionMiddleware { store, own_key, configure } = &self.settings;
+        let key = own_key.clone().unwrap_or_else(|| Key::derive_from(&secret));
+        let middleware = configure(builder(store.clone(), key.clone())).build();
+        let service = middleware.new_transform(Application(self.application.clone())).now_or_never()?.ok()?;
+
+        let call = Box::new(move |request| service.call(request));
+        Some(Inner { call, key, secret: own_key.is_none().then_some(secret) })
     }
 }
 
@@ -200,11 +224,20 @@ where
         {
             return Box::pin(ready(Err(unavailable(store.report(error)))));
         }
-        let Some(inner) = self.inner() else {
+        let Some(by_key) = self.by_key() else {
             return Box::pin(ready(Err(unavailable("cannot create the session middleware"))));
         };
+
         let sessions = store.sessions.clone();
-        Box::pin(async move { Request::serve(&sessions, inner.secret, (inner.call)(request)).await })
+        Box::pin(async move {
+            let inner = by_key.select(&request);
+            let call = async {
+                Request::with_any(|request| request.cookie.secret = inner.secret);
+                (inner.call)(request).await
+            };
+            let (result, request) = Request::serve(&sessions, call).await;
+            correct(result, request)
+        })
     }
 }
 
@@ -228,10 +261,10 @@ where
             let Ok(response) = result else { return };
             let intent = match response.request().get_session().status() {
                 SessionStatus::Renewed => Intent::Renew,
-                SessionStatus::Purged => Intent::Purge,
+                SessionStatus::Purged => Intent::LogOut,
                 SessionStatus::Changed | SessionStatus::Unchanged => Intent::Keep,
             };
-            Request::record_response(response, intent);
+            record_response(response, intent);
         })
     }
 }

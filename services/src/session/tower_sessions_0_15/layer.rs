@@ -5,11 +5,14 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use http::header::{RETRY_AFTER, SET_COOKIE};
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use tower_layer::Layer;
 use tower_service::Service;
+use tower_sessions_core::session::Id as SessionId;
 
-use super::request::Request;
+use crate::session::error::SessionError;
+use crate::session::lookup::{Key, Status};
+use crate::session::request::Request;
 use crate::session::store::ClusterSessionStore;
 
 /// A layer to put around the `SessionManagerLayer` of `tower-sessions`, or around the `AuthManagerLayer` of
@@ -19,6 +22,7 @@ use crate::session::store::ClusterSessionStore;
 ///   and `Retry-After`.
 /// - A request that was in flight during `cycle_id` or a logout neither sets the old cookie again nor removes the new
 ///   cookie.
+/// - A replica that has not received a session yet does not remove its cookie.
 /// - A logout also ends the session if a concurrent request gives it a new ID.
 #[derive(Clone, Debug)]
 #[must_use]
@@ -39,28 +43,86 @@ impl ClusterSessionLayer {
     }
 
     async fn correct<B: Default>(&self, mut response: Response<B>, request: &mut Request) -> Response<B> {
-        let logout = request.finish_logout().await.map_err(|error| self.store.report(error));
-        if request.is_unavailable || logout.as_ref().is_err_and(|error| error.is_local()) {
-            response = Response::default();
-            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
-        } else if logout.is_err() {
-            response = Response::default();
-            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-        } else if response.headers().contains_key(SET_COOKIE) && request.is_outdated() {
-            let is_other = |cookie: &&HeaderValue| {
-                !cookie
-                    .as_bytes()
-                    .strip_prefix(self.cookie_name.as_bytes())
-                    .is_some_and(|rest| rest.starts_with(b"="))
-            };
-            let headers = response.headers_mut();
-            let kept: Vec<_> = headers.get_all(SET_COOKIE).iter().filter(is_other).cloned().collect();
-            headers.remove(SET_COOKIE);
-            kept.into_iter().for_each(|cookie| _ = headers.append(SET_COOKIE, cookie));
+        if let Some((old, new)) = request.cookie.substitution
+            && !substitute(response.headers_mut(), SessionId(old), SessionId(new))
+            && let Err(error) = Box::pin(self.keep_old_id(request, SessionId(new))).await
+        {
+            request.fail(error);
         }
+
+        if let Some(error) = &request.failure {
+            return error_response(error);
+        }
+        self.withhold_cookie(response.headers_mut(), request);
         response
     }
+
+    /// Handles a cookie that cannot get the `new` ID, because it is signed or encrypted.
+    async fn keep_old_id(&self, request: &mut Request, new: SessionId) -> Result<(), SessionError> {
+        let sessions = &self.store.sessions;
+        let Some(record) = sessions.record(new.hash()) else { return Ok(()) };
+        sessions.remove(new.hash(), false);
+
+        match request.own {
+            Some(Status::Missing(old)) if sessions.has_entries(old.key) => Ok(()),
+            Some(Status::Missing(old)) => {
+                sessions.insert(&old, record.used(old.id))?;
+                sessions.confirm_records().await
+            }
+            _ => {
+                tracing::warn!("a login after end_where has no effect; call cycle_id before the login");
+                request.has_new_key = Some(false);
+                Ok(())
+            }
+        }
+    }
+
+    /// Drops a header that would overwrite or remove a cookie which may be valid.
+    fn withhold_cookie(&self, headers: &mut HeaderMap, request: &Request) {
+        let is_allowed =
+            |cookie: &HeaderValue| match cookie.as_bytes().strip_prefix(self.cookie_name.as_bytes()) {
+                Some([b'=', b';', ..]) => request.may_remove_cookie(),
+                Some([b'=', ..]) => request.may_set_cookie(),
+                _ => true,
+            };
+        if !headers.get_all(SET_COOKIE).iter().any(|cookie| !is_allowed(cookie)) {
+            return;
+        }
+
+        let cookies: Vec<_> = headers.get_all(SET_COOKIE).iter().cloned().collect();
+        headers.remove(SET_COOKIE);
+        for cookie in cookies.into_iter().filter(is_allowed) {
+            headers.append(SET_COOKIE, cookie);
+        }
+    }
+}
+
+/// Replaces the ID in the session's cookie. Returns false if no cookie has the `old` ID as its value.
+fn substitute(headers: &mut HeaderMap, old: SessionId, new: SessionId) -> bool {
+    let replaced = |cookie: &HeaderValue| {
+        let (name, rest) = cookie.to_str().ok()?.split_once('=')?;
+        let attributes = rest.strip_prefix(&old.to_string())?;
+        HeaderValue::try_from(format!("{name}={new}{attributes}")).ok()
+    };
+
+    for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
+        if let Some(replaced) = replaced(cookie) {
+            *cookie = replaced;
+            return true;
+        }
+    }
+    false
+}
+
+fn error_response<B: Default>(error: &SessionError) -> Response<B> {
+    let mut response = Response::default();
+    if error.is_local() {
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    } else {
+        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+    }
+    response
 }
 
 impl<S> Layer<S> for ClusterSessionLayer {
@@ -92,12 +154,11 @@ where
     }
 
     fn call(&mut self, request: R) -> Self::Future {
-        let (layer, inner) = (self.layer.clone(), self.inner.call(request));
+        let layer = self.layer.clone();
+        let inner = self.inner.call(request);
         Box::pin(async move {
-            match Request::serve(layer.store.sessions.clone(), inner).await {
-                (Ok(response), Some(mut request)) => Ok(layer.correct(response, &mut request).await),
-                (result, _) => result,
-            }
+            let (result, mut request) = Request::serve(&layer.store.sessions, inner).await;
+            Ok(layer.correct(result?, &mut request).await)
         })
     }
 }

@@ -1,0 +1,67 @@
+//! The cookies and the errors of `ClusterSessionMiddleware`, for all versions of `actix-session`.
+
+use std::fmt::{Debug, Display};
+use std::ops::RangeInclusive;
+
+use actix_web::HttpResponse;
+use actix_web::cookie::{Cookie, CookieJar, Key};
+use actix_web::dev::{ServiceRequest, ServiceResponse};
+use actix_web::error::InternalError;
+use actix_web::http::header::{RETRY_AFTER, SET_COOKIE};
+
+use crate::session::key::KeyPrefix;
+use crate::session::request::{Intent, Request};
+
+/// The lengths of a signed and of an encrypted session key.
+const VALUE_LEN: RangeInclusive<usize> = 108..=124;
+
+/// Returns the creation time of the request's session, if `key` protects its cookie. The cookie's name is unknown.
+pub(in crate::session) fn session_created(request: &ServiceRequest, key: &Key) -> Option<u64> {
+    let jar = CookieJar::new();
+    let open = |cookie: &Cookie<'static>| {
+        jar.private(key).decrypt(cookie.clone()).or_else(|| jar.signed(key).verify(cookie.clone()))
+    };
+
+    let cookies = request.cookies().ok()?;
+    let cookie = cookies.iter().filter(|cookie| VALUE_LEN.contains(&cookie.value().len())).find_map(open)?;
+    Some(KeyPrefix::of(cookie.value())?.id().created)
+}
+
+/// Records the application's response, before the middleware of `actix-session` processes it.
+pub(in crate::session) fn record_response<B>(response: &ServiceResponse<B>, intent: Intent) {
+    Request::with_any(|request| {
+        request.intent = intent;
+        request.cookie.position = response.headers().get_all(SET_COOKIE).count();
+    });
+}
+
+/// Corrects the response of the middleware of `actix-session`.
+pub(in crate::session) fn correct<B>(
+    result: actix_web::Result<ServiceResponse<B>>,
+    mut request: Request,
+) -> actix_web::Result<ServiceResponse<B>> {
+    if let Some(error) = request.failure.take() {
+        return Err(if error.is_local() { unavailable(error) } else { failed(error) });
+    }
+
+    let mut response = result?;
+    let headers = response.headers_mut();
+    let position = request.cookie.position;
+    if headers.get_all(SET_COOKIE).count() > position && !request.may_set_cookie() {
+        for cookie in headers.remove(SET_COOKIE).take(position) {
+            headers.append(SET_COOKIE, cookie);
+        }
+    }
+    Ok(response)
+}
+
+/// Returns an error that makes a proxy try another replica.
+pub(in crate::session) fn unavailable(cause: impl Debug + Display + 'static) -> actix_web::Error {
+    let response = HttpResponse::ServiceUnavailable().insert_header((RETRY_AFTER, "1")).finish();
+    InternalError::from_response(cause, response).into()
+}
+
+/// Returns an error whose cause does not reach the client.
+fn failed(cause: impl Debug + Display + 'static) -> actix_web::Error {
+    InternalError::from_response(cause, HttpResponse::InternalServerError().finish()).into()
+}
