@@ -60,29 +60,20 @@ impl ClusterData {
     /// Returns a [`DataError`] if no store is exposed, or if some matching sessions may remain valid.
     /// If there are sessions, but none has `field`, [`DataError::Invalid`] lists the names of their fields.
     pub async fn end_sessions(&self, field: &str, value: &str) -> Result<usize, DataError> {
+        let stores = self.session_stores()?;
+        check_field(&stores, field).await?;
+
         let parsed = serde_json::from_str::<Value>(value).ok();
-        let mut is_known = false;
-        let mut others = FieldNames::default();
-        let mut matches = |state: &Map<String, Value>| {
-            let Some(found) = session_field(state, field) else {
-                others.add(state);
-                return false;
-            };
-            is_known = true;
-            found == value || Some(found) == parsed.as_ref()
-        };
-
         let mut ended = 0;
-        for store in self.session_stores()? {
-            ended += store.end_matching(&mut matches).await?;
+        let mut result = Ok(());
+        for store in &stores {
+            for value in parsed.iter().chain([&Value::from(value)]) {
+                // One failure must not spare the remaining sessions.
+                result = result.and(store.end_where(field, value).await.map(|count| ended += count));
+            }
         }
-
-        // Without any session, nothing suggests that the field is misspelt.
-        if is_known || others.0.is_empty() {
-            return Ok(ended);
-        }
-        let known = others.most_common();
-        Err(DataError::Invalid(format!("no session has the field {} (fields: {known})", quoted(field))))
+        result?;
+        Ok(ended)
     }
 
     fn session_stores(&self) -> Result<Vec<ClusterSessionStore>, DataError> {
@@ -90,6 +81,32 @@ impl ClusterData {
         let why = "the application exposes no session store on this node; see `ClusterData::expose_sessions`";
         if stores.is_empty() { Err(DataError::NotExposed(why.to_owned())) } else { Ok(stores) }
     }
+}
+
+/// Fails if `field` appears to be misspelt.
+async fn check_field(stores: &[ClusterSessionStore], field: &str) -> Result<(), DataError> {
+    let mut is_known = false;
+    let mut others = FieldNames::default();
+    let mut visit = |state: &Map<String, Value>| {
+        is_known = is_known || session_field(state, field).is_some();
+        if !is_known {
+            others.add(state);
+        }
+        false
+    };
+    for store in stores {
+        // An incomplete search proves nothing. Ending the sessions reports the error.
+        if store.end_matching(&mut visit).await.is_err() {
+            return Ok(());
+        }
+    }
+
+    // Without any session, nothing suggests a mistake.
+    if is_known || others.0.is_empty() {
+        return Ok(());
+    }
+    let known = others.most_common();
+    Err(DataError::Invalid(format!("no session has the field {} (fields: {known})", quoted(field))))
 }
 
 /// The number of sessions that have each field, by the field's quoted name.
