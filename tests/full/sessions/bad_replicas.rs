@@ -7,6 +7,7 @@ use actix_memberlist::{SyncState, cluster_test};
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
 
+use super::browser::*;
 use super::*;
 
 /// Runs a bad release for 40 s, and `traffic` from the 15th second on, when that release has opened its store.
@@ -26,39 +27,41 @@ async fn beside_bad_release<T>(
     tokio::join!(cluster.failed_deploy(&deploy, release), traffic).1
 }
 
-/// Logs in ten users a second for 20 s, and passes each key to `check`. Returns the longest duration of a login.
-async fn log_in_steadily(stores: &[ClusterSessionStore], check: impl AsyncFn(SessionKey)) -> Duration {
+/// Logs in five users a second for 20 s, and passes each cookie to `check`. Returns the longest duration of a login.
+async fn log_in_steadily(sites: &[Site], check: impl AsyncFn(String)) -> Duration {
     let log_in = async |number: usize| {
-        sleep(ms(100 * number as u64)).await;
-        let (start, key) = (Instant::now(), login(&stores[number % stores.len()], "ann").await);
+        sleep(ms(200 * number as u64)).await;
+        let start = Instant::now();
+        let cookie = login(&sites[number % sites.len()], "ann").await;
         let duration = start.elapsed();
-        check(key).await;
+        check(cookie).await;
         duration
     };
-    join_all((0..200).map(log_in)).await.into_iter().max().unwrap()
+    join_all((0..100).map(log_in)).await.into_iter().max().unwrap()
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 12)]
 async fn a_replica_with_a_small_budget_or_a_wrong_clock_fails_no_login(cluster: TestCluster) {
-    let (options, fault) = match cluster.seed() % 4 {
+    let number = case(&cluster, &[0, 1, 2, 3]);
+    let (options, fault) = match number {
         0 => (SessionOptions::new().max_bytes(1), None),
         1 => (SessionOptions::new().max_bytes(20_000), None),
         2 => (SessionOptions::new(), Some(ReleaseFault::ClockBehind(secs(7200)))),
         _ => (SessionOptions::new(), Some(ReleaseFault::ClockAhead(secs(7200)))),
     };
-    let stores: [_; 3] = start(&cluster).await;
-    login(&stores[0], "bob").await;
-    let check = async |key| {
-        for store in &stores {
-            assert_eq!(load(store, &key).await, Some(state("ann")));
+    let sites: [_; 3] = start(&cluster).await;
+    login(&sites[0], "bob").await;
+    let check = async |cookie: String| {
+        for replica in &sites {
+            assert_eq!(user(replica, &cookie).await, "ann");
         }
-        stores[0].delete(&key).await.unwrap();
-        login(&stores[1], "eve").await;
+        logout(&sites[0], &cookie).await;
+        login(&sites[1], "eve").await;
     };
     let traffic = async {
-        let slowest = log_in_steadily(&stores, check).await;
+        let slowest = log_in_steadily(&sites, check).await;
         // A replica that can evict stays synced.
-        let expected = if cluster.seed() % 4 == 1 { SyncState::Synced } else { SyncState::Unsynced };
+        let expected = if number == 1 { SyncState::Synced } else { SyncState::Unsynced };
         assert_eq!(cluster.app::<ClusterSessionStore>(3).sync_state(), expected);
         slowest
     };
@@ -68,24 +71,25 @@ async fn a_replica_with_a_small_budget_or_a_wrong_clock_fails_no_login(cluster: 
 
 #[cluster_test(seeds = 3)]
 async fn a_login_takes_one_round_trip_to_a_slow_replica_and_is_there_when_it_returns(cluster: TestCluster) {
-    let [store, ..] = start::<3>(&cluster).await;
-    let check = async |key| {
-        assert_eq!(ready_stores(&cluster).len(), 4);
-        assert_everywhere(&cluster, &key, Some("ann"));
+    let [replica, ..] = start::<3>(&cluster).await;
+    let check = async |cookie: String| {
+        assert_eq!(ready_sites(&cluster).len(), 4);
+        assert_everywhere(&cluster, &cookie, Some("ann"));
     };
-    let (stores, fault) = ([store], Some(ReleaseFault::Slow(ms(400))));
+    let sites = [replica];
+    let fault = Some(ReleaseFault::Slow(ms(400)));
     let slowest =
-        beside_bad_release(&cluster, SessionOptions::new(), fault, log_in_steadily(&stores, check)).await;
+        beside_bad_release(&cluster, SessionOptions::new(), fault, log_in_steadily(&sites, check)).await;
     assert!((ms(400)..ms(420)).contains(&slowest), "{slowest:?} of virtual time");
 }
 
 #[cluster_test(seeds = 5)]
 async fn sessions_survive_a_deploy_beside_a_canary_with_a_short_ttl(cluster: TestCluster) {
-    let [store, _] = start(&cluster).await;
-    let key = login(&store, "ann").await;
+    let [replica, _] = start(&cluster).await;
+    let cookie = login(&replica, "ann").await;
     cluster.run_for(secs(60)).await;
     let options = SessionOptions::new().ttl(secs(10)).max_lifetime(secs(10));
     beside_bad_release(&cluster, options, None, cluster.start(1, app)).await;
     cluster.rolling_deploy(app).await;
-    assert_everywhere(&cluster, &key, Some("ann"));
+    assert_everywhere(&cluster, &cookie, Some("ann"));
 }

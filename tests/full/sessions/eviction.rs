@@ -4,23 +4,13 @@ use actix_memberlist::{SyncState, cluster_test};
 use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 
-use super::browser::{self, Own, users};
+use super::browser::*;
 use super::*;
 
 const BUDGET: usize = 128 << 10;
 
 fn options() -> SessionOptions {
     SessionOptions::new().max_bytes(BUDGET)
-}
-
-/// Logs users in, and lets each cookie come back once.
-async fn visit(store: &ClusterSessionStore, count: usize) -> Vec<SessionKey> {
-    let mut keys = Vec::new();
-    for _ in 0..count {
-        keys.push(login(store, "ann").await);
-        assert!(load(store, keys.last().unwrap()).await.is_some());
-    }
-    keys
 }
 
 #[track_caller]
@@ -31,83 +21,87 @@ fn assert_within_budget(cluster: &TestCluster) {
     }
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn crawlers_evict_only_each_other(cluster: TestCluster) {
-    let stores: [_; 3] = start_with(&cluster, options()).await;
-    let own = stores.clone().map(Own);
+    let sites: [_; 3] = start_with(&cluster, options()).await;
     // One user has never renewed the session, and the other has never come back after the login.
-    let (returned, renewed) = (visit(&stores[0], 1).await.remove(0), browser::login(&own[1], "bob").await);
-    let crawlers = crawl(&stores, 1500).await;
+    let returned = visit(&sites[0], 1).await.remove(0);
+    let renewed = login(&sites[1], "bob").await;
+    let crawlers = crawl(&sites, 750).await;
 
-    assert_everywhere(&cluster, &returned, Some("ann"));
-    assert_eq!(users(&own, &renewed).await, "bob bob bob");
+    assert_everywhere(&cluster, &returned, Some("guest"));
+    assert_eq!(users(&sites, &renewed).await, "bob bob bob");
     assert_everywhere(&cluster, &crawlers[0], None);
-    assert!(load(&stores[0], &crawlers[1450]).await.is_some());
+    assert_ne!(user(&sites[0], &crawlers[700]).await, "-");
     cluster.rolling_deploy(app_with(options())).await;
-    assert_everywhere(&cluster, &returned, Some("ann"));
+    assert_everywhere(&cluster, &returned, Some("guest"));
     assert_within_budget(&cluster);
 
-    crawl(&ready_stores(&cluster), 100).await;
+    crawl(&ready_sites(&cluster), 100).await;
     let map = metrics(&cluster.node(0), "");
     assert!(map.evictions >= 90 && map.evictions_in_use == 0 && map.budget_used < 4096, "{map:?}");
 }
 
 #[test]
 fn beyond_the_capacity_the_longest_unused_sessions_go_and_are_reported() {
-    Log::during(|log| {
-        TestCluster::run(1, async |cluster| {
-            let [a, b, _] = start_with(&cluster, options().ttl(7 * DAY)).await;
-            let log_in = async || a.save(state("ann"), &Ttl::WEEK).await.unwrap();
-            let (regular, mut others) = (log_in().await, Vec::new());
-            for hour in 0..30 {
-                assert!(load(&b, &regular).await.is_some(), "in hour {hour}");
-                for _ in 0..20 {
-                    others.push(log_in().await);
-                    // The login form survives the requests of a few crawlers.
-                    crawl(std::slice::from_ref(&a), 2).await;
-                    assert!(load(&b, others.last().unwrap()).await.is_some(), "in hour {hour}");
+    for seed in 0..3 {
+        Log::during(|log| {
+            TestCluster::run(seed, async |cluster| {
+                let [a, b, _] = start_with(&cluster, options().ttl(7 * DAY)).await;
+                let a = a.with_ttl(Ttl::WEEK);
+
+                let regular = open_form(&a).await;
+                let mut others = Vec::new();
+                for hour in 0..30 {
+                    assert_ne!(user(&b, &regular).await, "-", "in hour {hour}");
+                    for _ in 0..20 {
+                        others.push(open_form(&a).await);
+                        // The login form survives the requests of a few crawlers.
+                        crawl(std::slice::from_ref(&a), 2).await;
+                        assert_ne!(user(&b, others.last().unwrap()).await, "-", "in hour {hour}");
+                    }
+                    assert_within_budget(&cluster);
+                    advance(&cluster, HOUR).await;
                 }
-                assert_within_budget(&cluster);
-                advance(&cluster, HOUR).await;
-            }
-            let evicted = metrics(&cluster.node(0), "").evictions_in_use as usize;
-            assert!((350..480).contains(&evicted), "{evicted} of {}", others.len());
-            for (number, key) in others.iter().enumerate().rev() {
-                // Each of these loads writes a mark, which evicts nothing because it replaces an entry.
-                assert_eq!(
-                    load(&a, key).await.is_some(),
-                    number >= evicted,
-                    "session {number} of {evicted} evicted"
-                );
-            }
-            assert!(!log.with("sessions were evicted").is_empty());
+                let evicted = metrics(&cluster.node(0), "").evictions_in_use as usize;
+                assert!((350..480).contains(&evicted), "{evicted} of {}", others.len());
+                for (number, cookie) in others.iter().enumerate().rev() {
+                    // Each of these loads writes a mark, which evicts nothing because it replaces an entry.
+                    assert_eq!(
+                        user(&a, cookie).await == "guest",
+                        number >= evicted,
+                        "session {number} of {evicted} evicted"
+                    );
+                }
+                assert!(!log.with("sessions were evicted").is_empty());
+            });
         });
-    });
+    }
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn expired_sessions_go_before_sessions_that_were_unused_for_longer(cluster: TestCluster) {
     let [a, _] = start_with(&cluster, options().ttl(7 * DAY)).await;
-    let idle = a.save(state("bob"), &Ttl::WEEK).await.unwrap();
-    load(&a, &idle).await;
+    let idle = login(&a.with_ttl(Ttl::WEEK), "bob").await;
+    user(&a, &idle).await;
     for _ in 0..5 {
-        visit(&a, 100).await;
+        visit(&a.with_ttl(Ttl::HOUR), 100).await;
         advance(&cluster, HOUR + secs(120)).await;
     }
     assert_everywhere(&cluster, &idle, Some("bob"));
     assert_eq!(metrics(&cluster.node(0), "").evictions_in_use, 0);
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn loads_write_one_mark_an_hour(cluster: TestCluster) {
     let disk = MemoryStore::new();
-    let [store] = start_with(&cluster, options().persist_in_memory(disk.clone())).await;
-    let key = store.save(state("ann"), &Ttl::DAY).await.unwrap();
+    let [replica] = start_with(&cluster, options().persist_in_memory(disk.clone())).await;
+    let cookie = open_form(&replica).await;
     let mut saves = Vec::new();
     for minutes in [0, 1, 58, 2, 1] {
         advance(&cluster, secs(60 * minutes)).await;
         let before = disk.saves();
-        load(&store, &key).await.unwrap();
+        assert_eq!(user(&replica, &cookie).await, "guest");
         cluster.run_for(ms(200)).await;
         saves.push(disk.saves() - before);
     }
@@ -118,8 +112,8 @@ async fn loads_write_one_mark_an_hour(cluster: TestCluster) {
 async fn a_replica_with_a_small_budget_asks_its_peers_and_evicts_nothing_for_them(cluster: TestCluster) {
     let [a, _] = start(&cluster).await;
     cluster.start(1, app_with(options())).await;
-    let small: ClusterSessionStore = cluster.app(2);
-    let keys = visit(&a, 500).await;
+    let small = site(&cluster, 2);
+    let cookies = visit(&a, 500).await;
     assert!(metrics(&cluster.node(2), "").evictions_in_use > 200);
 
     cluster.run_for(secs(1)).await;
@@ -131,26 +125,27 @@ async fn a_replica_with_a_small_budget_asks_its_peers_and_evicts_nothing_for_the
     cluster.run_for(2 * SETTLE).await;
     let contains = |text: &[u8]| traffic(&tap).windows(text.len()).any(|window| window == text);
     assert!(contains(b"memberlist.map.compare"), "the copies were not compared");
-    assert!(!contains(br#""user":"ann""#), "sessions were transferred again");
+    assert!(!contains(br#""user":"guest""#), "sessions were transferred again");
 
-    a.delete(&keys[0]).await.unwrap();
-    assert_eq!(load(&small, &keys[0]).await, None);
-    assert_eq!(update(&small, &keys[1], "ann").await, keys[1]);
-    assert_eq!(small.end_where("user", "eve").await, Err(SessionError::Incomplete));
+    logout(&a, &cookies[0]).await;
+    assert_eq!(user(&small, &cookies[0]).await, "-");
+    new_cookie(&small, "cart=tea", &cookies[1]).await;
+    assert_eq!(a.send("show=cart", &cookies[1]).await.body, "tea");
+    assert_eq!(small.store.end_where("user", "eve").await, Err(SessionError::Incomplete));
     cluster.start(1, app).await;
-    for key in &keys[1..] {
-        for store in ready_stores(&cluster) {
-            assert_eq!(load(&store, key).await, Some(state("ann")));
+    for replica in ready_sites(&cluster) {
+        for cookie in &cookies[1..] {
+            assert_eq!(user(&replica, cookie).await, "guest");
         }
     }
     assert_eq!(metrics(&cluster.node(3), "").entries, metrics(&cluster.node(0), "").entries);
     assert_within_budget(&cluster);
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test(seeds = 6)]
 async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluster: TestCluster) {
     // With wire version 4, the replicas do not know each other's budgets.
-    let wire_version = 4 + (cluster.seed() % 2) as u8;
+    let wire_version = case(&cluster, &[4, 5]);
     cluster.configure(move |builder| builder.max_wire_version(wire_version));
     let [a, _] = start(&cluster).await;
     crawl(std::slice::from_ref(&a), 500).await;
@@ -158,9 +153,10 @@ async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluste
     assert_eq!(cluster.app::<ClusterSessionStore>(2).sync_state(), SyncState::Synced);
     cluster.terminate(2, secs(5)).await;
 
-    let keys = visit(&a, 500).await;
+    let cookies = visit(&a, 500).await;
     cluster.start(1, app_with(options())).await;
     cluster.run_for(SETTLE).await;
     assert_eq!(cluster.app::<ClusterSessionStore>(2).sync_state(), SyncState::Unsynced);
-    keys.iter().for_each(|key| assert_everywhere(&cluster, key, Some("ann")));
+    let sites = ready_sites(&cluster);
+    cookies.iter().for_each(|cookie| assert_on(&sites, cookie, Some("guest")));
 }

@@ -5,15 +5,14 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use actix_session::config::{BrowserSession, TtlExtensionPolicy};
-use actix_web::cookie::Cookie;
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::secs;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::browser::{Response, Worker, worker};
+use super::browser::*;
+use super::harness::site::Response;
 use super::*;
 
 const LOGINS_A_DAY: f64 = 50_000.0;
@@ -33,14 +32,13 @@ fn variable(name: &str, default: usize) -> usize {
 
 #[derive(Clone)]
 struct Replica {
-    store: ClusterSessionStore,
-    worker: Worker,
+    site: Site,
     disk: MemoryStore,
 }
 
 struct User {
     name: String,
-    cookie: Cookie<'static>,
+    cookie: String,
     /// The hours of the next and of the last visit.
     next_visit: usize,
     last_visit: usize,
@@ -54,7 +52,7 @@ struct Simulation {
     hour: usize,
     users: Vec<User>,
     /// The cookies of sessions that were logged out or renewed.
-    ended: Vec<Cookie<'static>>,
+    ended: Vec<String>,
     old_disks: VecDeque<MemoryStore>,
     /// The disk of the next replica that starts. It gets a new disk otherwise.
     next_disk: Rc<RefCell<Option<MemoryStore>>>,
@@ -70,11 +68,7 @@ impl Simulation {
             let options = SessionOptions::new().max_bytes(budget).max_revocation_bytes(budget);
             let store = app_with(options.persist_in_memory(disk.clone()))(node.clone()).await;
             node.add_readiness_check(&store);
-            let sliding =
-                BrowserSession::default().state_ttl_extension_policy(TtlExtensionPolicy::OnEveryRequest);
-            let middleware = ClusterSessionMiddleware::new(&store)
-                .configure(move |builder| builder.session_lifecycle(sliding.clone()));
-            Replica { store, worker: worker(middleware).await, disk }
+            Replica { site: Site::new(Adapter::Actix12, store).sliding(Ttl::DAY), disk }
         }
     }
 
@@ -82,9 +76,9 @@ impl Simulation {
         self.cluster.app(number)
     }
 
-    async fn send(&mut self, uri: &str, cookie: Option<&Cookie<'static>>) -> Response {
+    async fn send(&mut self, uri: &str, cookie: &str) -> Response {
         let number = self.rng.random_range(0..self.cluster.replicas().len());
-        self.replica(number).worker.send(uri, cookie).await
+        self.replica(number).site.send(uri, cookie).await
     }
 
     /// Returns how many events happen in this hour.
@@ -94,11 +88,10 @@ impl Simulation {
 
     async fn log_users_in(&mut self) {
         for number in 0..self.count(LOGINS_A_DAY) {
-            let form =
-                self.send("/rename?user=guest", None).await.cookie.expect("the login form has a session");
+            let form = self.send("user=guest", "").await.cookie.expect("the login form has a session");
             let name = format!("user-{}-{number}", self.hour);
             let cookie =
-                self.send(&format!("/login?user={name}"), Some(&form)).await.cookie.expect("the login works");
+                self.send(&format!("renew user={name}"), &form).await.cookie.expect("the login works");
             // Most users stay for a few hours, and some for weeks.
             let stay = if self.rng.random_ratio(1, 50) {
                 self.rng.random_range(48..28 * 24)
@@ -121,16 +114,16 @@ impl Simulation {
     async fn visit(&mut self, is_partitioned: bool) {
         for mut user in std::mem::take(&mut self.users) {
             if user.next_visit <= self.hour {
-                let response = self.send("/me", Some(&user.cookie)).await;
+                let response = self.send("me", &user.cookie).await;
                 assert_eq!(response.body, user.name, "an active user was logged out in hour {}", self.hour);
                 user.next_visit = user.last_visit.min(self.hour + self.rng.random_range(1..22));
             }
             if self.hour < user.last_visit {
                 self.users.push(user);
             } else if user.logs_out {
-                assert_eq!(self.send("/logout", Some(&user.cookie)).await.status, 401);
+                assert_eq!(self.send("logout", &user.cookie).await.status, 401);
                 for _ in 0..if is_partitioned { 3 } else { 0 } {
-                    self.send("/rename?user=thief", Some(&user.cookie)).await;
+                    self.send("user=thief", &user.cookie).await;
                 }
                 self.ended.push(user.cookie);
             }
@@ -143,7 +136,7 @@ impl Simulation {
             [10, 1_000_000 / self.scale].map(|count| &self.ended[self.ended.len().saturating_sub(count)..]);
         let sample: Vec<_> = recent.sample(&mut self.rng, 10).chain(latest).cloned().collect();
         for (number, cookie) in (0..3).flat_map(|number| sample.iter().map(move |cookie| (number, cookie))) {
-            let response = self.replica(number).worker.send("/me", Some(cookie)).await;
+            let response = self.replica(number).site.send("me", cookie).await;
             assert_eq!(response.status, 401, "an ended session works in hour {}: {response:?}", self.hour);
         }
     }
@@ -191,7 +184,7 @@ impl Simulation {
             }
             self.visit(false).await;
             self.log_users_in().await;
-            let stores = [0, 1, 2].map(|number| self.replica(number).store);
+            let stores = [0, 1, 2].map(|number| self.replica(number).site);
             crawl(&stores, self.count(CRAWLERS_A_DAY)).await;
             advance(&self.cluster, HOUR).await;
             self.hour += 1;

@@ -35,7 +35,7 @@ async fn send(
 
 #[cluster_test]
 async fn a_user_logs_in_is_recognized_and_logs_out_across_three_replicas(cluster: TestCluster) {
-    let stores: [_; 3] = start(&cluster).await;
+    let stores: [_; 3] = browser::start(&cluster).await.map(|site| site.store);
     let (ann, bob) =
         (send(&stores[0], "/login/ann", None).await.2, send(&stores[0], "/login/bob", None).await.2);
     for store in &stores {

@@ -1,33 +1,23 @@
 //! Oversized states and invalid options.
 
-use actix_memberlist::{ShareError, cluster_test};
+use actix_memberlist::cluster_test;
 use memberlist_tests::secs;
 use serde_json::json;
 
+use super::calls::*;
 use super::*;
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_state_that_would_displace_a_quarter_of_the_sessions_is_refused(cluster: TestCluster) {
     const BUDGET: usize = 32 << 10;
     let [a, _] = start_with(&cluster, SessionOptions::new().max_bytes(BUDGET)).await;
     let key = login(&a, "ann").await;
     let error = cause(a.save(state(&"x".repeat(BUDGET / 4)), &TTL).await);
-    assert!(matches!(error, SessionError::Write(ShareError::Full { max: BUDGET, .. })), "{error}");
+    assert!(error.starts_with("cannot store the session") && error.contains(&BUDGET.to_string()), "{error}");
     assert_everywhere(&cluster, &key, Some("ann"));
 }
 
-#[cluster_test]
-async fn sessions_free_their_memory_an_hour_after_they_have_expired(cluster: TestCluster) {
-    let [a, _] = start(&cluster).await;
-    login(&a, "ann").await;
-    for entries in [1, 0] {
-        advance(&cluster, HOUR).await;
-        cluster.run_for(secs(61)).await;
-        assert_eq!([0, 1].map(|number| metrics(&cluster.node(number), "").entries), [entries; 2]);
-    }
-}
-
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn an_oversized_state_is_an_error_and_changes_nothing(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let max = 64 << 10;
@@ -35,23 +25,26 @@ async fn an_oversized_state_is_an_error_and_changes_nothing(cluster: TestCluster
     let key = login(&a, &largest).await;
 
     let (oversized, expected) = (state(&format!("{largest}x")), SessionError::TooLarge { len: max + 1, max });
-    assert_eq!(cause(b.save(oversized.clone(), &TTL).await), expected);
-    assert_eq!(cause(b.update(copy(&key), oversized, &TTL).await), expected);
+    assert_eq!(cause(b.save(oversized.clone(), &TTL).await), expected.to_string());
+    assert_eq!(cause(b.update(&key, oversized, &TTL).await), expected.to_string());
     assert_everywhere(&cluster, &key, Some(&largest));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn the_entry_limit_of_shared_maps_applies_to_sessions(cluster: TestCluster) {
     let [store] = start_with(&cluster, SessionOptions::new().max_session_bytes(usize::MAX)).await;
     let error = cause(store.save(state(&"x".repeat(1 << 20)), &TTL).await);
-    assert!(matches!(error, SessionError::Write(ShareError::TooLarge { .. })), "{error}");
+    assert!(error.starts_with("cannot store the session") && error.contains("too large"), "{error}");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_deeply_nested_state_is_either_readable_or_refused(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
-    let (mut value, mut refused) = (json!(1), Vec::new());
-    for depth in 1..=140 {
+    let mut value = json!(1);
+    let mut refused = Vec::new();
+    // Version 0.11 passes text to the store, and the application itself cannot parse a deeper value.
+    let max_depth = if a.adapter == Adapter::Actix11 { 127 } else { 140 };
+    for depth in 1..=max_depth {
         value = json!([value]);
         let state = State::from_iter([("nested".to_owned(), value.clone())]);
         match a.save(state.clone(), &TTL).await {
@@ -62,7 +55,7 @@ async fn a_deeply_nested_state_is_either_readable_or_refused(cluster: TestCluste
     assert!(refused.first().is_some_and(|depth| *depth > 100), "{refused:?}");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn invalid_options_are_named_in_the_error(cluster: TestCluster) {
     let [_] = start(&cluster).await;
     let options = SessionOptions::new;
@@ -86,7 +79,7 @@ async fn invalid_options_are_named_in_the_error(cluster: TestCluster) {
     }
     let longest = secs(3650 * 24 * 3600);
     let options = options().name("n".repeat(48)).ttl(longest).max_lifetime(longest);
-    let store = app_with(options)(cluster.node(0)).await;
+    let store = Calls::of(&cluster, app_with(options)(cluster.node(0)).await);
     let key = store.save(state("ann"), &Ttl::days(3650)).await.unwrap();
     assert_eq!(load(&store, &key).await, Some(state("ann")));
 }

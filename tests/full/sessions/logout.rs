@@ -4,7 +4,7 @@ use actix_memberlist::cluster_test;
 use memberlist_tests::{ms, secs};
 use tokio::time::sleep;
 
-use super::browser::{self, request, spawn_request, users};
+use super::browser::*;
 use super::*;
 
 /// The time of the logout in a race. The racing request ends at each millisecond before and after it.
@@ -14,44 +14,40 @@ const LOGOUT_AT_MS: u64 = 12;
 async fn an_update_or_extension_on_another_replica_does_not_revive_a_session(cluster: TestCluster) {
     let [a, b, c] = start(&cluster).await;
     for delay in 0..2 * LOGOUT_AT_MS {
-        let key = login(&a, "ann").await;
+        let cookie = login(&a, "ann").await;
         let logout = async {
             sleep(ms(LOGOUT_AT_MS)).await;
-            a.delete(&key).await.unwrap();
-            assert_everywhere(&cluster, &key, None);
+            logout(&a, &cookie).await;
+            assert_everywhere(&cluster, &cookie, None);
         };
-        let updating = async {
-            sleep(ms(delay)).await;
-            update(&b, &key, "bob").await
-        };
-        let extending = async {
-            sleep(ms(delay)).await;
-            c.update_ttl(&key, &TTL).await.unwrap();
-        };
-        let ((), returned, ()) = tokio::join!(logout, updating, extending);
+        let updating = b.send(&format!("wait={delay} user=bob"), &cookie);
+        let extending = c.sliding(Ttl::weeks(3)).send(&format!("wait={delay}"), &cookie);
+        let ((), updated, extended) = tokio::join!(logout, updating, extending);
+        assert_eq!([updated.status, extended.status], [200; 2]);
+        let returned = updated.cookie_or(&cookie);
         cluster.run_for(secs(1)).await;
-        assert_everywhere(&cluster, &key, None);
+        assert_everywhere(&cluster, &cookie, None);
         assert_everywhere(&cluster, &returned, None);
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 4)]
 async fn a_request_in_flight_does_not_carry_a_session_past_a_logout(cluster: TestCluster) {
-    let stores: [_; 3] = start(&cluster).await;
-    for (action, racing_store) in [("rename", 0), ("rename", 1), ("renew", 0), ("renew", 1)] {
+    let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
+    for (action, racing_replica) in [("user=bob", 0), ("user=bob", 1), ("renew", 0), ("renew", 1)] {
         for delay in 0..2 * LOGOUT_AT_MS {
-            let cookie = browser::login(&stores[0], "ann").await;
-            let send =
-                |store: usize, uri: String| spawn_request(stores[store].middleware(), &uri, Some(&cookie));
-            let logout = send(0, format!("/logout?delay_ms={LOGOUT_AT_MS}"));
-            let racing = send(racing_store, format!("/{action}?user=bob&delay_ms={delay}"));
-            let (logout, racing) = (logout.await.unwrap(), racing.await.unwrap());
+            let cookie = login(&sites[0], "ann").await;
+            let send = |replica: usize, script: String| sites[replica].spawn(&script, &cookie);
+            let logout = send(0, format!("wait={LOGOUT_AT_MS} logout"));
+            let racing = send(racing_replica, format!("wait={delay} {action}"));
+            let logout = logout.await;
+            let racing = racing.await;
             assert_eq!(logout.status, 401);
             assert_eq!(racing.status, 200, "the racing request has loaded the session");
 
             cluster.run_for(ms(100)).await;
-            for cookie in [&cookie, &racing.cookie.unwrap()] {
-                assert_eq!(users(&stores, cookie).await, "- - -", "{action} after {delay} ms");
+            for cookie in [&cookie, &racing.cookie_or(&cookie)] {
+                assert_eq!(users(&sites, cookie).await, "- - -", "{action} after {delay} ms");
             }
         }
     }
@@ -60,107 +56,133 @@ async fn a_request_in_flight_does_not_carry_a_session_past_a_logout(cluster: Tes
 #[cluster_test(seeds = 3)]
 async fn writes_across_a_partition_do_not_revive_a_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
-    let (updated, extended) = (login(&a, "ann").await, login(&a, "ann").await);
-    let expiring = a.save(state("ann"), &Ttl::SECOND).await.unwrap();
+    let updated = login(&a, "ann").await;
+    let extended = login(&a, "ann").await;
     cluster.partition(&[0], &[1, 2]);
-    for key in [&updated, &extended, &expiring] {
-        a.delete(key).await.unwrap();
+    for cookie in [&updated, &extended] {
+        logout(&a, cookie).await;
     }
     cluster.run_for(SETTLE).await;
 
     update(&b, &updated, "bob").await;
-    b.update_ttl(&extended, &TTL).await.unwrap();
-    let reissued = update(&b, &expiring, "bob").await;
-    let keys = [updated, extended, reissued];
-    for key in &keys {
-        assert!(load(&b, key).await.is_some(), "the other side does not know of the logout yet");
+    extend(&b, &extended, Ttl::HOUR).await;
+    let cookies = [updated, extended];
+    for cookie in &cookies {
+        assert_ne!(user(&b, cookie).await, "-", "the other side does not know of the logout yet");
     }
 
     cluster.heal();
     cluster.run_for(SETTLE).await;
-    keys.iter().for_each(|key| assert_everywhere(&cluster, key, None));
+    cookies.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
+}
+
+#[cluster_test(seeds = 4)]
+async fn renewals_across_a_partition_do_not_revive_a_session(cluster: TestCluster) {
+    let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
+    let mut cookie = login(&sites[0], "ann").await;
+    cluster.partition(&[0], &[1, 2]);
+    assert_eq!(sites[0].send("logout", &cookie).await.status, 401);
+    for replica in &sites[1..] {
+        cookie = renew(replica, &cookie).await;
+    }
+    cluster.run_for(SETTLE).await;
+    assert_eq!(users(&sites, &cookie).await, "- ann ann");
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_eq!(users(&sites, &cookie).await, "- - -");
 }
 
 #[cluster_test(seeds = 3)]
-async fn renewals_across_a_partition_do_not_revive_a_session(cluster: TestCluster) {
-    let stores: [_; 3] = start(&cluster).await;
-    let mut cookie = browser::login(&stores[0], "ann").await;
-    cluster.partition(&[0], &[1, 2]);
-    assert_eq!(request(&stores[0], "/logout", &cookie).await.status, 401);
-    for store in &stores[1..] {
-        cookie = request(store, "/renew", &cookie).await.cookie.unwrap();
-    }
-    cluster.run_for(SETTLE).await;
-    assert_eq!(users(&stores, &cookie).await, "- ann ann");
-
-    cluster.heal();
-    cluster.run_for(SETTLE).await;
-    assert_eq!(users(&stores, &cookie).await, "- - -");
-}
-
-#[cluster_test]
 async fn a_logout_outlives_a_partition_that_is_much_longer_than_the_ttl(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().ttl(secs(3600))).await;
-    let (key, control) = (login(&a, "ann").await, login(&a, "bob").await);
+    let cookie = login(&a, "ann").await;
+    let control = login(&a, "bob").await;
     cluster.partition(&[0], &[1]);
-    a.delete(&key).await.unwrap();
+    logout(&a, &cookie).await;
     cluster.run_for(SETTLE).await;
     for _ in 0..24 {
         cluster.advance_clocks(secs(1800));
         cluster.run_for(secs(5)).await;
-        b.update_ttl(&key, &TTL).await.unwrap();
-        b.update_ttl(&control, &TTL).await.unwrap();
+        extend(&b, &cookie, Ttl::HOUR).await;
+        extend(&b, &control, Ttl::HOUR).await;
     }
-    assert_eq!(load(&b, &key).await, Some(state("ann")));
+    assert_eq!(user(&b, &cookie).await, "ann");
 
     cluster.heal();
     cluster.run_for(SETTLE).await;
-    assert_everywhere(&cluster, &key, None);
+    assert_everywhere(&cluster, &cookie, None);
     assert_everywhere(&cluster, &control, Some("bob"));
 }
 
-#[cluster_test]
-async fn a_logout_stays_final_after_all_replicas_were_replaced(cluster: TestCluster) {
-    let [a, _, _] = start(&cluster).await;
-    let key = login(&a, "ann").await;
-    a.delete(&key).await.unwrap();
-    cluster.rolling_deploy(app).await;
-    let returned = update(&cluster.app(0), &key, "bob").await;
-    assert_everywhere(&cluster, &returned, None);
-}
-
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_paused_replica_catches_up_with_a_logout(cluster: TestCluster) {
     let [a, _, paused] = start(&cluster).await;
-    let key = login(&a, "ann").await;
+    let cookie = login(&a, "ann").await;
     let logout = async {
         sleep(ms(10)).await;
-        a.delete(&key).await.unwrap();
+        logout(&a, &cookie).await;
     };
+    let in_flight = paused.begin("user=bob", &cookie);
     tokio::join!(cluster.pause(2, secs(60)), logout);
-    let returned = update(&paused, &key, "bob").await;
-    assert_eq!(load(&a, &returned).await, None);
+    let returned = in_flight.await.cookie_or(&cookie);
+    assert_eq!(user(&a, &returned).await, "-");
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &returned, None);
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 4)]
 async fn a_logout_revokes_a_key_that_was_issued_on_the_other_side_of_a_partition(cluster: TestCluster) {
-    let stores: [_; 3] = start(&cluster).await;
-    let old = browser::login(&stores[0], "ann").await;
+    let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
+    let old = login(&sites[0], "ann").await;
     cluster.partition(&[0, 1], &[2]);
     cluster.run_for(SETTLE).await;
-    let renewed = request(&stores[0], "/renew", &old).await.cookie.unwrap();
-    let new = browser::login(&stores[0], "bob").await;
+    let renewed = renew(&sites[0], &old).await;
+    let new = login(&sites[0], "bob").await;
     for (cookie, before) in [(&renewed, "ann ann -"), (&new, "bob bob -")] {
-        assert_eq!(users(&stores, cookie).await, before);
-        request(&stores[2], "/logout", cookie).await;
+        assert_eq!(users(&sites, cookie).await, before);
+        sites[2].send("logout", cookie).await;
     }
-    let again = request(&stores[2], "/login?user=eve", &new).await.cookie.unwrap();
+    let again = sites[2].send("renew user=eve", &new).await.cookie.unwrap();
 
     cluster.heal();
     cluster.run_for(SETTLE).await;
-    assert_eq!(users(&stores, &renewed).await, "- - -");
-    assert_eq!(users(&stores, &new).await, "- - -");
-    assert_eq!(users(&stores, &again).await, "eve eve eve");
+    assert_eq!(users(&sites, &renewed).await, "- - -");
+    assert_eq!(users(&sites, &new).await, "- - -");
+    assert_eq!(users(&sites, &again).await, "eve eve eve");
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_logout_ends_concurrent_renewals_before_it_returns(cluster: TestCluster) {
+    let sites: [_; 3] = start(&cluster).await;
+    // An application may leave a message for the next page.
+    let script = case(&cluster, &["wait=12 logout", "wait=12 logout cart=bye"]);
+    for delay in 0..2 * LOGOUT_AT_MS {
+        let cookie = login(&sites[0], "ann").await;
+        let renewal = sites[1].send(&format!("wait={delay} renew"), &cookie);
+        let (_, renewal) = tokio::join!(sites[0].send(script, &cookie), renewal);
+        assert_eq!(renewal.status, 200);
+        assert_eq!(users(&sites, &renewal.cookie_or(&cookie)).await, "- - -", "after {delay} ms");
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_logout_without_a_load_ends_a_key_of_the_other_side_but_not_a_renewed_session(
+    cluster: TestCluster,
+) {
+    let [a, b] = start(&cluster).await;
+    let form = open_form(&a).await;
+    let ann = new_cookie(&a, "renew user=ann", &form).await;
+    b.send("lazy logout", &form).await;
+    assert_everywhere(&cluster, &ann, Some("ann"));
+    b.send("lazy logout", &ann).await;
+    assert_everywhere(&cluster, &ann, None);
+
+    cluster.partition(&[0], &[1]);
+    cluster.run_for(SETTLE).await;
+    let bob = new_cookie(&a, "renew user=bob", &open_form(&a).await).await;
+    assert_eq!(b.send("lazy logout", &bob).await.status, 401);
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &bob, None);
 }

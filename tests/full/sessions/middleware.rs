@@ -1,127 +1,194 @@
-//! The store behind the middleware of `actix-session`.
+//! Logins and renewals behind each middleware.
 
-use actix_memberlist::cluster_test;
-use actix_session::config::{BrowserSession, TtlExtensionPolicy};
+use actix_memberlist::{Config, cluster_test};
 use memberlist_tests::campaign::spawn;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{World, addr, ms, paused, secs, seed};
+use tokio::time::{Instant, sleep};
 
-use super::browser::{login, request, spawn_request, users, worker};
+use super::browser::*;
+use super::harness::site::OTHER_COOKIE;
 use super::*;
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 6)]
 async fn a_browser_logs_in_and_out_on_different_replicas(cluster: TestCluster) {
-    let stores: [_; 3] = start(&cluster).await;
-    let cookie = login(&stores[0], "ann").await;
+    let sites: [_; 3] = also_plain(&cluster, start(&cluster).await);
+    let response = sites[0].send("renew user=ann", "").await;
+    let cookie = response.cookie_with_attributes().unwrap();
     assert_eq!((cookie.secure(), cookie.http_only()), (Some(true), Some(true)));
-    assert_eq!(users(&stores, &cookie).await, "ann ann ann");
+    let cookie = response.cookie.unwrap();
+    assert_eq!(users(&sites, &cookie).await, "ann ann ann");
 
-    request(&stores[1], "/rename?user=bob", &cookie).await;
-    assert_eq!(users(&stores, &cookie).await, "bob bob bob");
+    sites[1].send("user=bob", &cookie).await;
+    assert_eq!(users(&sites, &cookie).await, "bob bob bob");
 
-    let removal = request(&stores[2], "/logout", &cookie).await.cookie.unwrap();
-    assert_eq!(removal.value(), "");
-    assert_eq!(users(&stores, &cookie).await, "- - -");
+    let removal = sites[2].send("logout", &cookie).await.cookie.unwrap();
+    assert_eq!(removal, REMOVAL);
+    assert_eq!(users(&sites, &cookie).await, "- - -");
 
-    let again = request(&stores[0], "/login?user=eve", &cookie).await.cookie.unwrap();
-    assert_eq!(users(&stores, &again).await, "eve eve eve");
-    assert_eq!(users(&stores, &cookie).await, "- - -");
+    // A client that keeps its cookie after the logout gets a new session.
+    for script in ["user=eve", "renew user=eve"] {
+        let again = new_cookie(&sites[0], script, &cookie).await;
+        assert_eq!(users(&sites, &again).await, "eve eve eve");
+    }
+    assert_eq!(users(&sites, &cookie).await, "- - -");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 6)]
 async fn a_renewal_replaces_the_key_and_restarts_the_lifetime(cluster: TestCluster) {
-    let stores: [_; 2] =
-        start_with(&cluster, SessionOptions::new().ttl(secs(60)).max_lifetime(secs(60))).await;
-    let mut cookie = login(&stores[0], "ann").await;
-    for store in stores.iter().cycle().take(4) {
+    let sites: [_; 2] = also_plain(
+        &cluster,
+        start_with(&cluster, SessionOptions::new().ttl(secs(60)).max_lifetime(secs(60))).await,
+    );
+    let mut cookie = login(&sites[0], "ann").await;
+    for replica in sites.iter().cycle().take(4) {
         cluster.run_for(secs(40)).await;
-        let renewed = request(store, "/renew", &cookie).await.cookie.unwrap();
-        assert_eq!(users(&stores, &cookie).await, "- -");
-        assert_eq!(users(&stores, &renewed).await, "ann ann");
+        let renewed = renew(replica, &cookie).await;
+        assert_eq!(users(&sites, &cookie).await, "- -");
+        assert_eq!(users(&sites, &renewed).await, "ann ann");
         cookie = renewed;
     }
 }
 
-#[cluster_test(seeds = 3)]
+#[cluster_test(seeds = 4)]
 async fn concurrent_renewals_both_stay_valid_until_a_logout(cluster: TestCluster) {
-    let stores: [_; 2] = start(&cluster).await;
-    let cookie = login(&stores[0], "ann").await;
-    let (one, other) = tokio::join!(
-        request(&stores[0], "/renew?delay_ms=1", &cookie),
-        request(&stores[1], "/renew?delay_ms=50", &cookie)
-    );
-    let (one, other) = (one.cookie.unwrap(), other.cookie.unwrap());
+    let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
+    let cookie = login(&sites[0], "ann").await;
+    let (one, other) =
+        tokio::join!(sites[0].send("wait=1 renew", &cookie), sites[1].send("wait=50 renew", &cookie));
+    let one = one.cookie.unwrap();
+    let other = other.cookie.unwrap();
     cluster.run_for(secs(1)).await;
     assert_eq!(
-        (users(&stores, &one).await, users(&stores, &other).await),
+        (users(&sites, &one).await, users(&sites, &other).await),
         ("ann ann".into(), "ann ann".into())
     );
 
-    request(&stores[0], "/logout", &one).await;
+    sites[0].send("logout", &one).await;
     cluster.run_for(ms(100)).await;
-    assert_eq!(users(&stores, &other).await, "- -");
+    assert_eq!(users(&sites, &other).await, "- -");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 6)]
 async fn a_logout_with_a_key_that_was_already_replaced_has_no_effect(cluster: TestCluster) {
-    let stores: [_; 2] = start(&cluster).await;
-    let old = login(&stores[0], "ann").await;
-    let new = request(&stores[0], "/renew", &old).await.cookie.unwrap();
-    request(&stores[1], "/logout", &old).await;
+    let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
+    let old = login(&sites[0], "ann").await;
+    let new = renew(&sites[0], &old).await;
+    sites[1].send("logout", &old).await;
     cluster.run_for(secs(1)).await;
-    assert_eq!(users(&stores, &new).await, "ann ann");
+    assert_eq!(users(&sites, &new).await, "ann ann");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 6)]
 async fn a_login_directly_after_a_logout_in_one_task_works(cluster: TestCluster) {
-    let stores: [_; 2] = start(&cluster).await;
-    let call = worker(stores[0].middleware()).await;
-    let ann = call.send("/login?user=ann", None).await.cookie.unwrap();
-    call.send("/logout", Some(&ann)).await;
-    let bob = call.send("/login?user=bob", None).await.cookie.unwrap();
+    let sites: [_; 2] = also_plain(&cluster, start(&cluster).await);
+    let worker = &sites[0];
+    let ann = worker.send("renew user=ann", "").await.cookie.unwrap();
+    worker.send("logout", &ann).await;
+    let bob = worker.send("renew user=bob", "").await.cookie.unwrap();
     cluster.run_for(secs(1)).await;
-    assert_eq!(users(&stores, &ann).await, "- -");
-    assert_eq!(users(&stores, &bob).await, "bob bob");
+    assert_eq!(users(&sites, &ann).await, "- -");
+    assert_eq!(users(&sites, &bob).await, "bob bob");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 4)]
 async fn a_login_beside_the_logout_of_another_user_on_one_worker_is_not_a_renewal(cluster: TestCluster) {
-    let stores: [_; 1] = start(&cluster).await;
-    let call = worker(stores[0].middleware()).await;
-    let ann = login(&stores[0], "ann").await;
-    let renewal = spawn_request(stores[0].middleware(), "/renew?delay_ms=50", Some(&ann));
-    let logout = spawn({
-        let call = call.clone();
-        async move { call.send("/logout", Some(&ann)).await }
-    });
+    let sites: [_; 1] = also_plain(&cluster, start(&cluster).await);
+    let worker = &sites[0];
+    let ann = login(&sites[0], "ann").await;
+    let renewal = worker.spawn("wait=50 renew", &ann);
+    let logout = worker.spawn("logout", &ann);
+    let worker = worker.clone();
     // This task runs directly after the logout, before the store has revoked the renewals.
     let bob = spawn(async move {
-        logout.await.unwrap();
-        call.send("/login?user=bob", None).await
+        logout.await;
+        worker.send("renew user=bob", "").await
     });
-    assert_eq!(users(&stores, &renewal.await.unwrap().cookie.unwrap()).await, "-");
-    assert_eq!(users(&stores, &bob.await.unwrap().cookie.unwrap()).await, "bob");
+    assert_eq!(users(&sites, &renewal.await.cookie_or(&ann)).await, "-");
+    assert_eq!(users(&sites, &bob.await.unwrap().cookie.unwrap()).await, "bob");
 }
 
-#[cluster_test]
-async fn the_middleware_uses_the_ttl_of_the_store_and_can_extend_it_on_each_request(cluster: TestCluster) {
-    let stores: [_; 2] = start_with(&cluster, SessionOptions::new().ttl(secs(60))).await;
-    let (idle, active) = (login(&stores[0], "ann").await, login(&stores[0], "bob").await);
-    let sliding = BrowserSession::default()
-        .state_ttl(Ttl::MINUTE)
-        .state_ttl_extension_policy(TtlExtensionPolicy::OnEveryRequest);
-    for (store, idle_users) in stores.iter().cycle().zip(["ann ann", "- -", "- -", "- -"]) {
-        cluster.run_for(secs(40)).await;
-        let middleware = store.middleware().session_lifecycle(sliding.clone());
-        assert_eq!(spawn_request(middleware, "/me", Some(&active)).await.unwrap().body, "bob");
-        assert_eq!(users(&stores, &idle).await, idle_users);
+#[cluster_test(seeds = 6)]
+async fn an_error_of_the_store_is_status_500_and_keeps_the_session(cluster: TestCluster) {
+    let sites: [_; 2] =
+        also_plain(&cluster, start_with(&cluster, SessionOptions::new().max_session_bytes(50)).await);
+    let cookie = login(&sites[0], "ann").await;
+    let response = sites[1].send(&format!("user={}", "x".repeat(50)), &cookie).await;
+    assert_eq!(response.status, 500);
+    assert_eq!(users(&sites, &cookie).await, "ann ann");
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_request_that_overlaps_a_renewal_neither_logs_the_user_out_nor_gets_a_valid_key(
+    cluster: TestCluster,
+) {
+    let sites = start::<2>(&cluster).await;
+    // The request begins before or after the renewal, and ends before, during or after it.
+    for (begin, duration) in (0..24).map(|duration| (0, duration)).chain((8..24).map(|begin| (begin, 1))) {
+        for action in ["user=eve", "me"] {
+            let old = login(&sites[0], "ann").await;
+            let renew = sites[0].send("wait=10 renew user=bob", &old);
+            let overlap = async {
+                sleep(ms(begin)).await;
+                sites[1].sliding(Ttl::weeks(2)).send(&format!("wait={duration} {action}"), &old).await
+            };
+            let (renewal, other) = tokio::join!(renew, overlap);
+            let case = format!("{action} from {begin} ms for {duration} ms");
+            assert!(
+                other.cookie.is_none() || other.received < renewal.received,
+                "{case} has replaced the new cookie"
+            );
+            assert!(other.header("set-cookie").contains(&OTHER_COOKIE), "{case}");
+            assert_eq!(users(&sites, &renewal.cookie.unwrap()).await, "bob bob", "{case}");
+            for cookie in other.cookie.iter().chain([&old]) {
+                assert_eq!(users(&sites, cookie).await, "- -", "{case}");
+            }
+        }
     }
 }
 
-#[cluster_test]
-async fn an_error_of_the_store_is_status_500_and_keeps_the_session(cluster: TestCluster) {
-    let stores: [_; 2] = start_with(&cluster, SessionOptions::new().max_session_bytes(50)).await;
-    let cookie = login(&stores[0], "ann").await;
-    let response = request(&stores[1], &format!("/rename?user={}", "x".repeat(50)), &cookie).await;
-    assert_eq!(response.status, 500);
-    assert_eq!(users(&stores, &cookie).await, "ann ann");
+#[cluster_test(seeds = 3)]
+async fn a_client_that_missed_its_new_cookie_can_log_in_again(cluster: TestCluster) {
+    let sites = start::<2>(&cluster).await;
+    let old = login(&sites[0], "ann").await;
+    sites[0].send("renew", &old).await;
+    let again = sites[1].send("renew user=bob", &old).await.cookie.unwrap();
+    assert_eq!(users(&sites, &again).await, "bob bob");
+    cluster.run_for(secs(10)).await;
+    let anonymous = sites[1].send("user=eve", &old).await.cookie.unwrap();
+    assert_eq!(users(&sites, &anonymous).await, "eve eve");
+}
+
+#[test]
+fn an_unsynced_or_stopped_replica_responds_with_503_immediately() {
+    for adapter in Adapter::ALL {
+        paused(async {
+            let world = World::new(1, Config::lan());
+            let first = Site::new(adapter, app(world.builder(0).start().await.unwrap()).await);
+            let cookie = login(&first, "ann").await;
+            world.network.unplug(addr(0));
+            let node = world.builder(1).seeds([seed(0)]).start().await.unwrap();
+            let late = Site::new(adapter, app(node.clone()).await);
+            let assert_unavailable = async || {
+                let began = Instant::now();
+                for (script, cookie) in [("me", &*cookie), ("renew user=bob", ""), ("user=guest", "")] {
+                    let response = late.send(script, cookie).await;
+                    assert!(
+                        response.status == 503
+                            && response.header("retry-after") == ["1"]
+                            && response.cookie.is_none(),
+                        "{response:?}"
+                    );
+                }
+                let without_session = late.send("me", "").await;
+                assert_eq!((without_session.status, began.elapsed()), (401, Duration::ZERO));
+            };
+            assert_unavailable().await;
+
+            world.network.plug_in(addr(0));
+            sleep(SETTLE).await;
+            assert_eq!(user(&late, &cookie).await, "ann");
+            node.leave(secs(5)).await.unwrap();
+            assert_unavailable().await;
+        });
+    }
 }

@@ -1,12 +1,14 @@
-//! Each method of `SessionStore`, called on one replica and observed on all replicas.
+//! Each method of `SessionStore`, called on one replica and observed on all replicas. The tests with two seeds
+//! are about the keys of `actix-session`, whose `update` can return a new key.
 
 use std::collections::BTreeSet;
 
 use actix_memberlist::cluster_test;
 use actix_session::storage::generate_session_key;
-use memberlist_tests::{ms, secs};
+use memberlist_tests::secs;
 use serde_json::json;
 
+use super::calls::*;
 use super::*;
 
 #[cluster_test(seeds = 5)]
@@ -25,7 +27,7 @@ async fn save_update_and_delete_are_visible_everywhere_when_they_return(cluster:
     assert_everywhere(&cluster, &bystander, Some("bystander"));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn load_returns_exactly_the_last_state_of_any_json(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let rich = json!({
@@ -35,29 +37,30 @@ async fn load_returns_exactly_the_last_state_of_any_json(cluster: TestCluster) {
     let key = a.save(rich.clone(), &TTL).await.unwrap();
     assert_eq!(load(&b, &key).await.as_ref(), Some(rich));
 
-    b.update(copy(&key), State::new(), &TTL).await.unwrap();
+    b.update(&key, State::new(), &TTL).await.unwrap();
     assert_eq!(load(&a, &key).await, Some(State::new()));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 2)]
 async fn each_save_returns_a_new_key_of_64_alphanumeric_characters(cluster: TestCluster) {
     let [store] = start(&cluster).await;
     let mut keys = BTreeSet::new();
     for _ in 0..100 {
-        let key = String::from(login(&store, "ann").await);
+        let key = login(&store, "ann").await;
         assert!(key.len() == 64 && key.chars().all(|c| c.is_ascii_alphanumeric()), "{key}");
         assert!(keys.insert(key));
     }
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 2)]
 async fn unknown_and_foreign_keys_identify_no_session(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let other_store = app_with(SessionOptions::new().name("other"))(cluster.node(0)).await;
+    let other_store = Calls::of(&cluster, other_store);
     let texts =
         [String::new(), "0".repeat(64), "f".repeat(64), "ü".repeat(32), "€".repeat(21), "a".repeat(4064)];
-    let mut keys = Vec::from(texts.map(key_from));
-    keys.extend([generate_session_key(), login(&other_store, "other").await]);
+    let mut keys = Vec::from(texts);
+    keys.extend([generate_session_key().into(), login(&other_store, "other").await]);
     for key in &keys {
         assert_everywhere(&cluster, key, None);
         a.update_ttl(key, &TTL).await.unwrap();
@@ -71,50 +74,18 @@ async fn unknown_and_foreign_keys_identify_no_session(cluster: TestCluster) {
     assert_eq!(load(&other_store, keys.last().unwrap()).await, Some(state("other")));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_key_with_any_character_changed_identifies_no_session(cluster: TestCluster) {
     let [store] = start(&cluster).await;
-    let key = String::from(login(&store, "ann").await);
+    let key = login(&store, "ann").await;
     for index in 0..key.len() {
         let mut changed = key.clone();
         changed.replace_range(index..=index, if key[index..].starts_with('1') { "2" } else { "1" });
-        assert_everywhere(&cluster, &key_from(changed), None);
+        assert_everywhere(&cluster, &changed, None);
     }
 }
 
-#[cluster_test]
-async fn a_session_expires_after_the_ttl_of_its_last_write(cluster: TestCluster) {
-    let [a, b, _] = start(&cluster).await;
-    for (first, second) in [(30, None), (30, Some(90)), (90, Some(30))] {
-        for is_update in [false, true] {
-            let key = a.save(state("ann"), &Ttl::seconds(first)).await.unwrap();
-            if let Some(second) = second.map(Ttl::seconds) {
-                cluster.run_for(secs(10)).await;
-                if is_update {
-                    b.update(copy(&key), state("ann"), &second).await.unwrap();
-                } else {
-                    b.update_ttl(&key, &second).await.unwrap();
-                }
-            }
-            cluster.run_for(secs(second.unwrap_or(first).unsigned_abs()) - ms(100)).await;
-            assert_everywhere(&cluster, &key, Some("ann"));
-            cluster.run_for(ms(200)).await;
-            assert_everywhere(&cluster, &key, None);
-        }
-    }
-}
-
-#[cluster_test]
-async fn an_extension_just_before_the_expiry_is_confirmed_by_all_replicas(cluster: TestCluster) {
-    let [a, b, _] = start(&cluster).await;
-    let key = a.save(state("ann"), &Ttl::seconds(5)).await.unwrap();
-    b.update_ttl(&key, &TTL).await.unwrap();
-    cluster.partition(&[1], &[0, 2]);
-    cluster.run_for(secs(6)).await;
-    assert_everywhere(&cluster, &key, Some("ann"));
-}
-
-#[cluster_test]
+#[cluster_test(seeds = 2)]
 async fn an_expired_key_stays_expired_and_update_issues_a_new_key(cluster: TestCluster) {
     let [a, b, c] = start(&cluster).await;
     let key = a.save(state("ann"), &Ttl::SECOND).await.unwrap();
@@ -131,7 +102,7 @@ async fn an_expired_key_stays_expired_and_update_issues_a_new_key(cluster: TestC
     assert_everywhere(&cluster, &issued, None);
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_ttl_of_zero_or_less_expires_the_session_even_where_the_clock_is_behind(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     cluster.set_clock(2, cluster.now() - secs(60));
@@ -139,7 +110,7 @@ async fn a_ttl_of_zero_or_less_expires_the_session_even_where_the_clock_is_behin
         let saved = a.save(state("ann"), &ttl).await.unwrap();
         assert_everywhere(&cluster, &saved, None);
 
-        let updated = b.update(login(&a, "ann").await, state("bob"), &ttl).await.unwrap();
+        let updated = b.update(&login(&a, "ann").await, state("bob"), &ttl).await.unwrap();
         assert_everywhere(&cluster, &updated, None);
 
         let shortened = login(&a, "ann").await;
@@ -148,80 +119,7 @@ async fn a_ttl_of_zero_or_less_expires_the_session_even_where_the_clock_is_behin
     }
 }
 
-#[cluster_test]
-async fn a_ttl_above_that_of_the_store_works_up_to_the_maximum_lifetime(cluster: TestCluster) {
-    let [a, b] = start_with(&cluster, SessionOptions::new().ttl(8 * HOUR)).await;
-    let (day, endless) = (a.save(state("ann"), &Ttl::DAY).await.unwrap(), login(&a, "bob").await);
-    b.update_ttl(&endless, &Ttl::MAX).await.unwrap();
-    for (hours, users) in
-        [(23, [Some("ann"), Some("bob")]), (29 * 24, [None, Some("bob")]), (2, [None, None])]
-    {
-        advance(&cluster, hours * HOUR).await;
-        assert_everywhere(&cluster, &day, users[0]);
-        assert_everywhere(&cluster, &endless, users[1]);
-    }
-}
-
-#[cluster_test]
-async fn a_shortened_session_stays_expired_when_its_entries_are_dropped(cluster: TestCluster) {
-    let [a, b] = start(&cluster).await;
-    let key = a.save(state("ann"), &Ttl::WEEK).await.unwrap();
-    b.update_ttl(&key, &Ttl::MINUTE).await.unwrap();
-    advance(&cluster, DAY).await;
-    assert_everywhere(&cluster, &key, None);
-}
-
-#[cluster_test]
-async fn extensions_keep_a_session_until_its_maximum_lifetime(cluster: TestCluster) {
-    let stores: [_; 3] =
-        start_with(&cluster, SessionOptions::new().ttl(secs(60)).max_lifetime(secs(310))).await;
-    let key = stores[0].save(state("ann"), &Ttl::MINUTE).await.unwrap();
-    for store in stores.iter().cycle().take(10) {
-        cluster.run_for(secs(30)).await;
-        assert_everywhere(&cluster, &key, Some("ann"));
-        store.update_ttl(&key, &Ttl::MINUTE).await.unwrap();
-    }
-    cluster.run_for(secs(11)).await;
-    assert_everywhere(&cluster, &key, None);
-    let returned = stores[1].update(key, state("bob"), &Ttl::MINUTE).await.unwrap();
-    assert_everywhere(&cluster, &returned, None);
-}
-
 #[cluster_test(seeds = 3)]
-async fn the_later_update_wins_and_an_extension_does_not_undo_it(cluster: TestCluster) {
-    let [a, b, c] = start(&cluster).await;
-    let key = login(&a, "ann").await;
-    cluster.partition(&[0], &[1, 2]);
-    cluster.partition(&[1], &[2]);
-    cluster.run_for(SETTLE).await;
-
-    let mut earlier = state("earlier");
-    earlier.insert("cart".to_owned(), "apples".into());
-    a.update(copy(&key), earlier, &TTL).await.unwrap();
-    cluster.run_for(secs(1)).await;
-    update(&b, &key, "later").await;
-    cluster.run_for(secs(1)).await;
-    c.update_ttl(&key, &TTL).await.unwrap();
-
-    cluster.heal();
-    cluster.run_for(SETTLE).await;
-    assert_everywhere(&cluster, &key, Some("later"));
-}
-
-#[cluster_test]
-async fn a_replica_whose_clock_is_behind_can_update_and_delete(cluster: TestCluster) {
-    let [ahead, behind] = start(&cluster).await;
-    cluster.set_clock(1, cluster.now() - secs(600));
-    let key = login(&ahead, "ann").await;
-    ahead.update_ttl(&key, &TTL).await.unwrap();
-    cluster.run_for(secs(1)).await;
-    update(&behind, &key, "bob").await;
-    assert_everywhere(&cluster, &key, Some("bob"));
-    behind.delete(&key).await.unwrap();
-    assert_everywhere(&cluster, &key, None);
-}
-
-#[cluster_test]
 async fn a_save_directly_after_repeated_deletes_is_a_new_login(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
     let old = login(&a, "ann").await;
@@ -230,4 +128,72 @@ async fn a_save_directly_after_repeated_deletes_is_a_new_login(cluster: TestClus
     let new = login(&b, "bob").await;
     assert_everywhere(&cluster, &new, Some("bob"));
     assert_everywhere(&cluster, &old, None);
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_deploy_can_change_all_options_except_the_name(cluster: TestCluster) {
+    let [a, _] = start(&cluster).await;
+    let kept = login(&a, "ann").await;
+    let ended = login(&a, "bob").await;
+    a.delete(&ended).await.unwrap();
+    let options = SessionOptions::new().ttl(secs(7200)).max_lifetime(secs(9000)).timeout(secs(5));
+    let options = options.max_bytes(1 << 20).max_revocation_bytes(1 << 20).max_session_bytes(100);
+    cluster.rolling_deploy(app_with(options)).await;
+    assert_everywhere(&cluster, &kept, Some("ann"));
+    assert_everywhere(&cluster, &update(&Calls::of(&cluster, cluster.app(0)), &ended, "bob").await, None);
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_logout_stays_final_after_all_replicas_were_replaced(cluster: TestCluster) {
+    let [a, _, _] = start(&cluster).await;
+    let key = login(&a, "ann").await;
+    a.delete(&key).await.unwrap();
+    cluster.rolling_deploy(app).await;
+    let returned = update(&Calls::of(&cluster, cluster.app(0)), &key, "bob").await;
+    assert_everywhere(&cluster, &returned, None);
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_field_can_be_a_json_pointer(cluster: TestCluster) {
+    let [a] = start(&cluster).await;
+    for state in [
+        json!({ "a/b": { "id": 7 } }),
+        json!({ "a/b": { "id": "7" } }),
+        json!({ "/a": 7 }),
+        json!({ "a": 8 }),
+    ] {
+        a.save(state.as_object().unwrap().clone(), &TTL).await.unwrap();
+    }
+    for (field, value, count) in
+        [("id", 7, 0), ("", 7, 0), ("/", 7, 0), ("/a~1b/id", 7, 1), ("/a", 7, 1), ("/a", 8, 1)]
+    {
+        assert_eq!(a.store.end_where(field, &value).await, Ok(count), "{field}");
+    }
+    assert_eq!(a.store.end_matching(|_| true).await, Ok(1));
+}
+
+#[cluster_test(seeds = 3)]
+async fn the_longest_ttl_ends_at_the_maximum_lifetime(cluster: TestCluster) {
+    let [a] = start(&cluster).await;
+    let key = login(&a, "ann").await;
+    a.update_ttl(&key, &Ttl::MAX).await.unwrap();
+    for (time, user) in [(30 * DAY - HOUR, Some("ann")), (2 * HOUR, None)] {
+        advance(&cluster, time).await;
+        assert_everywhere(&cluster, &key, user);
+    }
+}
+
+#[cluster_test(seeds = 2)]
+async fn a_key_that_update_issues_across_a_partition_does_not_revive_a_session(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    let expiring = a.save(state("ann"), &Ttl::SECOND).await.unwrap();
+    cluster.partition(&[0], &[1]);
+    a.delete(&expiring).await.unwrap();
+    cluster.run_for(SETTLE).await;
+    let reissued = update(&b, &expiring, "bob").await;
+    assert_eq!(load(&b, &reissued).await, Some(state("bob")));
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &reissued, None);
 }

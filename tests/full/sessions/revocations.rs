@@ -3,7 +3,7 @@
 use actix_memberlist::cluster_test;
 use memberlist_tests::secs;
 
-use super::browser::{self, Front, Own, request, spawn_request, users};
+use super::browser::*;
 use super::*;
 
 const BUDGET: usize = 32 << 10;
@@ -13,18 +13,24 @@ fn options() -> SessionOptions {
 }
 
 /// Logs a user in for longer than each test lasts, and lets the cookie come back.
-async fn long_login(store: &ClusterSessionStore, user: &str) -> SessionKey {
-    let key = store.save(state(user), &Ttl::days(20)).await.unwrap();
-    load(store, &key).await.unwrap();
-    key
+async fn long_login(replica: &Site, name: &str) -> String {
+    let cookie = login(&replica.with_ttl(Ttl::days(20)), name).await;
+    assert_eq!(user(replica, &cookie).await, name);
+    cookie
+}
+
+/// A direct call leaves one revocation with each adapter, and succeeds even if a burst fills the small budget.
+async fn leave_revocation(store: &calls::Calls) {
+    store.delete(&calls::login(store, "eve").await).await.unwrap();
 }
 
 /// Ends so many sessions over ten hours that all earlier revocations are evicted.
 async fn log_out_many(cluster: &TestCluster, through: usize) {
-    let (store, node) = (cluster.app::<ClusterSessionStore>(through), cluster.node(through));
+    let store = calls::Calls::of(cluster, cluster.app(through));
+    let node = cluster.node(through);
     let before = metrics(&node, ".revoked");
     for _ in 0..10 {
-        join_all((0..25).map(|_| async { store.delete(&login(&store, "eve").await).await.unwrap() })).await;
+        join_all((0..25).map(|_| leave_revocation(&store))).await;
         advance(cluster, HOUR).await;
     }
     let map = metrics(&node, ".revoked");
@@ -34,11 +40,12 @@ async fn log_out_many(cluster: &TestCluster, through: usize) {
 #[cluster_test(seeds = 3)]
 async fn a_replica_that_returns_from_a_long_partition_revives_no_session(cluster: TestCluster) {
     let [a, _, isolated] = start_with(&cluster, options()).await;
-    let (idle, used, kept) =
-        (long_login(&a, "ann").await, long_login(&a, "ann").await, long_login(&a, "bob").await);
+    let idle = long_login(&a, "ann").await;
+    let used = long_login(&a, "ann").await;
+    let kept = long_login(&a, "bob").await;
     cluster.network().unplug(cluster.replica(2).addr());
-    for key in [&idle, &used] {
-        a.delete(key).await.unwrap();
+    for cookie in [&idle, &used] {
+        logout(&a, cookie).await;
     }
     log_out_many(&cluster, 0).await;
     // None of the replicas that had the revocations is left.
@@ -46,19 +53,19 @@ async fn a_replica_that_returns_from_a_long_partition_revives_no_session(cluster
         cluster.start(1, app_with(options())).await;
         cluster.terminate(0, secs(10)).await;
     }
-    isolated.update(copy(&used), state("ann"), &Ttl::DAY).await.unwrap();
+    update(&isolated, &used, "eve").await;
     let recent = long_login(&isolated, "joe").await;
-    assert_eq!(load(&isolated, &idle).await, Some(state("ann")), "the replica was not isolated");
+    assert_eq!(user(&isolated, &idle).await, "ann", "the replica was not isolated");
 
     cluster.heal();
     cluster.run_for(SETTLE).await;
-    assert_eq!(ready_stores(&cluster).len(), 3);
-    for (key, user) in [(&idle, None), (&used, None), (&kept, Some("bob")), (&recent, Some("joe"))] {
-        assert_everywhere(&cluster, key, user);
+    assert_eq!(ready_sites(&cluster).len(), 3);
+    for (cookie, user) in [(&idle, None), (&used, None), (&kept, Some("bob")), (&recent, Some("joe"))] {
+        assert_everywhere(&cluster, cookie, user);
     }
 }
 
-#[cluster_test(seeds = 4)]
+#[cluster_test(seeds = 6)]
 async fn an_old_file_revives_no_session(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let start_on = async |disk: usize| {
@@ -66,17 +73,18 @@ async fn an_old_file_revives_no_session(cluster: TestCluster) {
     };
     start_on(0).await;
     start_on(1).await;
-    let store: ClusterSessionStore = cluster.app(0);
-    let (ended, kept) = (long_login(&store, "ann").await, long_login(&store, "bob").await);
+    let replica = site(&cluster, 0);
+    let ended = long_login(&replica, "ann").await;
+    let kept = long_login(&replica, "bob").await;
     // The revocations of the old file and those of the running replica do not fit into one budget.
     log_out_many(&cluster, 0).await;
     cluster.terminate(1, secs(5)).await;
-    store.delete(&ended).await.unwrap();
-    let later = long_login(&store, "joe").await;
+    logout(&replica, &ended).await;
+    let later = long_login(&replica, "joe").await;
     log_out_many(&cluster, 0).await;
 
     // The old file meets a running replica, or is the first to start after a stop of all replicas.
-    if cluster.seed().is_multiple_of(2) {
+    if case(&cluster, &[true, false]) {
         start_on(1).await;
         assert_everywhere(&cluster, &ended, None);
     } else {
@@ -87,33 +95,34 @@ async fn an_old_file_revives_no_session(cluster: TestCluster) {
         cluster.run_for(secs(5)).await;
     }
     cluster.rolling_deploy(app_with(options())).await;
-    for (key, user) in [(&ended, None), (&kept, Some("bob")), (&later, Some("joe"))] {
-        assert_everywhere(&cluster, key, user);
+    for (cookie, user) in [(&ended, None), (&kept, Some("bob")), (&later, Some("joe"))] {
+        assert_everywhere(&cluster, cookie, user);
     }
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn an_isolated_replica_that_evicts_ends_only_the_sessions_that_it_has_logged_out(cluster: TestCluster) {
     let [a, _, isolated] = start_with(&cluster, options()).await;
-    let (ended, kept) = (long_login(&a, "ann").await, long_login(&a, "bob").await);
+    let ended = long_login(&a, "ann").await;
+    let kept = long_login(&a, "bob").await;
     cluster.partition(&[0, 1], &[2]);
-    isolated.delete(&ended).await.unwrap();
+    logout(&isolated, &ended).await;
     cluster.run_for(2 * SETTLE).await;
     let during = long_login(&a, "joe").await;
     log_out_many(&cluster, 2).await;
     cluster.heal();
     cluster.run_for(SETTLE).await;
-    for (key, user) in [(&ended, None), (&kept, Some("bob")), (&during, Some("joe"))] {
-        assert_everywhere(&cluster, key, user);
+    for (cookie, user) in [(&ended, None), (&kept, Some("bob")), (&during, Some("joe"))] {
+        assert_everywhere(&cluster, cookie, user);
     }
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_logout_on_a_quiet_isolated_replica_takes_effect_after_a_long_partition(cluster: TestCluster) {
     let [a, _, isolated] = start_with(&cluster, options()).await;
     let ended = long_login(&a, "ann").await;
     cluster.partition(&[0, 1], &[2]);
-    isolated.delete(&ended).await.unwrap();
+    logout(&isolated, &ended).await;
     cluster.run_for(SETTLE).await;
     log_out_many(&cluster, 0).await;
     cluster.heal();
@@ -124,10 +133,10 @@ async fn a_logout_on_a_quiet_isolated_replica_takes_effect_after_a_long_partitio
 #[cluster_test(seeds = 4)]
 async fn a_replica_that_returns_catches_up_before_it_decides_which_sessions_are_valid(cluster: TestCluster) {
     let [a, ..] = start_with::<3>(&cluster, options()).await;
-    let sliding = a.save(state("ann"), &Ttl::hours(12)).await.unwrap();
+    let sliding = login(&a.with_ttl(Ttl::hours(12)), "ann").await;
     log_out_many(&cluster, 0).await;
     cluster.partition(&[0, 1], &[2]);
-    a.update_ttl(&sliding, &Ttl::WEEK).await.unwrap();
+    extend(&a, &sliding, Ttl::WEEK).await;
     cluster.run_for(SETTLE).await;
     let during = long_login(&a, "joe").await;
     // These make the sessions arrive later than the revocations.
@@ -140,11 +149,11 @@ async fn a_replica_that_returns_catches_up_before_it_decides_which_sessions_are_
     assert_everywhere(&cluster, &during, Some("joe"));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_replica_that_has_evicted_sessions_for_its_small_budget_ends_none_of_them(cluster: TestCluster) {
     let [large] = start_with(&cluster, options()).await;
     cluster.start(1, app_with(options().max_bytes(32 << 10))).await;
-    let keys = join_all((0..100).map(|_| long_login(&large, "ann"))).await;
+    let cookies = join_all((0..100).map(|_| long_login(&large, "ann"))).await;
     log_out_many(&cluster, 0).await;
     cluster.run_for(SETTLE).await;
     let small = metrics(&cluster.node(1), ".revoked");
@@ -152,19 +161,19 @@ async fn a_replica_that_has_evicted_sessions_for_its_small_budget_ends_none_of_t
 
     cluster.partition(&[0], &[1]);
     cluster.run_for(SETTLE).await;
-    let small: ClusterSessionStore = cluster.app(1);
+    let small = calls::Calls::of(&cluster, cluster.app(1));
     for _ in 0..100 {
-        small.delete(&login(&small, "eve").await).await.unwrap();
+        leave_revocation(&small).await;
     }
     advance(&cluster, 2 * HOUR).await;
     cluster.heal();
     cluster.run_for(SETTLE).await;
-    for key in &keys {
-        assert_eq!(load(&large, key).await, Some(state("ann")));
+    for cookie in &cookies {
+        assert_eq!(user(&large, cookie).await, "ann");
     }
 }
 
-#[cluster_test(seeds = 2)]
+#[cluster_test(seeds = 3)]
 async fn an_old_file_that_starts_first_ends_no_session_that_was_extended_since(cluster: TestCluster) {
     let disks = [MemoryStore::new(), MemoryStore::new()];
     let start_on = async |disk: usize| {
@@ -172,12 +181,12 @@ async fn an_old_file_that_starts_first_ends_no_session_that_was_extended_since(c
     };
     start_on(0).await;
     start_on(1).await;
-    let store: ClusterSessionStore = cluster.app(0);
-    let sliding = store.save(state("ann"), &Ttl::hours(12)).await.unwrap();
+    let replica = site(&cluster, 0);
+    let sliding = login(&replica.with_ttl(Ttl::hours(12)), "ann").await;
     log_out_many(&cluster, 0).await;
     cluster.terminate(1, secs(5)).await;
-    store.update_ttl(&sliding, &Ttl::WEEK).await.unwrap();
-    let later = long_login(&store, "joe").await;
+    extend(&replica, &sliding, Ttl::WEEK).await;
+    let later = long_login(&replica, "joe").await;
     log_out_many(&cluster, 0).await;
     cluster.terminate(0, secs(5)).await;
 
@@ -185,77 +194,77 @@ async fn an_old_file_that_starts_first_ends_no_session_that_was_extended_since(c
     cluster.run_for(SETTLE).await;
     start_on(0).await;
     cluster.run_for(SETTLE).await;
-    assert_eq!(ready_stores(&cluster).len(), 2);
+    assert_eq!(ready_sites(&cluster).len(), 2);
     assert_everywhere(&cluster, &sliding, Some("ann"));
     assert_everywhere(&cluster, &later, Some("joe"));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_canary_with_a_short_lifetime_ends_no_older_session(cluster: TestCluster) {
-    let [store] = start_with(&cluster, options().max_revocation_bytes(4 * BUDGET)).await;
-    let idle = long_login(&store, "ann").await;
+    let [replica] = start_with(&cluster, options().max_revocation_bytes(4 * BUDGET)).await;
+    let idle = long_login(&replica, "ann").await;
     advance(&cluster, 3 * DAY).await;
     cluster.start(1, app_with(options().ttl(HOUR).max_lifetime(DAY))).await;
     log_out_many(&cluster, 1).await;
     assert!(metrics(&cluster.node(0), ".allowed").entries > 0);
-    assert_eq!(load(&store, &idle).await, Some(state("ann")));
+    assert_eq!(user(&replica, &idle).await, "ann");
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn writes_that_raced_with_a_logout_stay_without_effect_after_the_eviction(cluster: TestCluster) {
-    let stores: [_; 2] = start_with(&cluster, options()).await;
-    let own = stores.clone().map(Own);
-    let (cookie, key) = (browser::login(&own[0], "ann").await, long_login(&stores[0], "ann").await);
+    let sites: [_; 2] = start_with(&cluster, options()).await;
+    let cookie = login(&sites[0], "ann").await;
+    let changed = long_login(&sites[0], "ann").await;
     cluster.partition(&[0], &[1]);
-    request(&own[0], "/logout", &cookie).await;
-    stores[0].delete(&key).await.unwrap();
-    let renewed = request(&own[1], "/renew", &cookie).await.cookie.unwrap();
-    stores[1].update(copy(&key), state("ann"), &Ttl::days(20)).await.unwrap();
+    sites[0].send("logout", &cookie).await;
+    logout(&sites[0], &changed).await;
+    let renewed = renew(&sites[1], &cookie).await;
+    update(&sites[1], &changed, "bob").await;
+    let in_flight = sites[1].begin("user=eve", &changed);
     cluster.heal();
     cluster.run_for(SETTLE).await;
 
     log_out_many(&cluster, 0).await;
-    assert_eq!(users(&own, &renewed).await, "- -");
-    assert_everywhere(&cluster, &update(&stores[1], &key, "ann").await, None);
+    assert_eq!(users(&sites, &renewed).await, "- -");
+    assert_everywhere(&cluster, &in_flight.await.cookie_or(&changed), None);
     assert_eq!(metrics(&cluster.node(0), "").entries, 0);
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_single_replica_does_not_recreate_a_session_whose_revocation_is_gone(cluster: TestCluster) {
-    let [store] = start_with(&cluster, options()).await;
+    let [replica] = start_with(&cluster, options()).await;
     advance(&cluster, HOUR).await;
-    let (ended, kept) = (long_login(&store, "ann").await, long_login(&store, "bob").await);
-    store.delete(&ended).await.unwrap();
+    let ended = long_login(&replica, "ann").await;
+    let kept = long_login(&replica, "bob").await;
+    let in_flight = replica.begin("user=eve", &ended);
+    logout(&replica, &ended).await;
     log_out_many(&cluster, 0).await;
-    assert_everywhere(&cluster, &update(&store, &ended, "ann").await, None);
+    assert_everywhere(&cluster, &in_flight.await.cookie_or(&ended), None);
     assert_everywhere(&cluster, &kept, Some("bob"));
 }
 
-#[cluster_test]
+#[cluster_test(seeds = 3)]
 async fn a_flood_of_anonymous_logouts_fails_no_login(cluster: TestCluster) {
-    let stores: [_; 3] = start_with(&cluster, options()).await;
-    let own = stores.clone().map(Own);
-    let (bystander, mut refused) = (browser::login(&own[0], "bob").await, 0);
-    let open_form = async || {
-        spawn_request(own[1].middleware(), "/rename?user=guest", None).await.unwrap().cookie.unwrap()
-    };
+    let sites: [_; 3] = start_with(&cluster, options()).await;
+    let bystander = login(&sites[0], "bob").await;
+    let mut refused = 0;
+
     for _ in 0..300 {
-        let form = open_form().await;
-        refused += usize::from(request(&own[2], "/logout", &form).await.status == 500);
-        assert_eq!(users(&own, &form).await, "- - -");
+        let form = open_form(&sites[1]).await;
+        refused += usize::from(sites[2].send("logout", &form).await.status == 500);
+        assert_eq!(users(&sites, &form).await, "- - -");
     }
     assert!((100..200).contains(&refused), "{refused} logouts were reported as not final");
 
-    let (form, plain_form) = (open_form().await, open_form().await);
-    let logins = [
-        request(&own[0], "/login?user=ann", &form).await,
-        request(&stores[0], "/login?user=ann", &plain_form).await,
-    ];
-    for (login, form) in logins.iter().zip([form, plain_form]) {
-        assert_eq!(users(&own, login.cookie.as_ref().unwrap()).await, "ann ann ann");
-        assert_eq!(users(&own, &form).await, "- - -");
+    for sites in [sites.clone(), sites.each_ref().map(Site::plain)] {
+        let form = open_form(&sites[1]).await;
+        for old in [&*form, ""] {
+            let cookie = new_cookie(&sites[0], "renew user=ann", old).await;
+            assert_eq!(users(&sites, &cookie).await, "ann ann ann");
+        }
+        assert_eq!(users(&sites, &form).await, "- - -");
     }
     advance(&cluster, HOUR).await;
-    assert_eq!(users(&own, &bystander).await, "bob bob bob");
-    assert_eq!(request(&own[0], "/logout", &bystander).await.status, 401);
+    assert_eq!(users(&sites, &bystander).await, "bob bob bob");
+    assert_eq!(sites[0].send("logout", &bystander).await.status, 401);
 }

@@ -4,22 +4,22 @@ use actix_memberlist::{ClusterBuilder, Config};
 use memberlist_tests::loopback::{local, real, started};
 use memberlist_tests::wall_clock::WallClock;
 use memberlist_tests::{World, paused};
-use tower_sessions::cookie::time::OffsetDateTime;
-use tower_sessions::session::{Id, Record};
 
+use super::browser::start;
+use super::calls::{Calls, login};
 use super::*;
 
-/// The lineage and the secret of a key for actix-session, and an ID for tower-sessions.
-type RandomParts = [String; 3];
+/// The lineage and the secret of a key for each version of actix-session, and an ID for tower-sessions.
+type RandomParts = [String; 5];
 
 async fn random_parts(store: &ClusterSessionStore) -> RandomParts {
-    let key = login(store, "ann").await;
-    let expiry_date = OffsetDateTime::now_utc() + TTL;
-    let mut record = Record { id: Id(0), data: Default::default(), expiry_date };
-    tower_sessions::SessionStore::create(store, &mut record).await.unwrap();
+    let key = async |adapter| login(&Calls { adapter, store: store.clone() }, "ann").await;
+    let new = key(Adapter::Actix12).await;
+    let old = key(Adapter::Actix11).await;
+    let id = key(Adapter::Tower).await;
 
     // The characters in between are the creation time.
-    [key.as_ref()[..20].to_owned(), key.as_ref()[34..].to_owned(), record.id.to_string()]
+    [&new[..20], &new[34..], &old[..20], &old[34..], &id].map(str::to_owned)
 }
 
 /// Starts a node, and stops it after its first sessions.
@@ -40,7 +40,7 @@ fn the_seed_of_a_test_cluster_determines_the_session_keys_of_each_replica() {
     let run = |seed| {
         TestCluster::run(seed, async |cluster| {
             let [a, b] = start(&cluster).await;
-            [random_parts(&a).await, random_parts(&a).await, random_parts(&b).await]
+            [random_parts(&a.store).await, random_parts(&a.store).await, random_parts(&b.store).await]
         })
     };
 
@@ -54,16 +54,16 @@ fn the_seed_of_a_test_cluster_determines_the_session_keys_of_each_replica() {
 #[test]
 fn the_seed_of_a_test_cluster_determines_a_new_cookie_key() {
     let log_in = async |cluster: &TestCluster| {
-        let [store] = start(cluster).await;
-        store.replace_cookie_key().await.unwrap();
-        let cookie = browser::login(&store, "ann").await;
-        (store, cookie)
+        let [site] = start(cluster).await;
+        site.store.replace_cookie_key().await.unwrap();
+        let cookie = browser::login(&site, "ann").await;
+        (site, cookie)
     };
 
     let cookie = TestCluster::run(1, async |cluster| log_in(&cluster).await.1);
     TestCluster::run(1, async |cluster| {
-        let (store, _) = log_in(&cluster).await;
-        assert_eq!(browser::user(&store, &cookie).await.as_deref(), Some("ann"));
+        let (site, _) = log_in(&cluster).await;
+        assert_eq!(browser::user(&site, &cookie).await, "ann");
     });
 }
 

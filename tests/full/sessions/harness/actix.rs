@@ -1,0 +1,119 @@
+//! The application of [`super::site`] for both versions of `actix-session`.
+
+use actix_memberlist_services::session::{self, ClusterSessionStore};
+use actix_web::cookie::Key;
+use actix_web::dev::{Service, ServiceResponse};
+use actix_web::test::{TestRequest, init_service};
+use actix_web::{App, HttpMessage, HttpResponse, web};
+use futures_util::FutureExt;
+use memberlist_tests::campaign::spawn;
+use memberlist_tests::ms;
+use tokio::time::sleep;
+
+use super::site::{OTHER_COOKIE, Response, Script, Settings, Worker};
+
+async fn read(result: actix_web::Result<ServiceResponse>) -> Response {
+    let response = result.map_or_else(|error| error.error_response(), HttpResponse::from);
+    let status = response.status().as_u16();
+    let headers = response.headers().iter();
+    let headers = headers.map(|(name, value)| (name.to_string(), value.to_str().unwrap().into())).collect();
+    let body = actix_web::body::to_bytes(response.into_body()).await.expect("a body");
+    Response::new(status, headers, &body)
+}
+
+/// This is a macro because actix-web does not export the type of the request.
+macro_rules! serve {
+    ($app:expr) => {{
+        let service = init_service($app).now_or_never().expect("the application starts immediately");
+        Box::new(move |script: Script, cookie: &str| {
+            let mut request = TestRequest::post();
+            if !cookie.is_empty() {
+                request = request.insert_header(("cookie", cookie));
+            }
+
+            let request = request.to_request();
+            request.extensions_mut().insert(script);
+            service.call(request).then(read).boxed_local()
+        })
+    }};
+}
+
+macro_rules! application {
+    ($upstream:ident, $middleware:ty) => {
+        use $upstream::Session;
+        use $upstream::config::{PersistentSession, SessionMiddlewareBuilder, TtlExtensionPolicy};
+
+        type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
+
+        async fn apply(session: Session, script: Script) -> Option<String> {
+            let mut shown = "user";
+            for step in script.steps() {
+                match step {
+                    ("me" | "spawn" | "lazy", _) => {}
+                    (field @ ("user" | "cart"), value) => session.insert(field, value).unwrap(),
+                    ("show", field) => shown = field,
+                    ("renew", _) => session.renew(),
+                    ("clear", _) => session.clear(),
+                    ("logout", _) => session.purge(),
+                    ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
+                    ("wait", time) => sleep(ms(time.parse().unwrap())).await,
+                    ("auth", _) => _ = session.get::<String>("user").unwrap()?,
+                    _ => panic!("unknown step {step:?}"),
+                }
+            }
+            session.get(shown).unwrap()
+        }
+
+        async fn handle(session: Session, script: web::ReqData<Script>) -> HttpResponse {
+            let is_spawned = script.text.starts_with("spawn");
+            let work = apply(session, script.into_inner());
+            let body = if is_spawned { spawn(work).await.unwrap() } else { work.await };
+
+            let mut response = if body.is_some() { HttpResponse::Ok() } else { HttpResponse::Unauthorized() };
+            response.insert_header(("set-cookie", OTHER_COOKIE)).body(body.unwrap_or_default())
+        }
+
+        pub(in super::super) fn worker(store: &ClusterSessionStore, settings: Settings) -> Worker {
+            let configure = move |builder: Builder| {
+                let Some(ttl) = settings.ttl else { return builder };
+                let mut lifecycle = PersistentSession::default().session_ttl(ttl);
+                if settings.is_sliding {
+                    lifecycle = lifecycle.session_ttl_extension_policy(TtlExtensionPolicy::OnEveryRequest);
+                }
+                builder.session_lifecycle(lifecycle)
+            };
+
+            let app = App::new().default_service(web::to(handle));
+            if settings.is_plain {
+                return serve!(app.wrap(configure(plain(store, settings.key)).build()));
+            }
+
+            let mut middleware = <$middleware>::new(store).configure(configure);
+            if let Some(key) = settings.key {
+                middleware = middleware.cookie_key(key);
+            }
+            serve!(app.wrap(middleware))
+        }
+    };
+}
+
+pub mod v0_12 {
+    use super::*;
+
+    application!(actix_session, session::ClusterSessionMiddleware);
+
+    fn plain(store: &ClusterSessionStore, key: Option<Key>) -> Builder {
+        key.map_or_else(|| store.middleware(), |key| store.middleware_with_key(key))
+    }
+}
+
+pub mod v0_11 {
+    use super::*;
+
+    application!(actix_session_0_11, session::actix_session_0_11::ClusterSessionMiddleware);
+
+    fn plain(store: &ClusterSessionStore, key: Option<Key>) -> Builder {
+        let key = key.unwrap_or_else(|| Key::from(&[1; 64]));
+        actix_session_0_11::SessionMiddleware::builder(store.clone(), key)
+    }
+}

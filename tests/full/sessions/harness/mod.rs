@@ -1,0 +1,30 @@
+//! Runs one body of a test through each adapter. The seed of the test selects the adapter, so a test needs at least
+//! three seeds. With two seeds, it covers only the two versions of `actix-session`.
+
+use actix_memberlist::testing::TestCluster;
+
+mod actix;
+pub mod browser;
+pub mod calls;
+pub mod site;
+mod tower;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Adapter {
+    Actix12,
+    Actix11,
+    Tower,
+}
+
+impl Adapter {
+    pub const ALL: [Self; 3] = [Self::Actix12, Self::Actix11, Self::Tower];
+
+    pub fn of(cluster: &TestCluster) -> Self {
+        Self::ALL[cluster.seed() as usize % Self::ALL.len()]
+    }
+}
+
+/// Returns the case that the seed selects. Three seeds for each case cover all combinations with the adapters.
+pub fn case<T: Clone>(cluster: &TestCluster, cases: &[T]) -> T {
+    cases[cluster.seed() as usize / Adapter::ALL.len() % cases.len()].clone()
+}

@@ -1,0 +1,165 @@
+//! One replica's web application, behind the real middleware of one adapter.
+//!
+//! A request is a script of steps, separated by spaces. The handler loads the session, applies the steps, and responds
+//! with the session's user, or with status 401.
+//!
+//! | Step | Effect |
+//! |---|---|
+//! | `me` | none |
+//! | `user=ann`, `cart=tea` | sets that field |
+//! | `show=cart` | responds with that field instead of the user |
+//! | `renew` | `renew`, or `cycle_id` |
+//! | `clear` | `clear` |
+//! | `logout` | `purge`, or `flush` |
+//! | `end=ann` | `end_where("user", "ann")` |
+//! | `wait=12` | sleeps for 12 ms |
+//! | `auth` | skips the other steps unless the session has a user |
+//! | `spawn` | as the first step, applies the other steps in a task of their own |
+//! | `lazy` | as the first step, omits the load if the framework allows that |
+
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+use actix_memberlist_services::session::ClusterSessionStore;
+use actix_web::cookie::time::Duration as Ttl;
+use actix_web::cookie::{Cookie, Key};
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+use memberlist_tests::campaign::spawn;
+use tokio::task::unconstrained;
+use tokio::time::Instant;
+
+use super::{Adapter, actix, tower};
+
+/// The cookie with which a response removes the session's cookie.
+pub const REMOVAL: &str = "id=";
+
+/// A cookie that the application sets in every response.
+pub const OTHER_COOKIE: &str = "theme=dark";
+
+pub type PendingResponse = LocalBoxFuture<'static, Response>;
+
+/// Serves a script with a cookie.
+pub(super) type Worker = Box<dyn Fn(Script, &str) -> PendingResponse>;
+
+#[derive(Clone)]
+pub(super) struct Script {
+    pub text: String,
+    pub store: ClusterSessionStore,
+}
+
+impl Script {
+    /// Returns each step with its argument.
+    pub fn steps(&self) -> Vec<(&str, &str)> {
+        self.text.split(' ').map(|step| step.split_once('=').unwrap_or((step, ""))).collect()
+    }
+}
+
+#[derive(Debug)]
+pub struct Response {
+    pub status: u16,
+    /// The name and the value of the session's cookie.
+    pub cookie: Option<String>,
+    pub headers: Vec<(String, String)>,
+    pub body: String,
+    pub received: Instant,
+}
+
+impl Response {
+    pub(super) fn new(status: u16, headers: Vec<(String, String)>, body: &[u8]) -> Self {
+        let body = String::from_utf8(body.to_vec()).expect("text");
+        let mut response = Self { status, cookie: None, headers, body, received: Instant::now() };
+        response.cookie = response.cookie_with_attributes().map(|cookie| cookie.stripped().to_string());
+        response
+    }
+
+    pub fn header(&self, name: &str) -> Vec<&str> {
+        self.headers.iter().filter(|header| header.0 == name).map(|header| &*header.1).collect()
+    }
+
+    pub fn cookie_with_attributes(&self) -> Option<Cookie<'_>> {
+        let header = self.header("set-cookie").into_iter().rfind(|cookie| cookie.starts_with("id="))?;
+        Some(Cookie::parse(header).expect("a valid cookie"))
+    }
+
+    /// Returns the cookie that a browser has after this response, if it had `old` before.
+    pub fn cookie_or(&self, old: &str) -> String {
+        match self.cookie.as_deref() {
+            Some(REMOVAL) => String::new(),
+            cookie => cookie.unwrap_or(old).to_owned(),
+        }
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Settings {
+    pub ttl: Option<Ttl>,
+    pub is_sliding: bool,
+    pub is_plain: bool,
+    pub key: Option<Key>,
+}
+
+/// Clones share one worker, which the first request creates.
+#[derive(Clone)]
+pub struct Site {
+    pub adapter: Adapter,
+    pub store: ClusterSessionStore,
+    settings: Settings,
+    worker: Rc<OnceCell<Worker>>,
+}
+
+impl Site {
+    /// Uses this library's middleware with its defaults.
+    pub fn new(adapter: Adapter, store: ClusterSessionStore) -> Self {
+        Self { adapter, store, settings: Settings::default(), worker: Rc::default() }
+    }
+
+    fn with(&self, settings: Settings) -> Self {
+        Self { settings, ..Self::new(self.adapter, self.store.clone()) }
+    }
+
+    /// Sessions and cookies last for `ttl` after their last change.
+    pub fn with_ttl(&self, ttl: Ttl) -> Self {
+        self.with(Settings { ttl: Some(ttl), is_sliding: false, ..self.settings.clone() })
+    }
+
+    /// Sessions and cookies last for `ttl` after their last request.
+    pub fn sliding(&self, ttl: Ttl) -> Self {
+        self.with(Settings { ttl: Some(ttl), is_sliding: true, ..self.settings.clone() })
+    }
+
+    /// Uses the framework's middleware alone. For `actix-session` 0.12, that is `store.middleware()`.
+    pub fn plain(&self) -> Self {
+        self.with(Settings { is_plain: true, ..self.settings.clone() })
+    }
+
+    /// Uses the application's own cookie key with `actix-session`.
+    pub fn with_key(&self, key: &Key) -> Self {
+        self.with(Settings { key: Some(key.clone()), ..self.settings.clone() })
+    }
+
+    /// Serves a request in the caller's task. An empty `cookie` is not sent.
+    pub fn send(&self, script: &str, cookie: &str) -> PendingResponse {
+        let worker = self.worker.get_or_init(|| match self.adapter {
+            Adapter::Actix12 => actix::v0_12::worker(&self.store, self.settings.clone()),
+            Adapter::Actix11 => actix::v0_11::worker(&self.store, self.settings.clone()),
+            Adapter::Tower => tower::worker(&self.store, &self.settings),
+        });
+
+        // Tokio would otherwise interrupt a request that has nothing to wait for.
+        let script = Script { text: script.to_owned(), store: self.store.clone() };
+        unconstrained(worker(script, cookie)).boxed_local()
+    }
+
+    /// Serves a request in a task of its own, as a connection does.
+    pub fn spawn(&self, script: &str, cookie: &str) -> PendingResponse {
+        spawn(self.send(script, cookie)).map(|response| response.expect("no panic")).boxed_local()
+    }
+
+    /// Loads the session now. The request then stays in flight until the caller awaits it.
+    pub fn begin(&self, script: &str, cookie: &str) -> PendingResponse {
+        let mut request = self.send(&format!("auth wait=1 {script}"), cookie);
+        assert!((&mut request).now_or_never().is_none(), "the request has not loaded a session");
+        request
+    }
+}
