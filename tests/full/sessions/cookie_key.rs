@@ -164,3 +164,68 @@ async fn all_middlewares_for_actix_session_accept_each_others_cookies(cluster: T
         assert_eq!(users(&sites, &cookie).await, "- - -");
     }
 }
+
+#[cluster_test(seeds = 6)]
+async fn an_older_disk_that_joins_a_rebuilt_cluster_logs_nobody_out(cluster: TestCluster) {
+    let old_disk = MemoryStore::new();
+    cluster.configure(|builder| builder.key(cluster_key(1)));
+    start_on(&cluster, &old_disk).await;
+    cluster.terminate(0, secs(5)).await;
+    advance(&cluster, DAY).await;
+
+    // The new cookie key is random, or derived from another cluster key.
+    cluster.configure(|builder| builder.key(cluster_key(2)));
+    let [rebuilt] = start(&cluster).await;
+    if case(&cluster, &[true, false]) {
+        rebuilt.store.replace_cookie_key().await.unwrap();
+    }
+    advance(&cluster, 6 * DAY).await;
+    let cookie = login(&rebuilt, "ann").await;
+
+    start_on(&cluster, &old_disk).await;
+    cluster.run_for(SETTLE).await;
+    assert_eq!(users(&ready_sites(&cluster), &cookie).await, "ann ann");
+}
+
+#[test]
+fn a_replica_that_starts_apart_after_a_rotation_and_joins_later_logs_nobody_out() {
+    for adapter in Adapter::ALL {
+        paused(async {
+            let world = World::new(1, Config::lan());
+            let node = world.builder(0).key(cluster_key(1)).start().await.unwrap();
+            let first = Site::new(adapter, app(node.clone()).await);
+            let ann = login(&first, "ann").await;
+            node.keyring().unwrap().rotate_cluster(&node, cluster_key(2), SETTLE).await.unwrap();
+            sleep(secs(1)).await;
+
+            let apart = world.builder(1).key(cluster_key(2)).start().await.unwrap();
+            let sites = [first, Site::new(adapter, app(apart.clone()).await)];
+            let bob = login(&sites[1], "bob").await;
+            apart.join(&[&seed(0)]).await.unwrap();
+            sleep(SETTLE).await;
+            assert_eq!(users(&sites, &ann).await, "ann ann", "{adapter:?}");
+            assert_eq!(users(&sites, &bob).await, "bob bob", "{adapter:?}");
+
+            // A replacement ends the cookies of both keys, but `tower-sessions` uses neither.
+            sites[0].store.replace_cookie_key().await.unwrap();
+            let expected = if adapter == Adapter::Tower { ["ann ann", "bob bob"] } else { ["- -"; 2] };
+            assert_eq!([users(&sites, &ann).await, users(&sites, &bob).await], expected, "{adapter:?}");
+        });
+    }
+}
+
+#[cluster_test(seeds = 2)]
+async fn a_cookie_of_a_replaced_key_stays_invalid_when_an_old_file_has_that_key(cluster: TestCluster) {
+    let old_disk = MemoryStore::new();
+    let [a] = start(&cluster).await;
+    let old = login(&a.with_ttl(Ttl::days(30)), "ann").await;
+    start_on(&cluster, &old_disk).await;
+    cluster.terminate(1, secs(5)).await;
+    a.store.replace_cookie_key().await.unwrap();
+
+    advance(&cluster, 20 * DAY).await;
+    cluster.run_for(SETTLE).await;
+    start_on(&cluster, &old_disk).await;
+    cluster.run_for(SETTLE).await;
+    assert_eq!(users(&ready_sites(&cluster), &old).await, "- -");
+}

@@ -160,3 +160,37 @@ async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluste
     let sites = ready_sites(&cluster);
     cookies.iter().for_each(|cookie| assert_on(&sites, cookie, Some("guest")));
 }
+
+#[cluster_test(seeds = 3)]
+async fn a_bot_that_returns_its_cookies_logs_no_active_user_out(cluster: TestCluster) {
+    let [site] = start_with(&cluster, options()).await;
+    let idle = login(&site, "bob").await;
+    let active = join_all((0..5).map(|_| login(&site, "ann"))).await;
+
+    // The bot fills the store in about ten minutes.
+    for round in 0..45 {
+        visit(&site, 10).await;
+        for cookie in &active {
+            assert_eq!(user(&site, cookie).await, "ann", "in round {round}");
+        }
+        advance(&cluster, secs(30)).await;
+    }
+    assert_eq!(user(&site, &idle).await, "-", "the store was never full");
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_login_form_survives_crawlers_in_a_full_store(cluster: TestCluster) {
+    let sites: [_; 2] = start_with(&cluster, options()).await;
+    cluster.set_clock(1, cluster.now() - case(&cluster, &[Duration::ZERO, SKEW]));
+    visit(&sites[0], 250).await;
+    advance(&cluster, HOUR).await;
+    crawl(&sites[..1], 40).await;
+
+    // The reserve has room for about a dozen sessions.
+    let form = open_form(&sites[1]).await;
+    for _ in 0..6 {
+        cluster.run_for(secs(15)).await;
+        crawl(&sites[..1], 1).await;
+    }
+    assert_eq!(users(&sites, &form).await, "guest guest");
+}

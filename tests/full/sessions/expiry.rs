@@ -1,6 +1,7 @@
 //! The TTL of a session, its extensions, and its maximum lifetime.
 
 use actix_memberlist::cluster_test;
+use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 
 use super::browser::*;
@@ -166,4 +167,28 @@ async fn an_extension_does_not_undo_a_concurrent_change(cluster: TestCluster) {
     let cookie = login(&b, "ann").await;
     tokio::join!(a.sliding(Ttl::DAY).send("wait=100", &cookie), b.send("wait=10 user=bob", &cookie));
     assert_everywhere(&cluster, &cookie, Some("bob"));
+}
+
+#[test]
+fn a_ttl_above_the_maximum_lifetime_causes_one_warning() {
+    for seed in 0..3 {
+        Log::during(|log| {
+            TestCluster::run(seed, async |cluster| {
+                let [site] = start(&cluster).await;
+                for (days, expected) in [(30, 0), (31, 1), (90, 1)] {
+                    let cookie = login(&site.with_ttl(Ttl::days(days)), "ann").await;
+                    advance(&cluster, DAY).await;
+                    extend(&site, &cookie, Ttl::days(days)).await;
+
+                    let levels = Vec::from_iter(log.with("max_lifetime").iter().map(|line| line.level));
+                    assert_eq!(
+                        levels,
+                        [tracing::Level::WARN].repeat(expected),
+                        "{days} days with {:?}",
+                        site.adapter
+                    );
+                }
+            });
+        });
+    }
 }

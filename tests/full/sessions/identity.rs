@@ -13,6 +13,16 @@ async fn log_in(request: HttpRequest, user: web::Path<String>) -> actix_web::Res
     Ok(Identity::login(&request.extensions(), user.into_inner())?.id()?)
 }
 
+async fn change_password(
+    request: HttpRequest,
+    identity: Identity,
+    store: web::Data<ClusterSessionStore>,
+) -> actix_web::Result<String> {
+    let user = identity.id()?;
+    store.end_where("actix_identity.user_id", &user).await.unwrap();
+    Ok(Identity::login(&request.extensions(), user)?.id()?)
+}
+
 /// Returns the status, the body and the cookie of the response.
 async fn send(
     store: &ClusterSessionStore,
@@ -20,9 +30,11 @@ async fn send(
     cookie: Option<&Cookie<'static>>,
 ) -> (u16, String, Option<Cookie<'static>>) {
     let app = App::new()
+        .app_data(web::Data::new(store.clone()))
         .wrap(IdentityMiddleware::builder().visit_deadline(Some(HOUR)).build())
         .wrap(ClusterSessionMiddleware::new(store))
         .route("/login/{user}", web::to(log_in))
+        .route("/password", web::to(change_password))
         .route("/me", web::to(async |identity: Identity| identity.id().unwrap()))
         .route("/logout", web::to(async |identity: Identity| (identity.logout(), "").1));
     let request =
@@ -50,5 +62,20 @@ async fn a_user_logs_in_is_recognized_and_logs_out_across_three_replicas(cluster
             [send(store, "/me", ann.as_ref()).await.0, send(store, "/me", bob.as_ref()).await.0],
             [401; 2]
         );
+    }
+}
+
+#[cluster_test]
+async fn a_password_change_keeps_only_its_own_browser_logged_in(cluster: TestCluster) {
+    let [a, b] = browser::start(&cluster).await.map(|site| site.store);
+    let old = send(&a, "/login/ann", None).await.2;
+    let other = send(&a, "/login/ann", None).await.2;
+    let new = send(&a, "/password", old.as_ref()).await.2;
+
+    // With `visit_deadline`, each of these requests also changes the session.
+    for store in [&b, &a] {
+        for (cookie, status) in [(&new, 200), (&old, 401), (&other, 401)] {
+            assert_eq!(send(store, "/me", cookie.as_ref()).await.0, status);
+        }
     }
 }

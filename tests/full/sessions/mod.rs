@@ -26,18 +26,24 @@ mod failures;
 mod half_year;
 mod harness;
 mod identity;
+mod lagging;
 mod limits;
 mod logout;
 mod middleware;
 mod operations;
+mod password_change;
 mod persistence;
 mod revocations;
+mod rules;
 mod secrets;
 mod seeds;
 mod tower;
 
 /// Enough time for all nodes to notice a partition, or to merge their copies after it has healed.
 const SETTLE: Duration = Duration::from_secs(120);
+
+/// The difference between two clocks, in the tests that have one.
+const SKEW: Duration = Duration::from_secs(600);
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);

@@ -180,6 +180,21 @@ async fn a_release_with_a_tiny_budget_does_not_open_or_shrink_the_files(cluster:
     assert_eq!(users(&[start_on(&cluster, &disk).await], &cookies[0]).await, "ann");
 }
 
+#[cluster_test(seeds = 3)]
+async fn a_first_login_leaves_no_revocation_and_does_not_wait_for_the_disk_of_a_peer(cluster: TestCluster) {
+    let slow_disk = MemoryStore::new();
+    let healthy = start_on(&cluster, &MemoryStore::new()).await;
+    start_on(&cluster, &slow_disk).await;
+    slow_disk.slow(secs(1));
+
+    for script in ["renew user=ann", "lazy renew user=ann", "user=ann renew"] {
+        let began = Instant::now();
+        assert_everywhere(&cluster, &new_cookie(&healthy, script, "").await, Some("ann"));
+        assert!(began.elapsed() < ms(100), "{script}: {:?} of virtual time", began.elapsed());
+    }
+    assert_eq!(metrics(&cluster.node(0), ".revoked").entries, 0);
+}
+
 mod real_time {
     use actix_memberlist::ShareError;
     use memberlist_tests::directory::Directory;

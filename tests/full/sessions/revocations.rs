@@ -268,3 +268,20 @@ async fn a_flood_of_anonymous_logouts_fails_no_login(cluster: TestCluster) {
     assert_eq!(users(&sites, &bystander).await, "bob bob bob");
     assert_eq!(sites[0].send("logout", &bystander).await.status, 401);
 }
+
+#[cluster_test(seeds = 6)]
+async fn made_up_cookies_fail_no_real_logout(cluster: TestCluster) {
+    let [a, b] = start_with(&cluster, options()).await;
+    let ann = login(&a, "ann").await;
+    let bob = login(&a, "bob").await;
+    for number in 0..300 {
+        let cookie = format!("id={}", tower_sessions::session::Id(number));
+        let site = if number % 2 == 0 { &a } else { &b };
+        site.send(case(&cluster, &["lazy logout", "logout"]), &cookie).await;
+    }
+
+    logout(&b, &ann).await;
+    assert_eq!(b.store.end_where("user", "bob").await, Ok(1));
+    assert_everywhere(&cluster, &ann, None);
+    assert_everywhere(&cluster, &bob, None);
+}

@@ -8,7 +8,7 @@ use actix_memberlist_services::session::ClusterSessionStore;
 use actix_memberlist_services::session::tower_sessions_0_15::ClusterSessionLayer;
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::header::{COOKIE, SET_COOKIE};
 use axum::http::{Request, StatusCode};
 use axum::routing::get;
@@ -56,6 +56,7 @@ impl AuthnBackend for Users {
 async fn handle(
     auth: AuthSession<Users>,
     session: Session,
+    State(store): State<ClusterSessionStore>,
     Path(action): Path<String>,
 ) -> Result<String, StatusCode> {
     match action.as_str() {
@@ -63,6 +64,17 @@ async fn handle(
         "write" => session.insert("theme", "dark").await.unwrap(),
         "logout" => drop(auth.logout().await.unwrap()),
         "theme" => return Ok(session.get("theme").await.unwrap().unwrap_or_default()),
+        "password-and-cycle" | "password-and-logout" => {
+            let user = auth.user().await.unwrap();
+            store.end_where("/axum-login.data/user_id", &user.0).await.unwrap();
+            // `login` itself keeps the ID of a browser that is logged in.
+            if action == "password-and-cycle" {
+                session.cycle_id().await.unwrap();
+            } else {
+                auth.logout().await.unwrap();
+            }
+            auth.login(&user).await.unwrap();
+        }
         user => auth.login(&User(user.to_owned())).await.unwrap(),
     }
     auth.user().await.map(|user| user.0).ok_or(StatusCode::UNAUTHORIZED)
@@ -72,6 +84,7 @@ fn router(store: ClusterSessionStore) -> Router {
     let sessions = SessionManagerLayer::new(store.clone()).with_name("sid");
     Router::new()
         .route("/{action}", get(handle))
+        .with_state(store.clone())
         .layer(AuthManagerLayerBuilder::new(Users, sessions).build())
         .layer(ClusterSessionLayer::new(&store).cookie_name("sid"))
 }
@@ -153,5 +166,18 @@ async fn save_neither_revives_a_deleted_id_nor_accepts_an_id_from_the_client(clu
     for record in [record, chosen] {
         a.save(&record).await.unwrap();
         assert_eq!((a.load(&record.id).await.unwrap(), b.load(&record.id).await.unwrap()), (None, None));
+    }
+}
+
+#[cluster_test]
+async fn a_password_change_keeps_only_its_own_browser_logged_in(cluster: TestCluster) {
+    let routers = start::<2>(&cluster).await.map(|site| router(site.store));
+    for action in ["password-and-cycle", "password-and-logout"] {
+        let old = cookie(&routers[0], "ann", "").await;
+        let other = cookie(&routers[0], "ann", "").await;
+        let new = cookie(&routers[1], action, &old).await;
+        for (cookie, expected) in [(&new, "ann ann"), (&old, "- -"), (&other, "- -")] {
+            assert_eq!(users(&routers, cookie).await, expected, "{action}");
+        }
     }
 }

@@ -1,0 +1,125 @@
+//! A replica that lacks a session, or has another clock, does not cost the user the cookie.
+
+use actix_memberlist::cluster_test;
+use memberlist_tests::{ms, secs};
+use tokio::time::sleep;
+
+use super::browser::*;
+use super::*;
+
+/// Shows a page on a replica that lacks the session. Returns the cookie that the browser has afterwards.
+async fn miss(site: &Site, cookie: &str) -> String {
+    let mut cookie = cookie.to_owned();
+    for site in [site, &site.sliding(Ttl::weeks(2))] {
+        let response = site.send("me", &cookie).await;
+        assert_eq!(response.status, 401, "the replica does not lag");
+        cookie = response.cookie_or(&cookie);
+    }
+    cookie
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_cookie_survives_a_request_behind_a_partition_or_a_broken_link(cluster: TestCluster) {
+    let [a, b, _] = start(&cluster).await;
+    cluster.partition(case(&cluster, &[&[0, 2][..], &[0]]), &[1]);
+    login(&a, "bob").await;
+    let cookie = miss(&b, &login(&a, "ann").await).await;
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, Some("ann"));
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_cookie_survives_a_request_on_a_replica_that_resumes_from_a_pause(cluster: TestCluster) {
+    let [a, b, _] = start(&cluster).await;
+    let ((), cookie) = tokio::join!(cluster.pause(1, secs(20)), sleep(ms(500)).then(|()| login(&a, "ann")));
+    let cookie = miss(&b, &cookie).await;
+
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, Some("ann"));
+}
+
+/// Logs a user in, and stops all replicas two days later. Starts a replica with an old or empty disk. Returns that
+/// replica, the cookie and the current disk.
+async fn start_stale_first(cluster: &TestCluster) -> (Site, String, MemoryStore) {
+    let current = MemoryStore::new();
+    let stale = MemoryStore::new();
+    let first = start_on(cluster, &current).await;
+    if case(cluster, &[true, false]) {
+        start_on(cluster, &stale).await;
+        cluster.terminate(1, secs(5)).await;
+    }
+
+    advance(cluster, 5 * DAY).await;
+    let cookie = login(&first.with_ttl(Ttl::weeks(2)), "ann").await;
+    advance(cluster, 2 * DAY).await;
+    cluster.terminate(0, secs(5)).await;
+    (start_on(cluster, &stale).await.with_ttl(Ttl::weeks(2)), cookie, current)
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_cookie_survives_a_request_on_a_stale_replica_that_starts_first(cluster: TestCluster) {
+    let (stale, cookie, current) = start_stale_first(&cluster).await;
+    let cookie = miss(&stale, &cookie).await;
+
+    start_on(&cluster, &current).await;
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, Some("ann"));
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_logout_on_a_stale_replica_that_starts_first_is_final(cluster: TestCluster) {
+    let (stale, cookie, current) = start_stale_first(&cluster).await;
+    assert_eq!(stale.send("logout", &cookie).await.cookie.as_deref(), Some(REMOVAL));
+
+    start_on(&cluster, &current).await;
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, None);
+}
+
+#[cluster_test(seeds = 6)]
+async fn end_where_on_a_stale_replica_that_starts_first_is_final(cluster: TestCluster) {
+    let (stale, cookie, current) = start_stale_first(&cluster).await;
+    assert_eq!(stale.store.end_where("user", "ann").await, Ok(0));
+
+    start_on(&cluster, &current).await;
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, None);
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_browser_whose_session_is_lost_for_good_gets_a_new_session(cluster: TestCluster) {
+    let [first] = start(&cluster).await;
+    let lost = [login(&first, "ann").await, login(&first, "ann").await];
+    cluster.terminate(0, secs(5)).await;
+
+    let [a, b] = start(&cluster).await;
+    let form = new_cookie(&a, "user=guest", &lost[0]).await;
+    assert_everywhere(&cluster, &form, Some("guest"));
+    for old in [&form, &lost[1]] {
+        assert_everywhere(&cluster, &new_cookie(&b, "renew user=bob", old).await, Some("bob"));
+    }
+    lost.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_parallel_request_keeps_a_new_login_if_the_clocks_differ(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for skew in [secs(15), SKEW, HOUR - secs(300)] {
+        cluster.set_clock(case(&cluster, &[0, 1]), cluster.now() + skew);
+        let form = open_form(&a).await;
+        let cookie = new_cookie(&b, "renew user=ann", &form).await;
+        for delay in [0, 8] {
+            cluster.run_for(secs(delay)).await;
+            for script in ["me", "cart=tea"] {
+                assert_eq!(a.send(script, &form).await.cookie, None, "{script} with {skew:?} of skew");
+            }
+        }
+        assert_everywhere(&cluster, &cookie, Some("ann"));
+
+        // A client that has missed its new cookie does not wait for the other clock.
+        cluster.run_for(secs(3)).await;
+        assert_everywhere(&cluster, &new_cookie(&a, "user=guest", &form).await, Some("guest"));
+    }
+}

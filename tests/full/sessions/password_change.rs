@@ -1,0 +1,121 @@
+//! A request calls `end_where`, and logs its own browser in again.
+
+use actix_memberlist::cluster_test;
+
+use super::browser::*;
+use super::*;
+
+/// The usual orders of the calls.
+const SCRIPTS: [&str; 8] = [
+    "end=ann renew user=ann",
+    "end=ann user=ann renew",
+    "end=ann renew",
+    "end=ann clear renew user=ann",
+    "renew end=ann user=ann",
+    "end=ann end=ann renew user=ann",
+    "end=ann wait=30000 renew user=ann",
+    "lazy end=ann renew user=ann",
+];
+
+/// Changes the password twice. Each time, another device is logged in, and a thief renews a copy of the cookie.
+async fn assert_only_the_new_cookie_works(sites: &[Site; 2], script: &str) {
+    let mut own = login(&sites[0], "ann").await;
+    for site in sites {
+        let other = login(&sites[0], "ann").await;
+        let thief = sites[1].begin("renew", &own);
+
+        let new = new_cookie(site, script, &own).await;
+        let stolen = thief.await.cookie_or(&own);
+        assert_eq!(users(sites, &new).await, "ann ann", "{script}");
+        for (name, cookie) in [("old", &own), ("other", &other), ("stolen", &stolen)] {
+            assert_eq!(users(sites, cookie).await, "- -", "the {name} cookie after {script}");
+        }
+
+        // The thief cannot end the new session either.
+        logout(&sites[1], &stolen).await;
+        own = renew(&sites[1], &new).await;
+        assert_eq!(users(sites, &own).await, "ann ann", "{script}");
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_login_in_the_same_request_works_in_each_order_of_the_calls(cluster: TestCluster) {
+    let sites = start(&cluster).await;
+    for script in SCRIPTS {
+        assert_only_the_new_cookie_works(&sites, script).await;
+    }
+}
+
+#[cluster_test(seeds = 6)]
+async fn a_login_in_the_same_request_works_if_the_clocks_differ(cluster: TestCluster) {
+    let sites = start(&cluster).await;
+    cluster.set_clock(case(&cluster, &[0, 1]), cluster.now() - SKEW);
+    assert_only_the_new_cookie_works(&sites, SCRIPTS[0]).await;
+}
+
+/// `actix-session` ignores all changes after `purge`.
+#[cluster_test]
+async fn a_logout_and_a_login_in_the_same_request_work_with_tower_sessions(cluster: TestCluster) {
+    let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
+    for script in
+        ["end=ann logout user=ann", "end=ann logout renew user=ann", "logout end=ann renew user=ann"]
+    {
+        assert_only_the_new_cookie_works(&sites, script).await;
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_login_in_the_same_request_works_in_a_spawned_task(cluster: TestCluster) {
+    let sites = start(&cluster).await;
+    assert_only_the_new_cookie_works(&sites, "spawn end=ann renew user=ann").await;
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_password_reset_logs_in_a_browser_that_had_no_user(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for script in ["end=ann renew user=ann", "renew end=ann user=ann", "end=ann user=ann"] {
+        for old in [String::new(), open_form(&a).await] {
+            let stolen = login(&a, "ann").await;
+            assert_everywhere(&cluster, &new_cookie(&b, script, &old).await, Some("ann"));
+            assert_everywhere(&cluster, &stolen, None);
+        }
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn the_session_of_the_request_ends_without_a_login(cluster: TestCluster) {
+    let [a, _] = start(&cluster).await;
+    for site in [a.sliding(Ttl::DAY), a] {
+        for script in ["end=ann", "end=ann cart=bye", "end=ann logout"] {
+            let old = login(&site, "ann").await;
+            let response = site.send(script, &old).await;
+            assert!(response.status < 500, "{script}: {response:?}");
+            assert_everywhere(&cluster, &old, None);
+            assert_everywhere(&cluster, &response.cookie_or(&old), None);
+        }
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_request_with_the_old_cookie_does_not_replace_the_new_cookie(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for script in ["me", "cart=tea"] {
+        let old = login(&a, "ann").await;
+        let in_flight = b.sliding(Ttl::DAY).begin(script, &old);
+        new_cookie(&a, SCRIPTS[0], &old).await;
+
+        assert_eq!(in_flight.await.cookie, None, "{script} in flight");
+        assert_eq!(b.send(script, &old).await.cookie, None, "{script} afterwards");
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_request_that_ends_another_user_does_not_save_its_own_ended_session(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for ending in ["end=ann", "logout"] {
+        let cookie = login(&a, "ann").await;
+        let in_flight = b.begin("end=bob renew", &cookie);
+        a.send(ending, &cookie).await;
+        assert_everywhere(&cluster, &in_flight.await.cookie_or(&cookie), None);
+    }
+}
