@@ -1,23 +1,28 @@
-//! Months of traffic on three replicas, with a deploy, a crash and a partition each day. The budgets and the traffic
-//! are scaled down by the same factor. `SESSION_DAYS` and `SESSION_SCALE` change the length and that factor.
+//! Months of traffic through all adapters on three replicas, whose clocks differ by up to ten minutes. Each day has a
+//! deploy, a crash, a partition, a pause and several password changes. On some days, a bot with cookies fills the store.
+//!
+//! The budgets and the traffic are scaled down by the same factor. `SESSION_DAYS` and `SESSION_SCALE` change the length
+//! and that factor.
+//!
+//! The checks have these excuses, which are limits in the manual:
+//!
+//! - Until a replica is back in contact, it may lack a login, and may accept a session that has ended.
+//! - A full store evicts the sessions that have been unused for longest, so the users stay active during a flood.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use memberlist_tests::campaign::seeds;
 use memberlist_tests::secs;
 use rand::rngs::Xoshiro256PlusPlus;
-use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::browser::*;
-use super::harness::site::Response;
+use self::traffic::{Browser, User};
+use super::browser::Site;
 use super::*;
 
-const LOGINS_A_DAY: f64 = 50_000.0;
-const LOGOUTS_A_DAY: f64 = 20_000.0;
-const CRAWLERS_A_DAY: f64 = 5.0 * 24.0 * 3600.0;
+mod traffic;
 
 /// The default of both budgets, and the part of a map's memory that does not grow with its entries.
 const BUDGET: usize = 80 << 20;
@@ -26,23 +31,20 @@ const FIXED_MEMORY: usize = 17 << 10;
 /// A crashed replica is replaced by one with the disk of one of this many earlier replicas, which is up to ten days old.
 const OLD_DISKS: usize = 40;
 
+/// The number of days between two floods.
+const FLOOD_INTERVAL: usize = 8;
+
 fn variable(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
 }
 
+/// The sites are in the order of [`Adapter::ALL`].
 #[derive(Clone)]
 struct Replica {
-    site: Site,
+    sliding: [Site; 3],
+    /// These sites do not write a session that a request only reads.
+    fixed: [Site; 3],
     disk: MemoryStore,
-}
-
-struct User {
-    name: String,
-    cookie: String,
-    /// The hours of the next and of the last visit.
-    next_visit: usize,
-    last_visit: usize,
-    logs_out: bool,
 }
 
 struct Simulation {
@@ -50,25 +52,54 @@ struct Simulation {
     rng: Xoshiro256PlusPlus,
     scale: usize,
     hour: usize,
+    /// The replicas that get requests.
+    serving: Vec<usize>,
     users: Vec<User>,
-    /// The cookies of sessions that were logged out or renewed.
-    ended: Vec<String>,
+    /// The copies of cookies that must not work, each with the reason.
+    ended: Vec<(Browser, &'static str)>,
+    /// How many of those have been checked.
+    checked: usize,
     old_disks: VecDeque<MemoryStore>,
     /// The disk of the next replica that starts. It gets a new disk otherwise.
     next_disk: Rc<RefCell<Option<MemoryStore>>>,
-    /// The evictions of crawlers' sessions and of revocations on the replicas that have stopped.
-    evictions: [u64; 2],
+    /// The hour until which a replica may report that it has evicted the sessions of a flood.
+    flooded_until: usize,
+    /// How often the run has exercised each of its subjects.
+    coverage: BTreeMap<&'static str, u64>,
+    /// The hours in which each guarantee was broken.
+    violations: BTreeMap<String, Vec<usize>>,
 }
 
 impl Simulation {
+    fn new(cluster: TestCluster, scale: usize) -> Self {
+        Self {
+            rng: Xoshiro256PlusPlus::seed_from_u64(cluster.seed()),
+            cluster,
+            scale,
+            hour: 0,
+            serving: vec![0, 1, 2],
+            users: Vec::new(),
+            ended: Vec::new(),
+            checked: 0,
+            old_disks: VecDeque::new(),
+            next_disk: Rc::default(),
+            flooded_until: 0,
+            coverage: BTreeMap::new(),
+            violations: BTreeMap::new(),
+        }
+    }
+
     fn app(&self) -> impl AsyncFn(Cluster) -> Replica + use<> {
-        let (budget, next_disk) = (BUDGET / self.scale + FIXED_MEMORY, self.next_disk.clone());
+        let budget = BUDGET / self.scale + FIXED_MEMORY;
+        let next_disk = self.next_disk.clone();
         async move |node| {
             let disk = next_disk.take().unwrap_or_default();
             let options = SessionOptions::new().max_bytes(budget).max_revocation_bytes(budget);
             let store = app_with(options.persist_in_memory(disk.clone()))(node.clone()).await;
             node.add_readiness_check(&store);
-            Replica { site: Site::new(Adapter::Actix12, store).sliding(Ttl::DAY), disk }
+
+            let fixed = Adapter::ALL.map(|adapter| Site::new(adapter, store.clone()).with_ttl(Ttl::DAY));
+            Replica { sliding: fixed.each_ref().map(|site| site.sliding(Ttl::DAY)), fixed, disk }
         }
     }
 
@@ -76,116 +107,106 @@ impl Simulation {
         self.cluster.app(number)
     }
 
-    async fn send(&mut self, uri: &str, cookie: &str) -> Response {
-        let number = self.rng.random_range(0..self.cluster.replicas().len());
-        self.replica(number).site.send(uri, cookie).await
+    fn cover(&mut self, subject: &'static str, count: u64) {
+        *self.coverage.entry(subject).or_default() += count;
     }
 
-    /// Returns how many events happen in this hour.
-    fn count(&mut self, a_day: f64) -> usize {
-        (a_day / 24.0 / self.scale as f64 + self.rng.random::<f64>()) as usize
+    fn report(&mut self, violation: String) {
+        self.violations.entry(violation).or_default().push(self.hour);
     }
 
-    async fn log_users_in(&mut self) {
-        for number in 0..self.count(LOGINS_A_DAY) {
-            let form = self.send("user=guest", "").await.cookie.expect("the login form has a session");
-            let name = format!("user-{}-{number}", self.hour);
-            let cookie =
-                self.send(&format!("renew user={name}"), &form).await.cookie.expect("the login works");
-            // Most users stay for a few hours, and some for weeks.
-            let stay = if self.rng.random_ratio(1, 50) {
-                self.rng.random_range(48..28 * 24)
-            } else {
-                self.rng.random_range(1..5)
-            };
-            let logs_out = self.rng.random_bool(LOGOUTS_A_DAY / LOGINS_A_DAY);
-            self.users.push(User {
-                name,
-                cookie,
-                next_visit: self.hour + 1,
-                last_visit: self.hour + stay,
-                logs_out,
-            });
-            self.ended.push(form);
-        }
-    }
-
-    /// Lets the users visit and log out. In a partition, a cookie is used on both sides after its logout.
-    async fn visit(&mut self, is_partitioned: bool) {
-        for mut user in std::mem::take(&mut self.users) {
-            if user.next_visit <= self.hour {
-                let response = self.send("me", &user.cookie).await;
-                assert_eq!(response.body, user.name, "an active user was logged out in hour {}", self.hour);
-                user.next_visit = user.last_visit.min(self.hour + self.rng.random_range(1..22));
-            }
-            if self.hour < user.last_visit {
-                self.users.push(user);
-            } else if user.logs_out {
-                assert_eq!(self.send("logout", &user.cookie).await.status, 401);
-                for _ in 0..if is_partitioned { 3 } else { 0 } {
-                    self.send("user=thief", &user.cookie).await;
-                }
-                self.ended.push(user.cookie);
-            }
-        }
-    }
-
-    /// Checks the latest ended sessions and a sample of those that an old disk may have, on every replica.
-    async fn check_ended(&mut self) {
-        let [latest, recent] =
-            [10, 1_000_000 / self.scale].map(|count| &self.ended[self.ended.len().saturating_sub(count)..]);
-        let sample: Vec<_> = recent.sample(&mut self.rng, 10).chain(latest).cloned().collect();
-        for (number, cookie) in (0..3).flat_map(|number| sample.iter().map(move |cookie| (number, cookie))) {
-            let response = self.replica(number).site.send("me", cookie).await;
-            assert_eq!(response.status, 401, "an ended session works in hour {}: {response:?}", self.hour);
-        }
+    fn set_clock(&mut self, number: usize) {
+        let offsets = [Duration::ZERO, SKEW, SKEW.mul_f64(self.rng.random())];
+        self.cluster.set_clock(number, self.cluster.now() + offsets[self.rng.random_range(0..3)]);
     }
 
     fn retire(&mut self, number: usize) {
-        let (sessions, revoked) =
-            (metrics(&self.cluster.node(number), ""), metrics(&self.cluster.node(number), ".revoked"));
-        assert!(sessions.bytes <= sessions.budget && sessions.evictions_in_use == 0, "{sessions:?}");
+        let sessions = metrics(&self.cluster.node(number), "");
+        let revoked = metrics(&self.cluster.node(number), ".revoked");
+        assert!(sessions.bytes <= sessions.budget, "{sessions:?}");
         assert!(revoked.bytes <= revoked.budget, "{revoked:?}");
-        self.evictions = [self.evictions[0] + sessions.evictions, self.evictions[1] + revoked.evictions];
+        if sessions.evictions_in_use > 0 && self.hour >= self.flooded_until {
+            self.report("sessions in use were evicted without a flood".to_owned());
+        }
+
+        self.cover("evicted sessions", sessions.evictions);
+        self.cover("evicted sessions of bots with cookies", sessions.evictions_in_use);
+        self.cover("evicted revocations", revoked.evictions);
         self.old_disks.push_front(self.replica(number).disk);
         self.old_disks.truncate(OLD_DISKS);
+    }
+
+    async fn deploy(&mut self) {
+        (0..3).for_each(|number| self.retire(number));
+        self.cluster.rolling_deploy(self.app()).await;
+        (0..3).for_each(|number| self.set_clock(number));
     }
 
     async fn crash(&mut self) {
         let number = self.rng.random_range(0..3);
         self.retire(number);
         self.cluster.kill(number).await;
-        self.visit(false).await;
+        self.serving = vec![0, 1];
+        self.visit().await;
+        self.change_password().await;
+
         let disk = self.old_disks.remove(self.rng.random_range(0..self.old_disks.len()));
         self.next_disk.replace(disk);
         self.cluster.start(1, self.app()).await;
-        self.check_ended().await;
+        self.set_clock(2);
+        self.serving = vec![0, 1, 2];
     }
 
     async fn partition(&mut self) {
         self.cluster.partition(&[0], &[1, 2]);
-        self.visit(true).await;
+        self.visit().await;
+        self.change_password().await;
+        self.log_in_beside(0).await;
+        self.visit_lagging(0).await;
+        self.use_ended().await;
+
         self.cluster.run_for(secs(self.rng.random_range(0..30))).await;
         self.cluster.heal();
         self.cluster.run_for(secs(45)).await;
-        self.check_ended().await;
     }
 
-    async fn run_day(&mut self) {
-        let [deploy, crash, partition] = [0..8, 8..16, 16..24].map(|hours| self.rng.random_range(hours));
+    async fn pause(&mut self) {
+        let number = self.rng.random_range(0..3);
+        let duration = secs(self.rng.random_range(1..40));
+        let cluster = self.cluster.clone();
+        self.serving.remove(number);
+        let traffic = async {
+            self.visit().await;
+            self.change_password().await;
+            self.log_in_beside(number).await;
+        };
+        tokio::join!(biased; cluster.pause(number, duration), traffic);
+
+        // The requests that have waited for the replica run before it catches up.
+        self.serving = vec![0, 1, 2];
+        self.visit_lagging(number).await;
+        self.use_ended().await;
+        self.cluster.run_for(secs(45)).await;
+    }
+
+    async fn run_day(&mut self, has_flood: bool) {
+        let events = rand::seq::index::sample(&mut self.rng, 24, 6).into_vec();
         for hour in 0..24 {
-            if hour == deploy {
-                (0..3).for_each(|number| self.retire(number));
-                self.cluster.rolling_deploy(self.app()).await;
-            } else if hour == crash {
-                self.crash().await;
-            } else if hour == partition {
-                self.partition().await;
+            if let Some(event) = events.iter().position(|time| *time == hour) {
+                match event {
+                    0 => self.deploy().await,
+                    1 => self.crash().await,
+                    2 => self.partition().await,
+                    3 => self.pause().await,
+                    4 if has_flood => self.flood().await,
+                    _ => self.change_password().await,
+                }
+                self.check_ended().await;
             }
-            self.visit(false).await;
+
+            self.visit().await;
             self.log_users_in().await;
-            let stores = [0, 1, 2].map(|number| self.replica(number).site);
-            crawl(&stores, self.count(CRAWLERS_A_DAY)).await;
+            self.run_bots().await;
             advance(&self.cluster, HOUR).await;
             self.hour += 1;
         }
@@ -194,29 +215,21 @@ impl Simulation {
 
 #[test]
 fn no_login_fails_no_active_user_is_logged_out_and_no_ended_session_returns() {
-    let (days, scale) = (variable("SESSION_DAYS", 12), variable("SESSION_SCALE", 1000));
+    let days = variable("SESSION_DAYS", 10);
+    let scale = variable("SESSION_SCALE", 1000);
     for seed in seeds("SESSION", 1).0 {
         TestCluster::run(seed, async |cluster| {
-            let (rng, (users, ended, old_disks, next_disk)) =
-                (Xoshiro256PlusPlus::seed_from_u64(seed), Default::default());
-            let mut simulation = Simulation {
-                cluster,
-                rng,
-                scale,
-                hour: 0,
-                users,
-                ended,
-                old_disks,
-                next_disk,
-                evictions: [0; 2],
-            };
+            let mut simulation = Simulation::new(cluster, scale);
             simulation.cluster.start(3, simulation.app()).await;
-            for _ in 0..days {
-                simulation.run_day().await;
+            for day in 0..days {
+                simulation.run_day(day % FLOOD_INTERVAL == 3).await;
             }
-            let Simulation { ended, evictions, .. } = &simulation;
-            println!("seed {seed}: {days} days, {} ended sessions, evictions {evictions:?}", ended.len());
-            assert!(evictions.iter().all(|count| *count > 0), "the budgets were never full: {evictions:?}");
+
+            let Simulation { ended, coverage, violations, .. } = &simulation;
+            println!("seed {seed}: {days} days, {} ended sessions, {coverage:?}", ended.len());
+            violations.iter().for_each(|(violation, hours)| println!("{violation}, in the hours {hours:?}"));
+            assert!(violations.is_empty(), "to repeat the run, set SESSION_SEED={seed}");
+            assert!(coverage.values().min() > Some(&0), "the run is too short: {coverage:?}");
         });
     }
 }

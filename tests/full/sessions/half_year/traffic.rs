@@ -1,0 +1,255 @@
+//! The users, thieves and bots of the simulation.
+
+use std::cell::Cell;
+
+use memberlist_tests::{ms, secs};
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+use tokio::time::sleep;
+
+use super::Simulation;
+use crate::sessions::browser::{self, Site};
+use crate::sessions::harness::site::Response;
+use crate::sessions::*;
+
+const LOGINS_A_DAY: f64 = 50_000.0;
+const LOGOUTS_A_DAY: f64 = 20_000.0;
+const CRAWLERS_A_DAY: f64 = 5.0 * 24.0 * 3600.0;
+const BOTS_WITH_COOKIES_A_DAY: f64 = 5000.0;
+
+/// The sessions that a bot with cookies creates during a flood. They fill the store in under half an hour.
+const FLOOD_A_MINUTE: usize = 6000;
+
+/// A clone is a copy of the cookie.
+#[derive(Clone)]
+pub struct Browser {
+    adapter: Adapter,
+    cookie: String,
+}
+
+impl Browser {
+    async fn send(&mut self, site: &Site, script: &str) -> Response {
+        let response = site.send(script, &self.cookie).await;
+        assert!(response.status < 500, "{script} with {:?}: {response:?}", self.adapter);
+        self.cookie = response.cookie_or(&self.cookie);
+        response
+    }
+}
+
+pub struct User {
+    name: String,
+    browser: Browser,
+    /// The hours of the next and of the last visit.
+    next_visit: usize,
+    last_visit: usize,
+    logs_out: bool,
+    /// What has happened since the previous visit, for the report of a violation.
+    last_event: &'static str,
+}
+
+impl Simulation {
+    fn any_replica(&mut self) -> usize {
+        *self.serving.choose(&mut self.rng).expect("a replica")
+    }
+
+    fn site(&self, number: usize, browser: &Browser) -> Site {
+        self.replica(number).sliding[browser.adapter as usize].clone()
+    }
+
+    fn any_site(&mut self, browser: &Browser) -> Site {
+        let number = self.any_replica();
+        self.site(number, browser)
+    }
+
+    fn new_browser(&mut self) -> Browser {
+        Browser { adapter: *Adapter::ALL.choose(&mut self.rng).unwrap(), cookie: String::new() }
+    }
+
+    /// Returns how many events happen in this hour.
+    fn count(&mut self, a_day: f64) -> usize {
+        (a_day / 24.0 / self.scale as f64 + self.rng.random::<f64>()) as usize
+    }
+
+    async fn log_in(&mut self) {
+        let name = format!("user-{}", self.ended.len());
+        let mut browser = self.new_browser();
+        assert_eq!(browser.send(&self.any_site(&browser), "user=guest").await.status, 200);
+        let form = browser.clone();
+        let login = browser.send(&self.any_site(&browser), &format!("auth renew user={name}")).await;
+        if login.body != name {
+            return self.report(format!("{:?}: a login form has lost its session", browser.adapter));
+        }
+
+        // Another request of the same page still has the old cookie.
+        let mut last_event = "a login";
+        if self.rng.random_ratio(1, 5) {
+            let script = *["me", "cart=tea"].choose(&mut self.rng).unwrap();
+            browser.cookie = self.any_site(&form).send(script, &form.cookie).await.cookie_or(&browser.cookie);
+            last_event = "a request beside the login";
+        }
+        self.ended.push((form, "a renewal"));
+
+        // Most users stay for a few hours, and some for weeks.
+        let stay = if self.rng.random_ratio(1, 50) { 48..28 * 24 } else { 1..5 };
+        let last_visit = self.hour + self.rng.random_range(stay);
+        let logs_out = self.rng.random_bool(LOGOUTS_A_DAY / LOGINS_A_DAY);
+        self.users.push(User { name, browser, next_visit: self.hour + 1, last_visit, logs_out, last_event });
+    }
+
+    pub(super) async fn log_users_in(&mut self) {
+        for _ in 0..self.count(LOGINS_A_DAY) {
+            self.log_in().await;
+        }
+    }
+
+    /// Logs a user in without the replica `lagging`.
+    pub(super) async fn log_in_beside(&mut self, lagging: usize) {
+        let serving = self.serving.clone();
+        self.serving.retain(|number| *number != lagging);
+        self.log_in().await;
+        self.serving = serving;
+    }
+
+    /// Sends the newest user to a replica that may lack the session. The user's next visit checks the cookie.
+    pub(super) async fn visit_lagging(&mut self, number: usize) {
+        let Some(mut user) = self.users.pop() else { return };
+        let response = user.browser.send(&self.site(number, &user.browser), "me").await;
+        self.cover("requests that a replica could not identify", u64::from(response.status == 401));
+        self.users.push(User { last_event: "a request to a lagging replica", ..user });
+    }
+
+    /// Shows a page, and returns whether the user is still logged in.
+    async fn check_user(&mut self, user: &mut User, site: &Site) -> bool {
+        let is_known = user.browser.send(site, "me").await.body == user.name;
+        if !is_known {
+            self.report(format!("{:?}: a user was logged out after {}", site.adapter, user.last_event));
+        }
+        user.last_event = "a visit";
+        is_known
+    }
+
+    /// Lets the users visit and log out.
+    pub(super) async fn visit(&mut self) {
+        for mut user in std::mem::take(&mut self.users) {
+            if user.next_visit <= self.hour {
+                let site = self.any_site(&user.browser);
+                if !self.check_user(&mut user, &site).await {
+                    continue;
+                }
+                user.next_visit = user.last_visit.min(self.hour + self.rng.random_range(1..22));
+            }
+
+            if self.hour < user.last_visit {
+                self.users.push(user);
+            } else if user.logs_out {
+                browser::logout(&self.any_site(&user.browser), &user.browser.cookie).await;
+                self.ended.push((user.browser, "a logout"));
+            }
+        }
+    }
+
+    /// A thief logs in with a user's password, and renews that session while the user changes the password.
+    pub(super) async fn change_password(&mut self) {
+        if self.users.is_empty() {
+            return;
+        }
+        let mut user = self.users.swap_remove(self.rng.random_range(0..self.users.len()));
+        let site = self.any_site(&user.browser);
+        if !self.check_user(&mut user, &site).await {
+            return;
+        }
+
+        let mut thief = self.new_browser();
+        let thief_site = self.any_site(&thief);
+        thief.cookie = browser::login(&thief_site, &user.name).await;
+        self.ended.push((user.browser.clone(), "a password change"));
+
+        let duration = *[20, 500, 25_000].choose(&mut self.rng).unwrap();
+        let delay = ms(self.rng.random_range(0..2 * duration));
+        let is_done = Cell::new(false);
+        let renewing = async {
+            for _ in (0..5).take_while(|_| !is_done.get()) {
+                thief.send(&thief_site, &format!("auth renew wait={duration}")).await;
+            }
+        };
+        let script = ["end=NAME renew user=NAME", "renew end=NAME user=NAME"].choose(&mut self.rng).unwrap();
+        let changing = async {
+            sleep(delay).await;
+            user.browser.send(&site, &script.replace("NAME", &user.name)).await;
+            is_done.set(true);
+        };
+        tokio::join!(biased; renewing, changing);
+
+        self.cover("password changes", 1);
+        self.ended.push((thief, "a password change during its renewal"));
+        self.users.push(User { last_event: "a password change", ..user });
+    }
+
+    /// Changes and renews the latest ended sessions, which a replica that is out of contact still accepts.
+    pub(super) async fn use_ended(&mut self) {
+        for index in self.ended.len().saturating_sub(6)..self.ended.len() {
+            let (mut thief, reason) = self.ended[index].clone();
+            // Concurrent renewals of one key are both valid.
+            let renews = reason != "a renewal" && self.rng.random();
+            let script = if renews { "auth renew" } else { "auth cart=gold" };
+
+            let is_accepted = thief.send(&self.any_site(&thief), script).await.status == 200;
+            self.cover("writes to ended sessions", u64::from(is_accepted));
+            if is_accepted {
+                self.ended.push((thief, reason));
+            }
+        }
+    }
+
+    /// Checks the latest ended sessions and a sample of those that an old disk may have, on every replica.
+    pub(super) async fn check_ended(&mut self) {
+        let (earlier, latest) = self.ended.split_at(self.checked);
+        let recent = &earlier[earlier.len().saturating_sub(1_000_000 / self.scale)..];
+        let sample: Vec<_> = recent.sample(&mut self.rng, 10).chain(latest).cloned().collect();
+        self.checked = self.ended.len();
+
+        for (browser, reason) in sample {
+            let sites = [0, 1, 2].map(|number| self.site(number, &browser));
+            if browser::users(&sites, &browser.cookie).await != "- - -" {
+                self.report(format!("{:?}: a session works after {reason}", browser.adapter));
+            }
+        }
+    }
+
+    async fn run_bots_with_cookies(&mut self, count: usize) {
+        for _ in 0..count {
+            let mut bot = self.new_browser();
+            for script in ["user=bot", "me"] {
+                let number = self.any_replica();
+                bot.send(&self.replica(number).fixed[bot.adapter as usize], script).await;
+            }
+        }
+    }
+
+    pub(super) async fn run_bots(&mut self) {
+        let sites = [0, 1, 2].map(|number| self.replica(number).fixed[(number + self.hour) % 3].clone());
+        browser::crawl(&sites, self.count(CRAWLERS_A_DAY)).await;
+
+        let count = self.count(BOTS_WITH_COOKIES_A_DAY);
+        self.run_bots_with_cookies(count).await;
+    }
+
+    /// A bot with cookies fills the store, while each user reads a page every two minutes.
+    pub(super) async fn flood(&mut self) {
+        // The bot's sessions last for a day, and a replica for up to two days.
+        self.flooded_until = self.hour + 4 * 24;
+        for _ in 0..24 {
+            for mut user in std::mem::take(&mut self.users) {
+                let number = self.any_replica();
+                let site = self.replica(number).fixed[user.browser.adapter as usize].clone();
+                if self.check_user(&mut user, &site).await {
+                    let next_visit = user.next_visit.min(self.hour + 1);
+                    self.users.push(User { last_event: "a flood", next_visit, ..user });
+                }
+            }
+
+            self.run_bots_with_cookies((2 * FLOOD_A_MINUTE).div_ceil(self.scale)).await;
+            advance(&self.cluster, secs(120)).await;
+        }
+    }
+}
