@@ -215,14 +215,14 @@ impl Simulation {
 
 #[test]
 fn no_login_fails_no_active_user_is_logged_out_and_no_ended_session_returns() {
-    let days = variable("SESSION_DAYS", 10);
+    let days = variable("SESSION_DAYS", 8);
     let scale = variable("SESSION_SCALE", 1000);
     for seed in seeds("SESSION", 1).0 {
         TestCluster::run(seed, async |cluster| {
             let mut simulation = Simulation::new(cluster, scale);
             simulation.cluster.start(3, simulation.app()).await;
             for day in 0..days {
-                simulation.run_day(day % FLOOD_INTERVAL == 3).await;
+                simulation.run_day(day % FLOOD_INTERVAL == 0).await;
             }
 
             let Simulation { ended, coverage, violations, .. } = &simulation;

@@ -123,3 +123,22 @@ async fn a_parallel_request_keeps_a_new_login_if_the_clocks_differ(cluster: Test
         assert_everywhere(&cluster, &new_cookie(&a, "user=guest", &form).await, Some("guest"));
     }
 }
+
+#[cluster_test(seeds = 6)]
+async fn a_cookie_survives_a_request_on_a_replica_that_has_missed_its_extensions(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await.map(|site| site.sliding(Ttl::minutes(30)));
+    let cookie = login(&a, "ann").await;
+    cluster.partition(&[0], &[1]);
+
+    // The other replica still has the expired session, or has dropped it.
+    for _ in 0..case(&cluster, &[2, 6]) {
+        advance(&cluster, HOUR / 3).await;
+        assert_eq!(user(&a, &cookie).await, "ann");
+    }
+    cluster.run_for(SETTLE).await;
+    let cookie = miss(&b, &cookie).await;
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, Some("ann"));
+}

@@ -186,3 +186,14 @@ async fn a_logout_without_a_load_ends_a_key_of_the_other_side_but_not_a_renewed_
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &bob, None);
 }
+
+#[cluster_test(seeds = 3)]
+async fn a_logout_ends_a_concurrent_renewal_in_a_spawned_task(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    for script in ["spawn wait=50 renew", "spawn renew wait=50", "spawn renew"] {
+        let cookie = login(&a, "ann").await;
+        let (_, renewal) = tokio::join!(a.send("wait=25 logout", &cookie), b.send(script, &cookie));
+        assert_eq!(renewal.status, 200);
+        assert_eq!(user(&a, &renewal.cookie_or(&cookie)).await, "-", "{script}");
+    }
+}

@@ -30,6 +30,7 @@ mod lagging;
 mod limits;
 mod logout;
 mod middleware;
+mod old_replicas;
 mod operations;
 mod password_change;
 mod persistence;

@@ -6,7 +6,7 @@ use super::browser::*;
 use super::*;
 
 /// The usual orders of the calls.
-const SCRIPTS: [&str; 8] = [
+const SCRIPTS: [&str; 9] = [
     "end=ann renew user=ann",
     "end=ann user=ann renew",
     "end=ann renew",
@@ -15,6 +15,7 @@ const SCRIPTS: [&str; 8] = [
     "end=ann end=ann renew user=ann",
     "end=ann wait=30000 renew user=ann",
     "lazy end=ann renew user=ann",
+    "end-matching=ann renew user=ann",
 ];
 
 /// Changes the password twice. Each time, another device is logged in, and a thief renews a copy of the cookie.

@@ -59,7 +59,7 @@ fn a_power_failure_at_any_write_loses_no_confirmed_login_or_logout() {
     let mut during_compaction = 0;
     // The adapters take turns.
     for writes in 0.. {
-        let has_failed = TestCluster::run(writes as u64, async |cluster| {
+        let has_failed = TestCluster::run(writes, async |cluster| {
             let disk = MemoryStore::new();
             disk.slow(ms(2));
             let replica = start_on(&cluster, &disk).await;

@@ -2,6 +2,7 @@
 
 use actix_memberlist::cluster_test;
 use memberlist_tests::secs;
+use tower_sessions::session::Id;
 
 use super::browser::*;
 use super::*;
@@ -275,7 +276,7 @@ async fn made_up_cookies_fail_no_real_logout(cluster: TestCluster) {
     let ann = login(&a, "ann").await;
     let bob = login(&a, "bob").await;
     for number in 0..300 {
-        let cookie = format!("id={}", tower_sessions::session::Id(number));
+        let cookie = format!("id={}", Id(number));
         let site = if number % 2 == 0 { &a } else { &b };
         site.send(case(&cluster, &["lazy logout", "logout"]), &cookie).await;
     }
@@ -284,4 +285,15 @@ async fn made_up_cookies_fail_no_real_logout(cluster: TestCluster) {
     assert_eq!(b.store.end_where("user", "bob").await, Ok(1));
     assert_everywhere(&cluster, &ann, None);
     assert_everywhere(&cluster, &bob, None);
+}
+
+/// The cookies of `actix-session` are authenticated, so an altered one never reaches the store.
+#[cluster_test]
+async fn altered_copies_of_a_real_id_leave_no_revocations(cluster: TestCluster) {
+    let [site] = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
+    let id: Id = open_form(&site).await.strip_prefix("id=").unwrap().parse().unwrap();
+    for bit in 0..i128::BITS {
+        logout(&site, &format!("id={}", Id(id.0 ^ (1 << bit)))).await;
+    }
+    assert_eq!(metrics(&cluster.node(0), ".revoked").entries, 0);
 }

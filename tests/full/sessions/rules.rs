@@ -28,7 +28,13 @@ async fn heal(cluster: &TestCluster) {
 #[cluster_test(seeds = 3)]
 async fn a_session_ends_during_a_slow_request_that_renews_it(cluster: TestCluster) {
     let [a, b] = start(&cluster).await;
-    for script in ["renew wait=30000", "wait=30000 renew", "renew wait=30000 renew cart=tea"] {
+    for script in [
+        "renew wait=30000",
+        "spawn renew wait=30000",
+        "spawn wait=30000 renew",
+        "wait=30000 renew",
+        "renew wait=30000 renew cart=tea",
+    ] {
         for delay in [1, 9, 11, 25] {
             let stolen = login(&a, "ann").await;
             let (renewal, _) =

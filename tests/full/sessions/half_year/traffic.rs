@@ -17,7 +17,7 @@ const LOGOUTS_A_DAY: f64 = 20_000.0;
 const CRAWLERS_A_DAY: f64 = 5.0 * 24.0 * 3600.0;
 const BOTS_WITH_COOKIES_A_DAY: f64 = 5000.0;
 
-/// The sessions that a bot with cookies creates during a flood. They fill the store in under half an hour.
+/// The sessions that a bot with cookies creates during a flood. They fill the store in about half an hour.
 const FLOOD_A_MINUTE: usize = 6000;
 
 /// A clone is a copy of the cookie.
@@ -43,7 +43,7 @@ pub struct User {
     next_visit: usize,
     last_visit: usize,
     logs_out: bool,
-    /// What has happened since the previous visit, for the report of a violation.
+    /// The user's latest event, for the report of a violation.
     last_event: &'static str,
 }
 
@@ -89,7 +89,7 @@ impl Simulation {
         }
         self.ended.push((form, "a renewal"));
 
-        // Most users stay for a few hours, and some for weeks.
+        // A user usually stays for a few hours, and sometimes for weeks.
         let stay = if self.rng.random_ratio(1, 50) { 48..28 * 24 } else { 1..5 };
         let last_visit = self.hour + self.rng.random_range(stay);
         let logs_out = self.rng.random_bool(LOGOUTS_A_DAY / LOGINS_A_DAY);
@@ -238,6 +238,7 @@ impl Simulation {
     pub(super) async fn flood(&mut self) {
         // The bot's sessions last for a day, and a replica for up to two days.
         self.flooded_until = self.hour + 4 * 24;
+        self.log_in().await;
         for _ in 0..24 {
             for mut user in std::mem::take(&mut self.users) {
                 let number = self.any_replica();

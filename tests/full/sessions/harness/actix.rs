@@ -56,6 +56,7 @@ macro_rules! application {
                     ("clear", _) => session.clear(),
                     ("logout", _) => session.purge(),
                     ("end", user) => _ = script.store.end_where("user", user).await.unwrap(),
+                    ("end-matching", user) => script.end_matching(user).await,
                     ("wait", time) => sleep(ms(time.parse().unwrap())).await,
                     ("auth", _) => _ = session.get::<String>("user").unwrap()?,
                     _ => panic!("unknown step {step:?}"),

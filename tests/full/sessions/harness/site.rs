@@ -12,6 +12,7 @@
 //! | `clear` | `clear` |
 //! | `logout` | `purge`, or `flush` |
 //! | `end=ann` | `end_where("user", "ann")` |
+//! | `end-matching=ann` | `end_matching` with the same condition |
 //! | `wait=12` | sleeps for 12 ms |
 //! | `auth` | skips the other steps unless the session has a user |
 //! | `spawn` | as the first step, applies the other steps in a task of their own |
@@ -49,6 +50,10 @@ pub(super) struct Script {
 }
 
 impl Script {
+    pub async fn end_matching(&self, user: &str) {
+        self.store.end_matching(|state| state.get("user").is_some_and(|name| name == user)).await.unwrap();
+    }
+
     /// Returns each step with its argument.
     pub fn steps(&self) -> Vec<(&str, &str)> {
         self.text.split(' ').map(|step| step.split_once('=').unwrap_or((step, ""))).collect()

@@ -1,0 +1,73 @@
+//! A replica of version 0.1.4 drops the stamp that exempts a session from the rules of `end_where`.
+
+use actix_memberlist::{Json, MapOptions, SharedMap, cluster_test};
+use memberlist_tests::secs;
+use serde::{Deserialize, Serialize};
+
+use super::browser::*;
+use super::*;
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Slot {
+    Update,
+    Extension,
+}
+
+type Records = SharedMap<([u8; 16], Slot), Json<calls::State>>;
+
+/// Runs a replica that rewrites every session without its stamp.
+async fn erase_stamps(cluster: &TestCluster) {
+    let open = async |node: Cluster| -> Records {
+        node.shared_map_with("actix-session", MapOptions::new().ttl(31 * DAY)).await.unwrap()
+    };
+    let number = cluster.replicas().len();
+    cluster.start(1, open).await;
+
+    let records: Records = cluster.app(number);
+    assert!(!records.is_empty());
+    for (key, Json(mut record)) in records.to_vec() {
+        record.remove("stamp").expect("a stamp");
+        records.insert(key, Json(record)).unwrap();
+    }
+    assert_eq!(records.flush(secs(5)).await.confirmed.len(), number);
+    cluster.terminate(number, secs(5)).await;
+}
+
+#[cluster_test(seeds = 3)]
+async fn an_erased_stamp_logs_nobody_out(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    cluster.set_clock(1, cluster.now() - SKEW);
+    let own = new_cookie(&a, "end=ann renew user=ann", &login(&a, "ann").await).await;
+    let mut cookies = [own, login(&b, "ann").await];
+    erase_stamps(&cluster).await;
+
+    for cookie in &mut cookies {
+        for script in ["me", "cart=tea", "renew"] {
+            *cookie = new_cookie(&b.sliding(Ttl::DAY), script, cookie).await;
+            assert_everywhere(&cluster, cookie, Some("ann"));
+        }
+    }
+
+    erase_stamps(&cluster).await;
+    assert_eq!(a.store.end_where("user", "ann").await, Ok(2));
+    cookies.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_rule_ends_a_session_without_a_stamp_that_is_over_an_hour_older(cluster: TestCluster) {
+    let disk = MemoryStore::new();
+    let old = start_on(&cluster, &disk).await;
+    let older = login(&old, "ann").await;
+    advance(&cluster, secs(120)).await;
+    let younger = login(&old, "ann").await;
+    erase_stamps(&cluster).await;
+    cluster.terminate(0, secs(5)).await;
+
+    advance(&cluster, HOUR - secs(60)).await;
+    let [new] = start(&cluster).await;
+    assert_eq!(new.store.end_where("user", "ann").await, Ok(0));
+    start_on(&cluster, &disk).await;
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &older, None);
+    assert_everywhere(&cluster, &younger, Some("ann"));
+}
