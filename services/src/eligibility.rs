@@ -113,6 +113,11 @@ pub(crate) fn of(state: &State, node: &NodeId) -> Eligibility {
     marks.map(|mark| read(mark.label())).max().unwrap_or_default()
 }
 
+/// Returns the nodes that have published a mark. A node can appear twice.
+pub(crate) fn ineligible_nodes(state: &State) -> impl Iterator<Item = &NodeId> {
+    state.registry.of_name(INELIGIBLE).filter(|mark| mark.kind() == INELIGIBLE).map(|mark| &mark.node)
+}
+
 /// Compares this replica with its `competitors`, which must not include this node. The caller must not hold
 /// the registry's lock.
 pub(crate) fn standing(inner: &Arc<Inner>, competitors: impl FnOnce(&State) -> Vec<NodeId>) -> Standing {

@@ -2,6 +2,7 @@
 
 use actix_memberlist::Cluster;
 
+pub use crate::rate_limit::allowance::{Allowance, allowance};
 use crate::services::Services;
 
 /// Returns the node's services if the application has started them.

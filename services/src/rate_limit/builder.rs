@@ -4,13 +4,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_memberlist::internal::{lock, respond_in_place, spawn_supervised};
-use actix_memberlist::{Cluster, Stopped};
+use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use super::gcra::{Limit, MAX_DEBT};
 use super::limiter::{RateLimiter, Running};
-use super::messages::{Check, Checked, Transfer};
+use super::messages::{Check, Checked, Reset, Transfer};
 use super::owners::handler_number;
-use super::shard::Rules;
+use super::shard::{Fallback, Rules};
 use super::state::{Settings, State};
 use super::upkeep::{NodeLimiters, Upkeep};
 use crate::placement::hashing::SLOTS;
@@ -59,7 +59,7 @@ pub struct RateLimiterBuilder {
     burst: u32,
     max_keys: usize,
     timeout: Duration,
-    refuses_without_owner: bool,
+    fallback: Fallback,
 }
 
 impl Services {
@@ -90,7 +90,7 @@ impl Services {
             burst: requests,
             max_keys: DEFAULT_MAX_KEYS,
             timeout: DEFAULT_TIMEOUT,
-            refuses_without_owner: false,
+            fallback: Fallback::Share,
         }
     }
 }
@@ -114,17 +114,29 @@ impl RateLimiterBuilder {
     /// Sets how long a check waits for the key's owner. The default is 50 ms. Raise it if the round-trip time between
     /// replicas comes close to that.
     ///
-    /// After the timeout, this replica decides from its share of the limit, which is the limit divided by the number
-    /// of replicas.
+    /// After the timeout, this replica decides from its share of the limit, which is the rate and the burst divided by
+    /// the number of replicas. [`whole_burst_without_owner`](Self::whole_burst_without_owner) and
+    /// [`refuse_without_owner`](Self::refuse_without_owner) change that. If both are called, the later call applies.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Allows a key its whole burst on this replica if the key's owner does not answer within the
+    /// [timeout](Self::timeout). The burst returns at this replica's share of the rate.
+    ///
+    /// Use this for pages and APIs, where a client sends many requests over one connection, and a short stall of
+    /// another replica should refuse none of them. Never use it for logins, because a client that reaches all replicas
+    /// then gets one extra burst from each.
+    #[doc(alias = "fail open")]
+    pub fn whole_burst_without_owner(self) -> Self {
+        Self { fallback: Fallback::WholeBurst, ..self }
     }
 
     /// Refuses a request if the key's owner does not answer within the [timeout](Self::timeout), instead of deciding
     /// from a share of the limit.
     #[doc(alias = "fail closed")]
     pub fn refuse_without_owner(self) -> Self {
-        Self { refuses_without_owner: true, ..self }
+        Self { fallback: Fallback::Refuse, ..self }
     }
 
     /// Starts the limiter. It works in any runtime, and needs no readiness check.
@@ -142,13 +154,8 @@ impl RateLimiterBuilder {
             return Err(RateLimiterError::AlreadyStarted(self.name.to_string()));
         }
 
-        let (state, number) = (Arc::new(State::new(self.name.clone(), settings)), handler_number(&self.name));
-        let (for_checks, for_transfers) = (Arc::downgrade(&state), Arc::downgrade(&state));
-        let answer =
-            move |check: Check| for_checks.upgrade().map_or(Checked::Gone, |state| state.answer(check));
-        let receive =
-            move |transfer: Transfer| for_transfers.upgrade().is_some_and(|state| state.receive(&transfer));
-        let _handlers = [respond_in_place(&node, number, answer)?, respond_in_place(&node, number, receive)?];
+        let state = Arc::new(State::new(self.name.clone(), settings));
+        let _handlers = serve(&node, &state)?;
         let upkeep = Arc::new(Upkeep::new(state.clone(), inner, &node));
         all.push(Arc::downgrade(&upkeep));
         drop(all);
@@ -177,7 +184,31 @@ impl RateLimiterBuilder {
             return Err("a whole burst would take more than ten years to become available again");
         }
         let limit = Limit { interval: interval as u64, window: window as u64 };
-        let rules = Rules { limit, capacity: self.max_keys.div_ceil(SLOTS.into()) };
-        Ok(Settings { rules, timeout: self.timeout, refuses_without_owner: self.refuses_without_owner })
+        let rules = Rules { limit, capacity: self.max_keys.div_ceil(SLOTS.into()), fallback: self.fallback };
+        Ok(Settings { rules, timeout: self.timeout })
     }
+}
+
+/// Registers the handlers for the messages of peers.
+fn serve(node: &Cluster, state: &Arc<State>) -> Result<[Subscription; 3], Stopped> {
+    let number = handler_number(&state.name);
+
+    let weak = Arc::downgrade(state);
+    let answer = move |check: Check| weak.upgrade().map_or(Checked::Gone, |state| state.answer(check));
+
+    let weak = Arc::downgrade(state);
+    let receive = move |transfer: Transfer| weak.upgrade().is_some_and(|state| state.receive(transfer));
+
+    let weak = Arc::downgrade(state);
+    let reset = move |reset: Reset| {
+        if let Some(state) = weak.upgrade() {
+            state.reset(reset);
+        }
+    };
+
+    Ok([
+        respond_in_place(node, number, answer)?,
+        respond_in_place(node, number, receive)?,
+        respond_in_place(node, number, reset)?,
+    ])
 }

@@ -20,7 +20,7 @@ pub struct Decision {
     /// The number of further requests with a cost of 1 that would be allowed now.
     pub remaining: u32,
     /// The time until a refused request can be allowed. Zero if the request is allowed, and [`Duration::MAX`] if its
-    /// cost exceeds the burst.
+    /// cost exceeds the burst. At most one second if the request was refused because the key's owner did not answer.
     pub retry_after: Duration,
 }
 
@@ -55,6 +55,12 @@ impl Limit {
     pub(super) fn share(self, hosts: u64, cost: u32) -> Self {
         let interval = self.interval.saturating_mul(hosts.max(1));
         Self { interval, window: self.window.max(interval.saturating_mul(cost.into())).min(MAX_DEBT) }
+    }
+
+    /// Returns a limit with the same burst, and with the rate of one of `hosts` replicas.
+    pub(super) fn share_of_rate(self, hosts: u64) -> Self {
+        let divisor = hosts.min(MAX_DEBT / self.window).max(1);
+        Self { interval: self.interval * divisor, window: self.window * divisor }
     }
 
     /// Converts a debt under an `other` limit into the debt for the same number of requests. The result is at most

@@ -11,12 +11,13 @@ use siphasher::sip::SipHasher13;
 use super::gcra::{Decision, Nanos};
 use super::messages::{Check, Checked};
 use super::owners::handler_number;
+use super::shard::Fallback;
 use super::state::State;
 use super::table::{Debt, KeyId};
 use super::upkeep::Upkeep;
 use crate::placement::hashing::slot_of;
 
-/// When to retry a request that was refused only because its owner did not answer.
+/// The longest wait that a refusal without the owner suggests, because the owner may allow the request once it answers.
 const RETRY_WITHOUT_OWNER: Duration = Duration::from_secs(1);
 
 /// A rate limit for each key, which holds across all replicas. Create it with
@@ -31,7 +32,7 @@ pub struct RateLimiter(pub(super) Arc<Running>);
 pub(super) struct Running {
     pub(super) state: Arc<State>,
     pub(super) upkeep: Arc<Upkeep>,
-    pub(super) _handlers: [Subscription; 2],
+    pub(super) _handlers: [Subscription; 3],
 }
 
 impl Drop for Running {
@@ -47,6 +48,11 @@ impl fmt::Debug for RateLimiter {
 }
 
 impl RateLimiter {
+    /// Returns the name of the limiter.
+    pub fn name(&self) -> &str {
+        &self.0.state.name
+    }
+
     /// Counts one request for `key`, unless that would exceed the key's limit. A key can have any length.
     ///
     /// This never fails, and waits at most for the [timeout](super::RateLimiterBuilder::timeout). The future
@@ -55,11 +61,14 @@ impl RateLimiter {
         self.check_cost(key, 1).await
     }
 
-    /// Works like [`check`](Self::check) for a request that counts as `cost` requests. A cost of 0 counts nothing,
-    /// and a cost above the burst is always refused.
+    /// Works like [`check`](Self::check) for a request that counts as `cost` requests. A cost above the burst is always
+    /// refused.
+    ///
+    /// **A cost of 0 limits nothing.** It counts nothing, and is allowed even if the key has no requests left. A login
+    /// that checks with a cost of 0 and counts only failures therefore allows unlimited guesses. Count every attempt
+    /// instead, and [`reset`](Self::reset) the key after a success.
     pub async fn check_cost(&self, key: &str, cost: u32) -> Decision {
-        let decision =
-            self.decide(Check { slot: slot_of(key), key: key_id(key), cost, is_redirected: false }).await;
+        let decision = self.decide(new_check(key, cost)).await;
         let state = &self.0.state;
         state.count(if decision.is_allowed { &state.counters.allowed } else { &state.counters.refused });
         decision
@@ -67,18 +76,21 @@ impl RateLimiter {
 
     async fn decide(&self, check: Check) -> Decision {
         let state = &self.0.state;
+        let began = state.now();
         let (owner, orphaned_until) = {
             let owners = state.owners();
             (owners.of(check.slot).cloned(), owners.orphaned_until(check.slot))
         };
+
         // The successor of a crashed owner may not know yet what the replicas have allowed from their shares.
-        let is_orphaned = orphaned_until.is_some_and(|end| state.now() < end);
-        let share = (is_orphaned && !state.settings.refuses_without_owner).then(|| self.take_share(check));
+        let is_orphaned = orphaned_until.is_some_and(|end| began < end);
+        let keeps_to_share = is_orphaned && state.settings.rules.fallback == Fallback::Share;
+        let share = keeps_to_share.then(|| self.take_share(check));
         if share.is_some_and(|share| !share.is_allowed) {
             return self.fall_back(check, share);
         }
-        let Some(owner) = owner else { return state.decide(check).0 };
-        let began = state.now();
+
+        let Some(owner) = owner else { return self.decide_as_owner(check, began).await };
         let has_charges = {
             let shard = state.shard(check.slot);
             if let Some(refusal) = shard.known_refusal(state.settings.rules, check.key, check.cost, began) {
@@ -91,50 +103,78 @@ impl RateLimiter {
         answer.unwrap_or_else(|| self.fall_back(check, share))
     }
 
-    /// Returns the decision of the owner, or `None` if it does not arrive in time.
-    async fn ask(&self, mut owner: Peer, mut check: Check, began: Nanos) -> Option<Decision> {
+    async fn decide_as_owner(&self, check: Check, began: Nanos) -> Decision {
         let state = &self.0.state;
-        let (rules, mut time_left) = (state.settings.rules, state.settings.timeout);
-        loop {
-            let name = match owner.ask(&check, time_left).await.ok()? {
-                Checked::Allowed { remaining } => {
-                    return Some(Decision { is_allowed: true, remaining, retry_after: Duration::ZERO });
-                }
-                Checked::Refused { remaining, retry_after, debt, limit } => {
-                    // The debt dates from after `began`, so this is a lower bound. It predicts the owner's decisions
-                    // only under the same limit.
-                    if limit == rules.limit {
-                        let debt =
-                            Debt { key: check.key, amount: debt.min(2 * limit.window), was_refused: false };
-                        state.shard(check.slot).debts.raise(debt, began, rules.capacity);
-                    }
-                    return Some(Decision { is_allowed: false, remaining, retry_after });
-                }
-                Checked::Elsewhere(name) if !check.is_redirected => name,
-                Checked::Elsewhere(_) | Checked::Gone => return None,
-            };
-            let node = self.0.upkeep.node()?;
-            let id = node.view().get(&name)?.id.clone();
-            if id == node.view().local().id {
-                return Some(state.decide(check).0);
-            }
-            (owner, check.is_redirected) = (node.peer(&id)?.at(handler_number(&state.name)), true);
-            time_left = state.settings.timeout.checked_sub(Duration::from_nanos(state.now() - began))?;
+        let predecessor = state.owners().predecessor(check.slot, began).cloned();
+        if let Some(predecessor) = predecessor
+            && let Some(decision) = self.ask(predecessor, check, began).await
+        {
+            return decision;
         }
+        state.decide(check).0
+    }
+
+    /// Returns the decision of the owner, or `None` if it does not arrive in time. Remembers a refusal.
+    async fn ask(&self, owner: Peer, check: Check, began: Nanos) -> Option<Decision> {
+        let state = &self.0.state;
+        let rules = state.settings.rules;
+        match self.send_check(owner, check, began, state.settings.timeout).await? {
+            Checked::Allowed { remaining } => {
+                Some(Decision { is_allowed: true, remaining, retry_after: Duration::ZERO })
+            }
+            Checked::Refused { remaining, retry_after, debt, limit } => {
+                // The debt dates from after `began`, so this is a lower bound. It predicts the owner's decisions
+                // only under the same limit.
+                let mut shard = state.shard(check.slot);
+                if limit == rules.limit && !shard.was_just_reset(check.key, began) {
+                    let debt =
+                        Debt { key: check.key, amount: debt.min(2 * limit.window), was_refused: false };
+                    shard.debts.raise(debt, began, rules.capacity);
+                }
+                Some(Decision { is_allowed: false, remaining, retry_after })
+            }
+            Checked::Elsewhere(_) | Checked::Gone => None,
+        }
+    }
+
+    /// Sends a check to `owner`, and follows one redirection. Returns `None` if no answer arrives in time.
+    pub(super) async fn send_check(
+        &self,
+        owner: Peer,
+        check: Check,
+        began: Nanos,
+        timeout: Duration,
+    ) -> Option<Checked> {
+        let answer = owner.ask(&check, timeout).await.ok()?;
+        let Checked::Elsewhere(name) = answer else { return Some(answer) };
+
+        let state = &self.0.state;
+        let check = Check { is_redirected: true, ..check };
+        let node = self.0.upkeep.node()?;
+        let id = node.view().get(&name)?.id.clone();
+        if id == node.view().local().id {
+            return Some(state.answer(check));
+        }
+
+        let time_left = timeout.checked_sub(Duration::from_nanos(state.now() - began))?;
+        node.peer(&id)?.at(handler_number(&state.name)).ask(&check, time_left).await.ok()
     }
 
     /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.
     fn fall_back(&self, check: Check, share: Option<Decision>) -> Decision {
         let state = &self.0.state;
         state.count(&state.counters.fallbacks);
-        if state.settings.refuses_without_owner {
+        if state.settings.rules.fallback == Fallback::Refuse {
             return Decision { is_allowed: false, remaining: 0, retry_after: RETRY_WITHOUT_OWNER };
         }
-        let decision = share.unwrap_or_else(|| self.take_share(check));
+
+        let mut decision = share.unwrap_or_else(|| self.take_share(check));
         if decision.is_allowed {
             let hosts = state.owners().count();
             state.shard(check.slot).charge(state.settings.rules, hosts, check.key, check.cost, state.now());
             state.has_transfers.notify_one();
+        } else if decision.retry_after != Duration::MAX {
+            decision.retry_after = decision.retry_after.min(RETRY_WITHOUT_OWNER);
         }
         decision
     }
@@ -144,6 +184,10 @@ impl RateLimiter {
         let hosts = state.owners().count();
         state.shard(slot).take_share(state.settings.rules, hosts, key, cost, state.now())
     }
+}
+
+pub(super) fn new_check(key: &str, cost: u32) -> Check {
+    Check { slot: slot_of(key), key: key_id(key), cost, is_redirected: false }
 }
 
 /// This hash is part of the protocol. It is independent of the hash that selects the slot.

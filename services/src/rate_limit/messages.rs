@@ -43,6 +43,9 @@ impl PeerMessage for Check {
     const KIND: &'static str = "services.rate-limit.check/1";
 }
 
+/// The time after which the receiver no longer handles a [`Transfer`].
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Passes debts to the owner of their slots. The result is false if the receiver's limiter is closing.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Transfer {
@@ -63,4 +66,19 @@ impl Message for Transfer {
 
 impl PeerMessage for Transfer {
     const KIND: &'static str = "services.rate-limit.transfer/1";
+}
+
+/// Makes a replica forget all that it knows of a key. Version 0.1.4 has no handler for it.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Reset {
+    pub(super) slot: u16,
+    pub(super) key: KeyId,
+}
+
+impl Message for Reset {
+    type Result = ();
+}
+
+impl PeerMessage for Reset {
+    const KIND: &'static str = "services.rate-limit.reset/1";
 }

@@ -6,6 +6,7 @@
 
 #[cfg(feature = "rate-limit-actix-web")]
 mod actix;
+pub(crate) mod allowance;
 mod builder;
 mod client_address;
 mod gcra;
@@ -14,6 +15,7 @@ mod messages;
 mod owners;
 #[cfg(test)]
 pub(crate) mod released;
+mod reset;
 mod shard;
 mod slot_set;
 mod state;
@@ -26,6 +28,7 @@ pub use self::builder::{RateLimiterBuilder, RateLimiterError};
 pub use self::client_address::{ClientAddress, InvalidProxy};
 pub use self::gcra::Decision;
 pub use self::limiter::RateLimiter;
+pub use self::reset::ResetError;
 #[cfg(feature = "rate-limit-tower")]
 pub use self::tower::{RateLimitLayer, RateLimitService};
 pub(crate) use self::upkeep::NodeLimiters;

@@ -16,6 +16,9 @@ const LABEL: &str = "rate limiter";
 /// their charges to the new owners.
 const ORPHANED_FOR: Nanos = 500_000_000;
 
+/// How long a new host asks the previous owners of its slots. In this time, they learn of it and transfer their debts.
+const TAKEOVER: Nanos = 500_000_000;
+
 pub(super) fn offer(name: &Arc<str>) -> Record {
     Record { name: name.clone(), kind: HOST.into(), label: Some(LABEL.into()), role: Role::Hub }
 }
@@ -51,6 +54,8 @@ pub(super) struct Owners {
     by_slot: Vec<usize>,
     /// The end of the time in which each slot is orphaned, if it ever was.
     orphaned_until: Vec<Option<Nanos>>,
+    /// The end of this node's [`TAKEOVER`].
+    takeover_until: Nanos,
 }
 
 impl Owners {
@@ -77,7 +82,9 @@ impl Owners {
         let orphaned_until = (0..SLOTS).zip(&self.by_slot).map(|(slot, host)| {
             if have_crashed[*host] { Some(now + ORPHANED_FOR) } else { self.orphaned_until(slot) }
         });
+        let was_host = self.hosts.iter().any(|(_, peer)| peer.is_none());
         Self {
+            takeover_until: if was_host { self.takeover_until } else { now + TAKEOVER },
             orphaned_until: orphaned_until.collect(),
             by_slot: (0..SLOTS).filter_map(owner).collect(),
             hosts,
@@ -94,6 +101,18 @@ impl Owners {
 
     pub(super) fn count(&self) -> u64 {
         self.hosts.len() as u64
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
+        self.hosts.iter().filter_map(|(_, peer)| peer.as_ref())
+    }
+
+    /// Returns the peer that may still have the debts of one of this node's slots, because this node is a new host.
+    pub(super) fn predecessor(&self, slot: u16, now: Nanos) -> Option<&Peer> {
+        if now >= self.takeover_until {
+            return None;
+        }
+        self.peers().max_by_key(|peer| weight(hash(peer.name()), slot))
     }
 
     /// Returns the peer that owns a slot, or `None` if this node decides for that slot.

@@ -4,11 +4,12 @@ use actix_memberlist::{MessageType, PeerMessage};
 use memberlist_catalog::{Catalog, message};
 
 use super::limiter::key_id;
-use super::messages::{Check, Transfer};
+use super::messages::{Check, Reset, Transfer};
 use super::owners::offer;
 
 pub(crate) fn add(catalog: &mut Catalog) {
     message!(catalog, Check).constant("key ID of user-42", key_id("user-42"));
+    message!(catalog, Reset);
     message!(catalog, Transfer);
 
     let record = offer(&"api".into());

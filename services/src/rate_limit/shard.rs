@@ -1,6 +1,7 @@
 //! One replica's record of the keys of one slot.
 
 use super::gcra::{Decision, Limit, MAX_DEBT, Nanos};
+use super::messages::SlotTransfer;
 use super::table::{Debt, KeyId, Table};
 
 /// The settings that all shards of a limiter share.
@@ -9,6 +10,17 @@ pub(super) struct Rules {
     pub(super) limit: Limit,
     /// The maximum number of keys in a table.
     pub(super) capacity: usize,
+    pub(super) fallback: Fallback,
+}
+
+/// What a replica allows a key whose owner does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fallback {
+    /// The replica's share of the burst and of the rate.
+    Share,
+    /// The whole burst, and the replica's share of the rate.
+    WholeBurst,
+    Refuse,
 }
 
 #[derive(Default)]
@@ -22,11 +34,16 @@ pub(super) struct Shard {
     /// The debts under this replica's share of the limit, for the requests that had to fit into that share. Only
     /// time repays them, because an owner that is always a little late would otherwise renew the share.
     pub(super) share: Table,
+    /// The limit under which `share` is measured, with [`Fallback::WholeBurst`].
+    share_limit: Option<Limit>,
     /// The debts for the requests that were allowed without the owner, until the owner has them. They are multiplied
     /// by `charge_scale`, because time repays only this replica's share of the rate.
     pub(super) charges: Table,
-    /// The number of hosts at the time of the first charge.
+    /// The number of hosts at the time of the first charge. With [`Fallback::WholeBurst`] it is 1, so that a charge
+    /// never exceeds the key's true debt.
     charge_scale: u64,
+    /// The keys that have just been reset. Each "debt" is the time for which older messages can still arrive.
+    pub(super) resets: Table,
 }
 
 impl Shard {
@@ -59,32 +76,73 @@ impl Shard {
         if !without_debt.is_allowed {
             return without_debt;
         }
-        let (decision, amount) = rules.limit.share(hosts, cost).decide(self.share.debt(key, now), cost);
+
+        let limit = match rules.fallback {
+            Fallback::WholeBurst => self.set_share_limit(rules.limit.share_of_rate(hosts), now),
+            Fallback::Share | Fallback::Refuse => rules.limit.share(hosts, cost),
+        };
+        let (decision, amount) = limit.decide(self.share.debt(key, now), cost);
         self.share.raise(Debt { key, amount, was_refused: !decision.is_allowed }, now, rules.capacity);
         decision
+    }
+
+    /// Keeps each key's number of used requests when the number of hosts changes. Returns `limit`.
+    fn set_share_limit(&mut self, limit: Limit, now: Nanos) -> Limit {
+        if let Some(old) = self.share_limit.replace(limit).filter(|old| *old != limit) {
+            self.share.convert(now, |debt| limit.convert(debt, old));
+        }
+        limit
     }
 
     /// Records a request that was allowed without the owner.
     pub(super) fn charge(&mut self, rules: Rules, hosts: u64, key: KeyId, cost: u32, now: Nanos) {
         if self.charges.len() == 0 {
-            self.charge_scale = hosts.max(1);
+            self.charge_scale = if rules.fallback == Fallback::WholeBurst { 1 } else { hosts.max(1) };
         }
         let price = rules.limit.interval.saturating_mul(cost.into()).saturating_mul(self.charge_scale);
         let amount = self.charges.debt(key, now).saturating_add(price).min(2 * MAX_DEBT);
         self.charges.raise(Debt { key, amount, was_refused: false }, now, rules.capacity);
     }
 
-    /// Returns the charges as debts under the whole limit.
-    pub(super) fn charged_debts(&self, now: Nanos) -> Vec<Debt> {
-        self.charges.debts(now).map(|debt| Debt { amount: debt.amount / self.charge_scale, ..debt }).collect()
+    /// Returns the charges under the whole limit, as the `debts` and the `charges` for [`merge`](Self::merge).
+    fn charges_to_merge(&self, rules: Rules, now: Nanos) -> (Vec<Debt>, Vec<Debt>) {
+        let unscale = |debt: Debt| Debt { amount: debt.amount / self.charge_scale, ..debt };
+        let charges = self.charges.debts(now).map(unscale).collect();
+        match rules.fallback {
+            // A sum would count a request twice after a late answer or a repeated transfer. A maximum never does.
+            Fallback::WholeBurst => (charges, Vec::new()),
+            Fallback::Share | Fallback::Refuse => (Vec::new(), charges),
+        }
+    }
+
+    /// Returns the usage that the slot's owner does not know of.
+    pub(super) fn to_transfer(&self, rules: Rules, slot: u16, now: Nanos) -> SlotTransfer {
+        let (mut debts, charges) = self.charges_to_merge(rules, now);
+        if self.has_own_debts {
+            debts.extend(self.debts.debts(now));
+        }
+        SlotTransfer { slot, debts, charges }
+    }
+
+    /// Forgets the usage of a key. The key counts as just reset for `duration`.
+    pub(super) fn reset(&mut self, rules: Rules, key: KeyId, duration: Nanos, now: Nanos) {
+        for table in [&mut self.debts, &mut self.share, &mut self.charges] {
+            table.remove(key);
+        }
+        self.resets.raise(Debt { key, amount: duration, was_refused: false }, now, rules.capacity);
+    }
+
+    /// Returns whether a peer's report of the key's usage may date from before a reset.
+    pub(super) fn was_just_reset(&self, key: KeyId, now: Nanos) -> bool {
+        self.resets.own_debt(key, now).is_some()
     }
 
     /// Adds the charges to the debts, because this replica now decides for the slot.
     pub(super) fn settle_locally(&mut self, rules: Rules, now: Nanos) {
         if self.charges.len() > 0 {
-            let charges = self.charged_debts(now);
+            let (debts, charges) = self.charges_to_merge(rules, now);
             self.charges.clear();
-            self.merge(rules, rules.limit, &[], &charges, now);
+            self.merge(rules, rules.limit, &debts, &charges, now);
         }
     }
 
@@ -98,7 +156,7 @@ impl Shard {
         charges: &[Debt],
         now: Nanos,
     ) {
-        let Rules { limit, capacity } = rules;
+        let Rules { limit, capacity, .. } = rules;
         for debt in debts {
             self.debts.raise(Debt { amount: limit.convert(debt.amount, theirs), ..*debt }, now, capacity);
         }
@@ -114,9 +172,34 @@ impl Shard {
 mod tests {
     use super::*;
 
+    const LIMIT: Limit = Limit { interval: 100, window: 1000 };
+
+    /// Returns how many of the `requests` fit into the share of a replica that allows the whole burst.
+    fn take(shard: &mut Shard, limit: Limit, hosts: u64, requests: usize, now: Nanos) -> usize {
+        let rules = Rules { limit, capacity: 8, fallback: Fallback::WholeBurst };
+        (0..requests).filter(|_| shard.take_share(rules, hosts, 0, 1, now).is_allowed).count()
+    }
+
+    #[test]
+    fn whole_burst_returns_at_a_share_of_the_rate() {
+        let mut shard = Shard::default();
+        assert_eq!([0, 399, 400].map(|now| take(&mut shard, LIMIT, 4, 20, now)), [10, 0, 1]);
+    }
+
+    #[test]
+    fn whole_burst_does_not_depend_on_the_number_of_hosts() {
+        for limit in [LIMIT, Limit { interval: MAX_DEBT / 10, window: MAX_DEBT }] {
+            for hosts in [0, 2, 9, u64::MAX] {
+                let mut shard = Shard::default();
+                assert_eq!(take(&mut shard, limit, 4, 6, 0), 6);
+                assert_eq!(take(&mut shard, limit, hosts, 20, 0), 4, "{hosts} hosts");
+            }
+        }
+    }
+
     #[test]
     fn merge_keeps_the_higher_debt_of_each_key_and_adds_charges() {
-        let rules = Rules { limit: Limit { interval: 100, window: 1000 }, capacity: 8 };
+        let rules = Rules { limit: LIMIT, capacity: 8, fallback: Fallback::Share };
         let (mut shard, debt) = (Shard::default(), |key, amount| Debt { key, amount, was_refused: false });
         for key in 0..3 {
             assert!(shard.decide(rules, key, 3, 0).0.is_allowed);

@@ -8,18 +8,27 @@ use std::time::{Duration, Instant};
 use actix_memberlist::internal::{ignore_poison, lock, now};
 use tokio::sync::Notify;
 
-use super::gcra::{Decision, Nanos};
-use super::messages::{Check, Checked, Transfer};
+use super::gcra::{Decision, MAX_DEBT, Nanos};
+use super::messages::{Check, Checked, Reset, TRANSFER_TIMEOUT, Transfer};
 use super::owners::Owners;
 use super::shard::{Rules, Shard};
 use super::slot_set::SlotSet;
 use crate::placement::hashing::SLOTS;
 
+/// A reset needs more time than a check, because it may have to connect to an ineligible replica.
+const MIN_RESET_TIMEOUT: Duration = Duration::from_millis(250);
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
     pub(super) rules: Rules,
     pub(super) timeout: Duration,
-    pub(super) refuses_without_owner: bool,
+}
+
+impl Settings {
+    /// Returns how long a reset waits for the replicas.
+    pub(super) fn reset_timeout(&self) -> Duration {
+        self.timeout.max(MIN_RESET_TIMEOUT)
+    }
 }
 
 /// The counts since the metrics were last updated.
@@ -107,7 +116,8 @@ impl State {
 
     pub(super) fn answer(&self, check: Check) -> Checked {
         if let Some(owner) = self.owners().of(check.slot).filter(|_| !check.is_redirected) {
-            return Checked::Elsewhere(owner.name().to_owned());
+            // The new owner may not have the slot's debts yet.
+            return self.known_refusal(check).unwrap_or_else(|| Checked::Elsewhere(owner.name().to_owned()));
         }
         let (Decision { is_allowed, remaining, retry_after }, debt) = self.decide(check);
         if is_allowed {
@@ -116,13 +126,34 @@ impl State {
         Checked::Refused { remaining, retry_after, debt, limit: self.settings.rules.limit }
     }
 
+    /// Returns a refusal if the debt that this replica knows of has no room for the request.
+    fn known_refusal(&self, Check { slot, key, cost, .. }: Check) -> Option<Checked> {
+        let limit = self.settings.rules.limit;
+        let debt = self.shard(slot).debts.own_debt(key, self.now())?;
+        let (Decision { is_allowed, remaining, retry_after }, _) = limit.decide(debt, cost);
+        (!is_allowed).then_some(Checked::Refused { remaining, retry_after, debt, limit })
+    }
+
+    pub(super) fn reset(&self, Reset { slot, key }: Reset) {
+        // A peer can send the old usage until the reset reaches that peer, and its transfer then takes time to arrive.
+        let duration = self.settings.reset_timeout().saturating_add(TRANSFER_TIMEOUT);
+        let duration = duration.as_nanos().min(MAX_DEBT.into()) as Nanos;
+        self.shard(slot).reset(self.settings.rules, key, duration, self.now());
+    }
+
     /// Returns whether the transfer is accepted.
-    pub(super) fn receive(&self, Transfer { limit, slots }: &Transfer) -> bool {
+    pub(super) fn receive(&self, Transfer { limit, slots }: Transfer) -> bool {
         if self.is_closing.load(Relaxed) {
             return false;
         }
-        for part in slots {
-            self.shard(part.slot).merge(self.settings.rules, *limit, &part.debts, &part.charges, self.now());
+
+        for mut part in slots {
+            let mut shard = self.shard(part.slot);
+            let now = self.now();
+            for debts in [&mut part.debts, &mut part.charges] {
+                debts.retain(|debt| !shard.was_just_reset(debt.key, now));
+            }
+            shard.merge(self.settings.rules, limit, &part.debts, &part.charges, now);
         }
         true
     }

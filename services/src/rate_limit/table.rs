@@ -117,6 +117,20 @@ impl Table {
         self.entries.shrink_to(2 * self.len());
     }
 
+    /// Replaces the amount of each debt.
+    pub(super) fn convert(&mut self, now: Nanos, convert: impl Fn(Nanos) -> Nanos) {
+        for entry in &mut self.entries {
+            entry.word = (now + convert(entry.debt(now).amount)) | (entry.word & REFUSED);
+        }
+        self.overflow = now + convert(self.overflow.saturating_sub(now));
+    }
+
+    pub(super) fn remove(&mut self, key: KeyId) {
+        if let Ok(index) = self.find(key) {
+            self.entries.remove(index);
+        }
+    }
+
     pub(super) fn clear(&mut self) {
         self.entries = Vec::new();
     }

@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout_at};
 
-use super::messages::{SlotTransfer, Transfer};
+use super::messages::{TRANSFER_TIMEOUT, Transfer};
 use super::owners::{self, Owners};
 use super::state::State;
 use crate::eligibility::{self, Standing};
@@ -27,6 +27,7 @@ use crate::registry::inner::Inner;
 use crate::registry::registration::Registration;
 use crate::singleton::node_jobs::NodeJobs;
 
+mod links;
 mod sweep;
 
 /// The interval of the sweeps while the limiter has keys, and of the checks while its owners are unsettled.
@@ -34,7 +35,6 @@ const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of keys from which a transfer takes no further slot. The receiver merges them in about a millisecond.
 const TRANSFER_KEYS: usize = 4096;
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The minimum time between two searches for due transfers, so that a flood of fallbacks does not occupy the node's thread.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(10);
@@ -69,23 +69,31 @@ pub(super) enum Ownership {
 
 pub(super) struct Upkeep {
     pub(super) state: Arc<State>,
-    inner: Weak<Inner>,
+    pub(super) inner: Weak<Inner>,
     /// Held while the hosts are updated, so that this replica never has two offers. True once the limiter has been
     /// dropped and its offer has ended, because any later offer belongs to a new limiter of the same name.
     has_ended: Mutex<bool>,
     is_stopped: AtomicBool,
     /// Ends the transfers in flight, which may be waiting for a previous owner.
     owners_changed: Notify,
+    /// Opens the links to new hosts.
+    needs_links: Notify,
     metrics: Arc<Mutex<RateLimitMetrics>>,
     warnings: LogLimiter,
 }
 
 impl Upkeep {
     pub(super) fn new(state: Arc<State>, inner: &Arc<Inner>, node: &Cluster) -> Self {
-        let (has_ended, is_stopped, owners_changed) = Default::default();
-        let (metrics, warnings) =
-            (rate_limit_metrics(node, &state.name), LogLimiter::new(1, Duration::from_secs(60)));
-        Self { state, inner: Arc::downgrade(inner), has_ended, is_stopped, owners_changed, metrics, warnings }
+        Self {
+            metrics: rate_limit_metrics(node, &state.name),
+            state,
+            inner: Arc::downgrade(inner),
+            has_ended: Mutex::new(false),
+            is_stopped: AtomicBool::new(false),
+            owners_changed: Notify::new(),
+            needs_links: Notify::new(),
+            warnings: LogLimiter::new(1, Duration::from_secs(60)),
+        }
     }
 
     pub(super) fn node(&self) -> Option<Cluster> {
@@ -136,6 +144,7 @@ impl Upkeep {
             () = until_dropped => {}
             () = follow => {}
             () = self.keep_transferring() => {}
+            () = self.keep_links_open() => {}
         }
     }
 
@@ -178,6 +187,7 @@ impl Upkeep {
             *ignore_poison(self.state.owners.write()) = owners;
             self.state.has_transfers.notify_one();
             self.owners_changed.notify_one();
+            self.needs_links.notify_one();
         }
         result.map(|()| if is_settled { Ownership::Settled } else { Ownership::Unsettled })
     }
@@ -241,10 +251,9 @@ impl Upkeep {
             while keys < TRANSFER_KEYS
                 && let Some(&slot) = slots.split_off_first()
             {
-                let (shard, now) = (self.state.shard(slot), self.state.now());
-                let debts = if shard.has_own_debts { shard.debts.debts(now).collect() } else { Vec::new() };
+                let shard = self.state.shard(slot);
                 revisions.push(shard.revision);
-                let part = SlotTransfer { slot, debts, charges: shard.charged_debts(now) };
+                let part = shard.to_transfer(self.state.settings.rules, slot, self.state.now());
                 keys += part.debts.len() + part.charges.len();
                 transfer.slots.push(part);
             }

@@ -49,9 +49,11 @@ impl Upkeep {
                 // The table has only remembered refusals, which the owner can repeat.
                 shard.debts.forgotten = 0;
             }
+            // An evicted reset loses no usage.
+            shard.resets.forgotten = 0;
 
             let mut slot_keys = 0;
-            for table in [&mut shard.debts, &mut shard.share, &mut shard.charges] {
+            for table in [&mut shard.debts, &mut shard.share, &mut shard.charges, &mut shard.resets] {
                 if swept.contains(&slot) {
                     table.sweep(now);
                 }
