@@ -42,6 +42,23 @@ fn reconnects(world: &World) -> u64 {
 }
 
 #[test]
+fn link_closes_only_after_a_minute_without_messages() {
+    with_link(async |_, peer, _| {
+        let connected_at = peer.status().active_since.unwrap();
+        for _ in 0..3 {
+            sleep(secs(55)).await;
+            peer.ask(&work(ms(0), 0), secs(1)).await.unwrap();
+            sleep(secs(55)).await;
+            peer.send(&work(ms(0), 0)).unwrap().await.unwrap();
+        }
+        assert_eq!(peer.status().active_since, Some(connected_at));
+
+        sleep(secs(80)).await;
+        assert_eq!(peer.status().active_since, None);
+    });
+}
+
+#[test]
 fn requests_that_each_fill_the_queue_of_their_handler_keep_succeeding() {
     with_link(async |world, peer, _| {
         world.network.set_default(Link { latency: ms(1)..ms(10), ..Link::default() });

@@ -58,7 +58,7 @@ pub(super) struct SendingEnd {
     /// The last time that the peer was seen to keep up with this node's messages. The peer keeps up if it
     /// sends an acknowledgement, or if it has no messages left to acknowledge.
     acknowledged: Instant,
-    /// The time at which the link became idle.
+    /// The time at which the link was first found idle after its last message.
     idle: Option<Instant>,
     /// The time of the next search for expired requests, and for messages that have been paused for too long.
     purge_due: Instant,
@@ -119,10 +119,12 @@ impl LinkEnd for SendingEnd {
                         self.watch.resent_in(at - since);
                     }
                     self.acknowledged = at;
+                    self.idle = None;
                 }
             }
             Frame::Answer { number, lane, question, how, payload } => {
                 self.answers.0 = self.link.answered(&self.node, number, (lane, question), how, payload)?;
+                self.idle = None;
                 self.unacknowledged += payload.len();
                 self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + ACK_DELAY);
             }
