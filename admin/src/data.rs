@@ -1,4 +1,4 @@
-//! Lets operators see and steer the application's data: shared maps, jobs, sessions, keyed actors and topics.
+//! Lets operators see and steer the application's data: shared maps, jobs, sessions, rate limits, keyed actors and topics.
 //!
 //! Each submodule adds the methods for one kind of data to [`ClusterData`].
 
@@ -10,6 +10,7 @@ mod jobs;
 mod map_contents;
 mod map_file;
 mod maps;
+mod rate_limits;
 mod serving;
 mod sessions;
 pub(crate) mod survey;
@@ -21,6 +22,7 @@ pub use self::handle::ClusterData;
 pub use self::map_contents::{Import, MapChange};
 pub(crate) use self::map_file::MAX_FILE;
 pub use self::maps::MapStatus;
+pub use self::rate_limits::RateLimitStatus;
 pub(crate) use self::serving::serve;
 pub use self::sessions::SessionStatus;
 pub use self::survey::Survey;

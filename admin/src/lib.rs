@@ -29,7 +29,8 @@ mod warnings;
 pub use access::{Access, Token, TokenError, trust_socket};
 pub use admin::Admin;
 pub use data::{
-    ActorStatus, ClusterData, DataError, Import, MapChange, MapStatus, SessionStatus, Survey, TopicStatus,
+    ActorStatus, ClusterData, DataError, Import, MapChange, MapStatus, RateLimitStatus, SessionStatus,
+    Survey, TopicStatus,
 };
 pub use drain::drain_connections;
 pub use logs::LogLines;

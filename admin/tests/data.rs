@@ -166,11 +166,19 @@ fn data_needs_the_token_and_contents_need_exposure() {
             "maps/plans/export",
             "jobs",
             "sessions",
+            "rate-limits",
+            "rate-limits/a?key=b",
             "actors",
             "actors/a?key=b",
             "topics",
         ];
-        let changes = ["maps/plans/set", "maps/plans/delete", "maps/plans/import", "sessions/end"];
+        let changes = [
+            "maps/plans/set",
+            "maps/plans/delete",
+            "maps/plans/import",
+            "sessions/end",
+            "rate-limits/a/reset",
+        ];
         let changes =
             changes.into_iter().chain(["jobs/a/run", "jobs/a/pause", "jobs/a/resume", "actors/a/delete"]);
         for (method, path) in

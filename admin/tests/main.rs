@@ -10,6 +10,7 @@ mod jobs;
 mod kept_states;
 mod key_rollouts;
 mod message_types;
+mod rate_limits;
 mod readiness;
 mod real_time;
 

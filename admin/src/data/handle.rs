@@ -8,12 +8,13 @@ use actix_memberlist::internal::{LocalCopy, lock};
 use actix_memberlist::{Cluster, Shareable, SharedMap};
 use actix_memberlist_services::Services;
 use actix_memberlist_services::internal::running_services;
+use actix_memberlist_services::rate_limit::RateLimiter;
 use actix_memberlist_services::session::ClusterSessionStore;
 
 use super::error::DataError;
 use super::exposed_map::ExposedMap;
 
-/// The methods behind `memberlist maps`, `jobs`, `sessions`, `actors` and `topics`. Get it from
+/// The methods behind `memberlist maps`, `jobs`, `sessions`, `rate-limits`, `actors` and `topics`. Get it from
 /// [`Admin::data`](crate::Admin::data).
 ///
 /// Operators always see names, sizes and counters. The contents of a map and the sessions are private until the
@@ -35,6 +36,7 @@ pub struct ClusterData {
     pub(super) node: Cluster,
     pub(super) maps: Mutex<BTreeMap<String, Arc<dyn ExposedMap>>>,
     pub(super) session_stores: Mutex<BTreeMap<String, ClusterSessionStore>>,
+    pub(super) rate_limiters: Mutex<BTreeMap<String, RateLimiter>>,
 }
 
 impl fmt::Debug for ClusterData {
@@ -45,7 +47,12 @@ impl fmt::Debug for ClusterData {
 
 impl ClusterData {
     pub(crate) fn new(node: &Cluster) -> Self {
-        Self { node: node.clone(), maps: Mutex::default(), session_stores: Mutex::default() }
+        Self {
+            node: node.clone(),
+            maps: Mutex::default(),
+            session_stores: Mutex::default(),
+            rate_limiters: Mutex::default(),
+        }
     }
 
     /// Lets the operators of this node read, change, export and import the entries of a map. Keys and values
@@ -60,6 +67,12 @@ impl ClusterData {
     /// fields, but no value.
     pub fn expose_sessions(&self, store: &ClusterSessionStore) {
         lock(&self.session_stores).insert(store.name().to_owned(), store.clone());
+    }
+
+    /// Lets the operators of this node show and reset any key of a rate limiter. This keeps a clone of the limiter,
+    /// so dropping the application's clones no longer stops it.
+    pub fn expose_rate_limiter(&self, limiter: &RateLimiter) {
+        lock(&self.rate_limiters).insert(limiter.name().to_owned(), limiter.clone());
     }
 
     pub(super) fn services(&self) -> Result<Services, DataError> {

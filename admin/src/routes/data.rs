@@ -191,6 +191,23 @@ pub(super) async fn end_sessions(admin: Admin, filter: Json<SessionFilter>) -> A
     answer(&admin, json!({ "ended": changed(format_args!("sessions end by {}", filter.field), ended)? }))
 }
 
+pub(super) async fn rate_limiters(admin: Admin) -> Answer {
+    let describe = |(name, is_exposed)| json!({ "name": name, "exposed": is_exposed });
+    let limiters: Value = admin.data.rate_limiters().into_iter().map(describe).collect();
+    answer(&admin, json!({ "limiters": limiters }))
+}
+
+pub(super) async fn rate_limit(admin: Admin, name: Path<String>, query: Query<Key>) -> Answer {
+    answer(&admin, json!(admin.data.rate_limit(&name, &query.key).await?))
+}
+
+pub(super) async fn reset_rate_limit(admin: Admin, name: Path<String>, asked: Json<Key>) -> Answer {
+    let outcome = admin.data.reset_rate_limit(&name, &asked.key).await;
+    // The key is not logged, because it can be an API token.
+    changed(format_args!("rate-limits {name} --reset"), outcome)?;
+    answer(&admin, json!({ "reset": true }))
+}
+
 pub(super) async fn actors(admin: Admin) -> Answer {
     listing(&admin, "actors", admin.data.actors().await)
 }

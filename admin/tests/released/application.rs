@@ -70,6 +70,10 @@ pub(crate) fn start(directory: &Path) -> Addresses {
             job.start(async move |_: Run| result.map_err(std::io::Error::other)).await.unwrap().detach();
         }
 
+        let logins = services.rate_limiter("logins", 1, Duration::from_secs(3600)).start().unwrap();
+        assert!(logins.check("ann").await.is_allowed);
+        admin.data().expose_rate_limiter(&logins);
+
         let carts = services.keyed("cart", async |_| Ok(Cart)).handles::<Touch>();
         let carts = carts.keep_state().keep_for(Duration::from_secs(3600)).start().unwrap();
         carts.at("ann").ask(&Touch, WAIT_LIMIT).await.unwrap();

@@ -229,6 +229,13 @@ fn data(run: &mut Transcript) {
     run.request(node, 200, r#"POST /v1/sessions/end {"field":"user","value":"ann"}"#);
     run.command(node, 0, "actors cart ann --delete");
     run.request(node, 200, r#"POST /v1/actors/cart/delete {"key":"ann"}"#);
+
+    for line in ["rate-limits", "rate-limits logins ann", "rate-limits logins ann --reset"] {
+        run.command(node, 0, line);
+    }
+    run.request(node, 200, "GET /v1/rate-limits");
+    run.request(node, 200, "GET /v1/rate-limits/logins?key=ann");
+    run.request(node, 200, r#"POST /v1/rate-limits/logins/reset {"key":"ann"}"#);
 }
 
 fn raft_and_keys(run: &mut Transcript) {

@@ -21,6 +21,7 @@ mod keys;
 mod maps;
 mod members;
 mod raft;
+mod rate_limits;
 mod status;
 mod streams;
 mod top;
@@ -146,6 +147,8 @@ pub(crate) enum NodeCommand {
         #[command(subcommand)]
         action: Option<data::Sessions>,
     },
+    /// List the rate limiters, show what a key has left, or reset a key
+    RateLimits(rate_limits::RateLimits),
     /// Count the keyed actors, show which replica has a key, or delete a key's state
     Actors(data::Actors),
     /// List the busiest topics, and the replicas that miss messages
@@ -269,6 +272,7 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
         NodeCommand::Maps(command) => maps::run(&node, command, json).await,
         NodeCommand::Jobs(command) => jobs::run(&node, command, json).await,
         NodeCommand::Sessions { action } => data::sessions(&node, action, json).await,
+        NodeCommand::RateLimits(options) => rate_limits::run(&node, options, json).await,
         NodeCommand::Actors(options) => data::actors(&node, options, json).await,
         NodeCommand::Topics(_) => data::topics(&node, json).await,
         NodeCommand::Label { label, force } => {

@@ -17,7 +17,7 @@ fn cli(maps: [&'static str; 2]) -> impl Fn(&str) -> (i32, String) {
 #[test]
 fn list_is_accepted_after_each_listing_unless_it_is_a_name() {
     let ask = cli(["flags", "plans"]);
-    for listing in ["maps", "jobs", "actors", "sessions", "topics", "raft"] {
+    for listing in ["maps", "jobs", "actors", "sessions", "rate-limits", "topics", "raft"] {
         assert_eq!(ask(&format!("{listing} list")), ask(listing));
     }
     assert_eq!(ask("members list").0, 0);
