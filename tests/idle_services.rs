@@ -193,10 +193,14 @@ fn total_metric(cluster: &TestCluster, metric: fn(&RateLimitMetrics) -> u64) -> 
 }
 
 #[test]
-fn rate_limiter_whose_keys_are_repaid_has_no_timer() {
+fn rate_limiter_whose_keys_are_repaid_costs_no_more_than_its_open_links() {
     let without_limiter = TestCluster::run(1, async |cluster| {
         cluster.start(3, async |node| Services::start(&node).await.unwrap()).await;
         cluster.run_for(2 * IDLE).await;
+        // A message keeps its link open for the next minute.
+        for peer in cluster.replicas().iter().flat_map(|replica| replica.node().peers()) {
+            let _ = peer.send(&Counter(0)).unwrap().await;
+        }
         wakeups_during(secs(60)).await
     });
     let with_limiter = TestCluster::run(1, async |cluster| {

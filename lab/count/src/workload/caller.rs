@@ -137,6 +137,9 @@ impl Caller {
 
     async fn check_rate_limit(&self) -> Result<(), Error> {
         let limiter = rate_limiter(&Services::start(&self.node).await?)?;
+        // At first, a new owner asks the previous owner even for its own keys.
+        tokio::time::sleep(SETTLING_TIME).await;
+
         let mut keys = wait_for("both owners of the rate limiter", async || {
             let mut remote = Vec::new();
             for key in candidate_keys() {

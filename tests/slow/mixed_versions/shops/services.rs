@@ -18,6 +18,9 @@ fn rate_limit_is_shared_by_both_versions(release: &'static str) {
     };
     let round = || Vec::from_iter(users.by_ref().take(30).map(count_allowed));
     poll("each user gets six of nine requests", round, |allowed| *allowed == [6; 30]);
+
+    let error = shops.change(0, "POST", "/limit/0/reset", "", "").body;
+    assert_eq!(error.contains("cannot reset keys"), release == "0.1.4", "{error}");
     shops.check_flags();
 }
 

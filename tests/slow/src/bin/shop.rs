@@ -99,6 +99,12 @@ async fn check_limit(limiter: Data<RateLimiter>, user: Path<String>) -> String {
     limiter.check(user.as_str()).await.is_allowed.to_string()
 }
 
+/// Resets the limit of a user. Returns the error, or an empty text.
+#[cfg(not(feature = "before_0_1_5"))]
+async fn reset_limit(limiter: Data<RateLimiter>, user: Path<String>) -> String {
+    limiter.reset(user.as_str()).await.err().map(|error| error.to_string()).unwrap_or_default()
+}
+
 /// Pauses or resumes the job. Returns whether the job is paused afterwards.
 #[cfg(not(feature = "before_0_1_4"))]
 async fn steer_job(services: Data<Services>, command: Path<String>) -> Result<String, Box<dyn Error>> {
@@ -174,6 +180,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .app_data(Data::new(services.clone()))
             .route("/limit/{user}", web::post().to(check_limit))
             .route("/job/{command}", web::post().to(steer_job));
+        #[cfg(not(feature = "before_0_1_5"))]
+        let app = app.route("/limit/{user}/reset", web::post().to(reset_limit));
         app.wrap(middleware)
             .app_data(cluster.clone())
             .app_data(flags.clone())

@@ -105,7 +105,7 @@ impl Client<'_> {
     }
 
     /// In each round, four threads send 120 requests for each of several new users. The exact number that is allowed
-    /// depends on the timing of moves and answers, so `rate_limits.rs` checks it in virtual time.
+    /// depends on the timing of moves and answers, so `rate_limits` checks it in virtual time.
     pub fn exceed_rate_limits(&self) {
         let mut has_refused = false;
         for round in self.rounds() {

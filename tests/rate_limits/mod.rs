@@ -15,6 +15,10 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, sleep_until};
 
+mod campaign;
+mod late_owners;
+mod resets;
+
 const BURST: u32 = 12;
 
 /// With this period, no allowance returns during a test.

@@ -1,0 +1,250 @@
+//! Random limits, clusters and faults, with the default fallback and with `whole_burst_without_owner`.
+//!
+//! In both modes, a flood stays within the manual's bound, and the limit is exact again after the fault. With the whole
+//! burst, no client is refused that sends one burst. `LIMITER_SEEDS` sets the number of seeds, and `LIMITER_SEED`
+//! selects one.
+//!
+//! The excuses, each of which the manual states:
+//! - A share has room for at least one request, even if the burst is smaller than the number of replicas.
+//! - A deploy can move a key once for each replica that starts or stops.
+//! - Each fault has new clients, because a used share returns slowly.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use actix_memberlist::Cluster;
+use actix_memberlist::testing::memory::Link;
+use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
+use actix_memberlist_services::Services;
+use actix_memberlist_services::rate_limit::RateLimiter;
+use futures_util::future::join_all;
+use memberlist_tests::campaign::{run_all, seeds};
+use memberlist_tests::{ms, secs};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep};
+
+use super::start;
+
+const FLOODED_KEYS: usize = 10;
+const CLIENTS: usize = 40;
+
+#[derive(Clone, Copy, Debug)]
+struct Plan {
+    has_whole_burst: bool,
+    replicas: usize,
+    burst: u32,
+    /// The time in which a key gains one request.
+    interval: Duration,
+    latency: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Pause(Duration),
+    Crash,
+    /// A crash after which the host does not even refuse connections.
+    LostHost,
+    Join,
+    Leave,
+    Deploy(DeployOrder),
+}
+
+fn pick<T: Copy>(rng: &mut Xoshiro256PlusPlus, choices: &[T]) -> T {
+    *choices.choose(rng).unwrap()
+}
+
+impl Plan {
+    fn app(self) -> impl AsyncFn(Cluster) -> RateLimiter {
+        async move |node| {
+            let services = Services::start(&node).await.unwrap();
+            let mut builder = services.rate_limiter("api", 1, self.interval).burst(self.burst);
+            if self.has_whole_burst {
+                builder = builder.whole_burst_without_owner();
+            }
+            builder.start().unwrap()
+        }
+    }
+
+    /// Returns the number of requests that the manual allows a key in this time.
+    fn bound(self, fault: Fault, replicas: u32, elapsed: Duration) -> u32 {
+        let usual = self.burst + elapsed.div_duration_f64(self.interval).ceil() as u32;
+        let extra_burst = if self.has_whole_burst { self.burst * replicas } else { self.burst.max(replicas) };
+        let events = if matches!(fault, Fault::Deploy(_)) { 2 * replicas } else { 1 };
+        usual + events * extra_burst
+    }
+}
+
+/// One fault, and the traffic during that fault.
+struct Round<'c> {
+    cluster: &'c TestCluster,
+    plan: Plan,
+    number: usize,
+    fault: Fault,
+    /// The replica that receives no requests, because it is paused.
+    absent: Cell<Option<usize>>,
+    is_over: Cell<bool>,
+}
+
+impl Round<'_> {
+    fn serving(&self) -> Vec<usize> {
+        let replicas = self.cluster.replicas();
+        let is_serving = |number: &usize| replicas[*number].is_ready() && self.absent.get() != Some(*number);
+        (0..replicas.len()).filter(is_serving).collect()
+    }
+
+    /// Sends concurrent requests to one replica, and returns how many are allowed.
+    async fn send(&self, turn: usize, key: &str, requests: u32) -> u32 {
+        let serving = self.serving();
+        let limiter: RateLimiter = self.cluster.app(serving[turn % serving.len()]);
+        let key = format!("{key} of round {}", self.number);
+        let decisions = join_all((0..requests).map(|_| limiter.check(&key))).await;
+        decisions.iter().filter(|decision| decision.is_allowed).count() as u32
+    }
+
+    async fn inject(&self, victim: usize) {
+        let cluster = self.cluster;
+        match self.fault {
+            Fault::Pause(duration) => {
+                self.absent.set(Some(victim));
+                cluster.pause(victim, duration).await;
+                self.absent.set(None);
+            }
+            Fault::Crash => cluster.kill(victim).await,
+            Fault::LostHost => {
+                cluster.network().unplug(cluster.replica(victim).addr());
+                cluster.kill(victim).await;
+                sleep(secs(12)).await;
+            }
+            Fault::Join => cluster.start(1, self.plan.app()).await,
+            Fault::Leave => drop(cluster.terminate(victim, secs(10)).await),
+            Fault::Deploy(order) => {
+                let mut deploy = Deploy::default();
+                deploy.order = order;
+                deploy.ready_delay = ms(300);
+                cluster.deploy(&deploy, self.plan.app()).await;
+            }
+        }
+        sleep(secs(3)).await;
+        self.is_over.set(true);
+    }
+
+    /// Floods all replicas until the round is over, and returns the number of allowed requests.
+    async fn flood(&self, key: usize) -> u32 {
+        let name = format!("flood {key}");
+        // Until the fault is near, nothing is refused, so only the owner knows that the key is exhausted.
+        let mut allowed = self.send(key, &name, self.plan.burst).await;
+        sleep(ms(50 + 15 * key as u64)).await;
+
+        while !self.is_over.get() {
+            let batches = (0..self.serving().len()).map(|turn| self.send(turn, &name, 3));
+            allowed += join_all(batches).await.iter().sum::<u32>();
+            sleep(ms(30)).await;
+        }
+        allowed
+    }
+
+    /// Sends one burst in random batches, and returns the number of refusals.
+    async fn visit(&self, client: usize, seed: u64) -> u32 {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let max_pause = pick(&mut rng, &[100, 500, 5000]);
+        let stride = rng.random_range(0..2);
+        let name = format!("client {client}");
+
+        let mut turn = client;
+        let mut left = self.plan.burst;
+        let mut refused = 0;
+        while left > 0 {
+            sleep(ms(rng.random_range(0..max_pause))).await;
+            let batch = rng.random_range(1..=left);
+            refused += batch - self.send(turn, &name, batch).await;
+            left -= batch;
+            turn += stride;
+        }
+        refused
+    }
+
+    async fn run(&self, rng: &mut Xoshiro256PlusPlus) -> Result<(), String> {
+        let serving = self.serving();
+        let victim = pick(rng, &serving);
+        let began = Instant::now();
+        let fault = async {
+            sleep(ms(100)).await;
+            self.inject(victim).await;
+        };
+        let floods = async {
+            let allowed = join_all((0..FLOODED_KEYS).map(|key| self.flood(key))).await;
+            (allowed, began.elapsed())
+        };
+        let visits = join_all((0..CLIENTS).map(|client| self.visit(client, rng.random())));
+        let ((), (allowed, elapsed), refused) = tokio::join!(fault, floods, visits);
+
+        let bound = self.plan.bound(self.fault, serving.len() as u32, elapsed);
+        if allowed.iter().any(|allowed| *allowed > bound) {
+            return Err(format!("the floods got {allowed:?} requests (max {bound})"));
+        }
+        if self.plan.has_whole_burst && refused != [0; CLIENTS] {
+            return Err(format!("the clients got {refused:?} refusals"));
+        }
+        self.check_recovery().await
+    }
+
+    async fn check_recovery(&self) -> Result<(), String> {
+        sleep(secs(30)).await;
+        for key in 0..10 {
+            let name = format!("afterwards {key}");
+            let first = self.send(key, &name, self.plan.burst).await;
+            let further = self.send(key + 1, &name, 1).await;
+            if first != self.plan.burst || further != 0 {
+                return Err(format!("after the fault, a key got {first} and {further} requests"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn run(seed: u64) -> Result<(), String> {
+    let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+    let plan = Plan {
+        has_whole_burst: seed.is_multiple_of(2),
+        replicas: pick(rng, &[2, 3, 4, 7]),
+        burst: pick(rng, &[1, 5, 20]),
+        interval: pick(rng, &[ms(100), ms(600), secs(720)]),
+        latency: pick(rng, &[ms(1), ms(3), ms(10)]),
+    };
+
+    TestCluster::run(seed, async |cluster| {
+        cluster.network().set_default(Link { latency: plan.latency / 2..plan.latency, ..Link::default() });
+        for number in 0..3 {
+            start(&cluster, plan.replicas.saturating_sub(cluster.replicas().len()), plan.app()).await;
+
+            let pause = Fault::Pause(pick(rng, &[ms(40), ms(200), secs(2), secs(15)]));
+            let orders = [DeployOrder::StartFirst, DeployOrder::StopFirst, DeployOrder::InPlace];
+            let deploy = Fault::Deploy(pick(rng, &orders));
+            let fault =
+                pick(rng, &[pause, pause, Fault::Crash, Fault::LostHost, Fault::Join, Fault::Leave, deploy]);
+
+            let round = Round {
+                cluster: &cluster,
+                plan,
+                number,
+                fault,
+                absent: Cell::new(None),
+                is_over: Cell::new(false),
+            };
+            round
+                .run(rng)
+                .await
+                .map_err(|why| format!("seed {seed}, {plan:?}, round {number}, {fault:?}: {why}"))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn faults_refuse_no_modest_client_and_keep_floods_within_the_bound() {
+    let (seeds, _) = seeds("LIMITER", 8);
+    let failures: Vec<_> = run_all(seeds, run).into_iter().filter_map(|(_, result)| result.err()).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}

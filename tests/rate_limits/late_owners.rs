@@ -1,0 +1,126 @@
+//! An owner that is stalled, distant or new neither punishes clients nor frees them.
+
+use actix_memberlist::cluster_test;
+use actix_memberlist::testing::memory::Link;
+use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
+use actix_memberlist_services::rate_limit::{Decision, RateLimiter, RateLimiterBuilder};
+use futures_util::future::join_all;
+use memberlist_tests::{ms, secs};
+use tokio::time::sleep;
+
+use super::{BURST, YEAR, allowance, app, flood_during, keys, start, total};
+
+/// Sends concurrent requests for each key to one replica, and returns the refusals.
+pub(super) async fn refusals(limiter: &RateLimiter, requests: u32) -> Vec<Decision> {
+    let keys = keys();
+    let checks = keys.iter().flat_map(|key| (0..requests).map(|_| limiter.check(key)));
+    join_all(checks).await.into_iter().filter(|decision| !decision.is_allowed).collect()
+}
+
+async fn refusals_in_a_stall(cluster: &TestCluster, requests: u32) -> Vec<Decision> {
+    let limiter = cluster.app(0);
+    tokio::join!(cluster.pause(1, ms(200)), refusals(&limiter, requests)).1
+}
+
+#[test]
+fn whole_burst_is_allowed_during_a_stall() {
+    for (requests, refused) in [(BURST, 0), (BURST + 1, keys().len())] {
+        TestCluster::run(1, async |cluster| {
+            start(&cluster, 3, app(BURST, YEAR, RateLimiterBuilder::whole_burst_without_owner)).await;
+            assert_eq!(refusals_in_a_stall(&cluster, requests).await.len(), refused);
+
+            sleep(secs(1)).await;
+            assert!(total(&cluster, |metrics| metrics.fallbacks) > 0);
+        });
+    }
+}
+
+#[cluster_test]
+async fn whole_burst_is_reported_to_the_owner_after_a_long_stall(cluster: TestCluster) {
+    start(&cluster, 3, app(BURST, YEAR, RateLimiterBuilder::whole_burst_without_owner)).await;
+    let limiter = cluster.app(0);
+    assert_eq!(tokio::join!(cluster.pause(1, secs(2)), refusals(&limiter, 7)).1, []);
+
+    sleep(secs(2)).await;
+    assert_eq!(allowance(&cluster).await, (BURST - 7, BURST - 7));
+}
+
+#[cluster_test]
+async fn whole_burst_counts_a_request_once_if_only_the_answer_is_late(cluster: TestCluster) {
+    start(&cluster, 3, app(BURST, YEAR, RateLimiterBuilder::whole_burst_without_owner)).await;
+    let caller = cluster.replica(0).addr();
+    cluster.network().set_inward(caller, Some(Link { latency: ms(80)..ms(81), ..Link::default() }));
+    assert_eq!(refusals(&cluster.app(0), 5).await, []);
+
+    cluster.network().set_inward(caller, None);
+    sleep(secs(1)).await;
+    assert!(total(&cluster, |metrics| metrics.fallbacks) > 0);
+    assert_eq!(allowance(&cluster).await, (BURST - 5, BURST - 5));
+}
+
+#[test]
+fn refusal_without_the_owner_suggests_a_retry_within_a_second() {
+    // A share of the second limit gains a request every 750 ms.
+    for (period, wait) in [(YEAR, secs(1)), (secs(3), ms(750))] {
+        TestCluster::run(1, async |cluster| {
+            start(&cluster, 3, app(BURST, period, |builder| builder)).await;
+            let refused = refusals_in_a_stall(&cluster, BURST / 2).await;
+            assert_eq!(refused.iter().map(|decision| decision.retry_after).max(), Some(wait));
+
+            sleep(wait).await;
+            assert_eq!(refusals(&cluster.app(0), 1).await, []);
+        });
+    }
+}
+
+#[cluster_test]
+async fn links_stay_open_so_that_a_quiet_site_allows_all_five_logins(cluster: TestCluster) {
+    cluster.network().set_default(Link { latency: ms(10)..ms(11), ..Link::default() });
+    start(&cluster, 5, app(5, secs(3600), |builder| builder)).await;
+    let connected_at =
+        || Vec::from_iter(cluster.node(0).peers().iter().map(|peer| peer.status().active_since));
+    let at_start = connected_at();
+    assert_eq!(at_start.iter().flatten().count(), 4);
+
+    sleep(secs(200)).await;
+    assert_eq!(refusals(&cluster.app(0), 5).await.len(), 0);
+    assert_eq!(connected_at(), at_start);
+}
+
+#[test]
+fn deploy_on_a_fast_network_gives_exhausted_busy_keys_no_extra_request() {
+    for (replicas, order) in
+        [(1, DeployOrder::StartFirst), (3, DeployOrder::StartFirst), (3, DeployOrder::InPlace)]
+    {
+        TestCluster::run(1, async |cluster| {
+            let app = app(BURST, YEAR, |builder| builder);
+            start(&cluster, replicas, app).await;
+            assert_eq!(allowance(&cluster).await, (BURST, BURST));
+
+            let mut plan = Deploy::default();
+            plan.order = order;
+            plan.ready_delay = secs(1);
+            let deploy = async { drop(cluster.deploy(&plan, app).await) };
+            assert_eq!(
+                flood_during(&cluster, deploy, secs(1)).await,
+                (0, 0),
+                "{replicas} replicas, {order:?}"
+            );
+        });
+    }
+}
+
+#[cluster_test]
+async fn previous_owner_refuses_exhausted_keys_until_its_transfer_has_arrived(cluster: TestCluster) {
+    let app = app(BURST, YEAR, |builder| builder);
+    start(&cluster, 2, app).await;
+    assert_eq!(refusals(&cluster.app(0), BURST).await, []);
+    start(&cluster, 1, app).await;
+
+    // Replica 2 still sends its checks to replica 0, whose transfer to replica 1 is slow.
+    let [old, new] = [0, 1].map(|number| cluster.replica(number).addr());
+    cluster.network().set_link(old, new, Link { latency: ms(200)..ms(201), ..Link::default() });
+    let limiter = cluster.app(2);
+    let (_, refused) = tokio::join!(cluster.terminate(0, secs(10)), refusals(&limiter, 1));
+    assert_eq!(refused.len(), keys().len());
+}
