@@ -10,7 +10,7 @@ use super::messages::{Check, Checked};
 /// An operator can wait longer than a client.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a key has left, according to its owner.
+/// The allowance of a key, according to its owner.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
     /// The number of requests that would be allowed now.

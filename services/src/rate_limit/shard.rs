@@ -13,7 +13,7 @@ pub(super) struct Rules {
     pub(super) fallback: Fallback,
 }
 
-/// What a replica allows a key whose owner does not answer.
+/// The limit that a replica applies to a key whose owner does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fallback {
     /// The replica's share of the burst and of the rate.
