@@ -4,12 +4,13 @@ use std::rc::Rc;
 
 use actix_web::body::{EitherBody, MessageBody};
 use actix_web::dev::{Service, ServiceRequest, ServiceResponse, Transform};
-use actix_web::http::header::{HeaderValue, RETRY_AFTER, X_FORWARDED_FOR};
+use actix_web::http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use actix_web::middleware::{Next, from_fn};
-use actix_web::{Error, HttpResponse};
+use actix_web::{Error, HttpRequest, HttpResponse};
 
 use super::client_address::ClientAddress;
 use super::limiter::RateLimiter;
+use super::response_headers::ResponseHeaders;
 
 impl RateLimiter {
     /// Returns a middleware for actix-web that responds with status 429 and `Retry-After` to a request beyond the
@@ -37,20 +38,68 @@ impl RateLimiter {
         B: MessageBody + 'static,
         F: Fn(&ServiceRequest) -> Option<String> + 'static,
     {
+        self.transform(key, None)
+    }
+
+    /// Works like [`middleware`](Self::middleware), and adds the headers `RateLimit` and `RateLimit-Policy` to the
+    /// response of each request that has a key. They reveal the limiter's name, its limit, and the key's usage.
+    pub fn middleware_with_headers<S, B, F>(
+        &self,
+        key: F,
+    ) -> impl Transform<
+        S,
+        ServiceRequest,
+        Response = ServiceResponse<EitherBody<B>>,
+        Error = Error,
+        InitError = (),
+    > + use<S, B, F>
+    where
+        S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = Error> + 'static,
+        B: MessageBody + 'static,
+        F: Fn(&ServiceRequest) -> Option<String> + 'static,
+    {
+        self.transform(key, Some(ResponseHeaders::new(self)))
+    }
+
+    fn transform<S, B, F>(
+        &self,
+        key: F,
+        headers: Option<ResponseHeaders>,
+    ) -> impl Transform<
+        S,
+        ServiceRequest,
+        Response = ServiceResponse<EitherBody<B>>,
+        Error = Error,
+        InitError = (),
+    > + use<S, B, F>
+    where
+        S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = Error> + 'static,
+        B: MessageBody + 'static,
+        F: Fn(&ServiceRequest) -> Option<String> + 'static,
+    {
         // Cloning the limiter for each request would update a counter that all workers share.
         let limiter = Rc::new(self.clone());
+        let headers = headers.map(Rc::new);
         from_fn(move |request: ServiceRequest, next: Next<B>| {
-            let (limiter, key) = (limiter.clone(), key(&request));
+            let limiter = limiter.clone();
+            let headers = headers.clone();
+            let key = key(&request);
             async move {
-                if let Some(key) = key
-                    && let decision = limiter.check(&key).await
-                    && !decision.is_allowed
-                {
+                let Some(key) = key else { return Ok(next.call(request).await?.map_into_left_body()) };
+
+                let decision = limiter.check(&key).await;
+                let mut response = if decision.is_allowed {
+                    next.call(request).await?.map_into_left_body()
+                } else {
                     let retry_after = (RETRY_AFTER, decision.retry_after_seconds());
-                    let response = HttpResponse::TooManyRequests().insert_header(retry_after).finish();
-                    return Ok(request.into_response(response).map_into_right_body());
+                    let refusal = HttpResponse::TooManyRequests().insert_header(retry_after).finish();
+                    request.into_response(refusal).map_into_right_body()
+                };
+
+                for (name, value) in headers.iter().flat_map(|headers| headers.of(decision)) {
+                    response.headers_mut().append(HeaderName::from_static(name), value);
                 }
-                Ok(next.call(request).await?.map_into_left_body())
+                Ok(response)
             }
         })
     }
@@ -59,7 +108,12 @@ impl RateLimiter {
 impl ClientAddress {
     /// Returns the [key](Self::key) of a request in actix-web.
     pub fn of_actix_request(&self, request: &ServiceRequest) -> String {
-        let headers = request.headers().get_all(X_FORWARDED_FOR).map(HeaderValue::as_bytes);
+        self.of_actix_http_request(request.request())
+    }
+
+    /// Returns the [key](Self::key) of a request in a handler of actix-web.
+    pub fn of_actix_http_request(&self, request: &HttpRequest) -> String {
+        let headers = request.headers().get_all(&*self.header).map(HeaderValue::as_bytes);
         self.key(request.peer_addr().map(|peer| peer.ip()), headers)
     }
 }

@@ -1,14 +1,27 @@
 //! The key for limiting the clients of a web service by their address.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Once};
+use std::borrow::Cow;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use ipnet::IpNet;
+
+use super::proxy_warning::ProxyWarning;
+
+/// The well-known /96 prefix of NAT64 (RFC 6052).
+const NAT64_PREFIX: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
+
+/// The /48 prefix for local translators (RFC 8215), in which the position of the IPv4 address varies.
+const LOCAL_NAT64_PREFIX: [u16; 3] = [0x64, 0xff9b, 1];
 
 /// Finds the address of an HTTP client, as a key for a [`RateLimiter`](super::RateLimiter).
 ///
 /// Clients can forge the header `X-Forwarded-For`, so it is believed only as far as trusted proxies have written it.
 /// IPv6 addresses are grouped by their first 64 bits, because one client usually has a whole such network.
+///
+/// If a request suggests that the settings do not match the proxies, a warning is logged once per process. The
+/// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md#client-addresses) has
+/// the settings for common platforms.
 ///
 /// ```
 /// # use actix_memberlist_services::rate_limit::{ClientAddress, InvalidProxy};
@@ -22,6 +35,11 @@ use ipnet::IpNet;
 pub struct ClientAddress {
     proxies: Arc<[IpNet]>,
     trusts_unix_socket: bool,
+    /// In lower case.
+    pub(super) header: Cow<'static, str>,
+    /// The position of the client from the end of the header. Without it, listed proxies are skipped.
+    hops: Option<usize>,
+    nat64_prefix: Ipv6Addr,
 }
 
 /// The error for a proxy that is neither an IP address nor a network.
@@ -31,20 +49,39 @@ pub struct InvalidProxy(String);
 
 actix_memberlist::debug_as_display!(InvalidProxy);
 
+/// The error for a name that [`ClientAddress::header`] cannot use.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid header {0:?}: expected the name of a header that contains only IP addresses, such as X-Real-IP"
+)]
+pub struct InvalidAddressHeader(String);
+
+actix_memberlist::debug_as_display!(InvalidAddressHeader);
+
 impl ClientAddress {
     /// Uses the address of each connection, for a service that clients reach directly. Behind a proxy, all clients
     /// would share one limit.
     pub fn direct() -> Self {
-        Self { proxies: Arc::default(), trusts_unix_socket: false }
+        Self {
+            proxies: Arc::default(),
+            trusts_unix_socket: false,
+            header: "x-forwarded-for".into(),
+            hops: None,
+            nat64_prefix: NAT64_PREFIX,
+        }
     }
 
     /// Believes `X-Forwarded-For` from these proxies, which are IP addresses or networks such as `10.0.0.0/8`.
     /// The word `unix` stands for a proxy that connects over a Unix socket. Surrounding whitespace and empty strings are ignored.
     ///
+    /// The client is the last address in the header that is not listed. A client inside a listed network can therefore
+    /// choose its key, unless you set [`hops`](Self::hops) or [`header`](Self::header).
+    ///
     /// # Errors
     /// Returns [`InvalidProxy`] for the first string that is invalid.
     pub fn behind(proxies: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, InvalidProxy> {
-        let (mut networks, mut trusts_unix_socket) = (Vec::new(), false);
+        let mut networks = Vec::new();
+        let mut trusts_unix_socket = false;
         for proxy in proxies {
             match proxy.as_ref().trim() {
                 "" => {}
@@ -56,43 +93,148 @@ impl ClientAddress {
                 }
             }
         }
-        Ok(Self { proxies: networks.into(), trusts_unix_socket })
+        Ok(Self { proxies: networks.into(), trusts_unix_socket, ..Self::direct() })
+    }
+
+    /// Takes the client's address from a fixed position in the header: 1 is the last address, 2 is the address before
+    /// it, and 0 is the connection's address. Only the proxy that connects to the service then has to be
+    /// [listed](Self::behind).
+    ///
+    /// Pass the number of addresses that your proxies append, such as 2 for Google's Application Load Balancer. If the
+    /// number is too high, or a client can bypass the outermost proxy, the client can choose its key.
+    #[must_use]
+    pub fn hops(self, hops: usize) -> Self {
+        Self { hops: Some(hops), ..self }
+    }
+
+    /// Reads this header instead of `X-Forwarded-For`, if the request comes from a [listed](Self::behind) proxy. The
+    /// last address counts, unless you set [`hops`](Self::hops).
+    ///
+    /// Your proxy must write the header in every request. Otherwise, a client can choose its key.
+    ///
+    /// ```
+    /// # use actix_memberlist_services::rate_limit::ClientAddress;
+    /// let clients = ClientAddress::behind(["127.0.0.1"])?.header("X-Real-IP")?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`InvalidAddressHeader`] if the name is invalid, or is `Forwarded`, whose syntax is not supported.
+    pub fn header(self, name: &str) -> Result<Self, InvalidAddressHeader> {
+        let header = name.trim().to_ascii_lowercase();
+        let is_valid = header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        if header.is_empty() || !is_valid || header == "forwarded" {
+            return Err(InvalidAddressHeader(name.to_owned()));
+        }
+        Ok(Self { header: header.into(), hops: self.hops.or(Some(1)), ..self })
+    }
+
+    /// Sets the /96 prefix of a translator through which IPv4 clients reach the service. The key of such a client is
+    /// its IPv4 address. The well-known prefix `64:ff9b::` always applies.
+    #[doc(alias = "SIIT")]
+    #[must_use]
+    pub fn nat64_prefix(self, prefix: Ipv6Addr) -> Self {
+        Self { nat64_prefix: prefix, ..self }
     }
 
     /// Returns the key for a request from the address `peer`, with the values of its `X-Forwarded-For` headers in their
-    /// order. All clients whose address is unknown share one key, and the first of them causes a warning.
+    /// order, or those of the [named header](Self::header). All clients whose address is unknown share one key.
     pub fn key<'h>(
         &self,
         peer: Option<IpAddr>,
         forwarded_for: impl IntoIterator<Item = &'h [u8], IntoIter: DoubleEndedIterator>,
     ) -> String {
         // Each proxy appends the address from which it got the request.
-        let mut hops = forwarded_for.into_iter().rev().flat_map(|header| header.rsplit(|byte| *byte == b','));
-        let behind_socket = || self.trusts_unix_socket.then(|| hops.next().and_then(parse_hop)).flatten();
-        let Some(mut client) = peer.map(|peer| peer.to_canonical()).or_else(behind_socket) else {
-            static WARNING: Once = Once::new();
-            WARNING.call_once(|| {
-                tracing::warn!("the address of a client is unknown, so all such clients share one rate limit")
-            });
+        let entries = forwarded_for.into_iter().rev().flat_map(|header| header.rsplit(|byte| *byte == b','));
+        let peer = peer.map(|peer| peer.to_canonical());
+
+        let (client, warning) = self.find_client(peer, entries);
+        let Some(client) = client else {
+            ProxyWarning::UnknownPeer.log(peer, &self.header);
             return "unknown".to_owned();
         };
-        while self.proxies.iter().any(|proxy| proxy.contains(&client))
-            && let Some(previous) = hops.next().and_then(parse_hop)
-        {
-            client = previous;
+        if let Some(warning) = warning {
+            warning.log(peer, &self.header);
         }
+
         match client {
             IpAddr::V4(address) => address.to_string(),
-            IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
+            IpAddr::V6(address) => self.ipv6_key(address),
         }
     }
-}
 
-/// Some proxies add a port, or brackets around an IPv6 address.
-fn parse_hop(hop: &[u8]) -> Option<IpAddr> {
-    let hop = str::from_utf8(hop).ok()?.trim();
-    let with_port = || hop.parse::<SocketAddr>().ok().map(|address| address.ip());
-    hop.trim_matches(['[', ']']).parse().ok().or_else(with_port).map(|ip: IpAddr| ip.to_canonical())
+    /// `entries` starts at the end of the header.
+    fn find_client<'h>(
+        &self,
+        peer: Option<IpAddr>,
+        mut entries: impl Iterator<Item = &'h [u8]>,
+    ) -> (Option<IpAddr>, Option<ProxyWarning>) {
+        if !self.is_listed(peer) {
+            let expects_proxy = self.trusts_unix_socket || !self.proxies.is_empty();
+            let may_be_proxy = expects_proxy || entries.next().is_some();
+            return (peer, may_be_proxy.then_some(ProxyWarning::UnlistedProxy));
+        }
+
+        match self.hops {
+            None => self.skip_proxies(peer, entries),
+            Some(0) => (peer, None),
+            Some(hops) => match entries.nth(hops - 1).and_then(|entry| self.parse(entry)) {
+                Some(client) => (Some(client), None),
+                // No other entry is a safe substitute, because the client may have written it.
+                None => (peer, Some(ProxyWarning::NoClientAddress)),
+            },
+        }
+    }
+
+    fn skip_proxies<'h>(
+        &self,
+        peer: Option<IpAddr>,
+        mut entries: impl Iterator<Item = &'h [u8]>,
+    ) -> (Option<IpAddr>, Option<ProxyWarning>) {
+        let mut client = peer;
+        while self.is_listed(client) {
+            let Some(previous) = entries.next().and_then(|entry| self.parse(entry)) else {
+                return (client, Some(ProxyWarning::NoClientAddress));
+            };
+            client = Some(previous);
+        }
+
+        // A further entry is either forged, or the real client of a proxy that is not listed.
+        (client, entries.next().map(|_| ProxyWarning::UnlistedHop))
+    }
+
+    /// A connection over a Unix socket has no address.
+    fn is_listed(&self, address: Option<IpAddr>) -> bool {
+        match address {
+            Some(address) => self.proxies.iter().any(|proxy| proxy.contains(&address)),
+            None => self.trusts_unix_socket,
+        }
+    }
+
+    /// Some proxies add a port, or brackets around an IPv6 address.
+    fn parse(&self, entry: &[u8]) -> Option<IpAddr> {
+        let mut entry = str::from_utf8(entry).ok()?.trim();
+        // CloudFront appends the port without brackets, so it could pass for a part of an IPv6 address.
+        if self.header == "cloudfront-viewer-address" {
+            entry = entry.rsplit_once(':')?.0;
+        }
+
+        let with_port = || entry.parse::<SocketAddr>().ok().map(|address| address.ip());
+        let address = entry.trim_matches(['[', ']']).parse().ok().or_else(with_port)?;
+        Some(address.to_canonical())
+    }
+
+    /// A translator maps all IPv4 clients into one network, so its addresses must not be grouped.
+    fn ipv6_key(&self, address: Ipv6Addr) -> String {
+        let bits = address.to_bits();
+        if [NAT64_PREFIX, self.nat64_prefix].iter().any(|prefix| prefix.to_bits() >> 32 == bits >> 32) {
+            Ipv4Addr::from_bits(bits as u32).to_string()
+        } else if address.segments().starts_with(&LOCAL_NAT64_PREFIX) {
+            address.to_string()
+        } else {
+            format!("{}/64", Ipv6Addr::from_bits(bits >> 64 << 64))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -13,9 +13,12 @@ mod gcra;
 mod limiter;
 mod messages;
 mod owners;
+mod proxy_warning;
 #[cfg(test)]
 pub(crate) mod released;
 mod reset;
+#[cfg(any(feature = "rate-limit-actix-web", feature = "rate-limit-tower"))]
+mod response_headers;
 mod shard;
 mod slot_set;
 mod state;
@@ -25,10 +28,10 @@ mod tower;
 mod upkeep;
 
 pub use self::builder::{RateLimiterBuilder, RateLimiterError};
-pub use self::client_address::{ClientAddress, InvalidProxy};
+pub use self::client_address::{ClientAddress, InvalidAddressHeader, InvalidProxy};
 pub use self::gcra::Decision;
 pub use self::limiter::RateLimiter;
 pub use self::reset::ResetError;
 #[cfg(feature = "rate-limit-tower")]
-pub use self::tower::{RateLimitLayer, RateLimitService};
+pub use self::tower::{AsyncKey, RateLimitLayer, RateLimitService};
 pub(crate) use self::upkeep::NodeLimiters;
