@@ -1,5 +1,8 @@
 //! The rate limiter's middleware for actix-web, and its layer in axum.
 
+mod addresses;
+mod response_headers;
+
 use std::net::SocketAddr;
 
 use actix_memberlist::testing::TestCluster;
@@ -24,10 +27,16 @@ const REQUESTS: [(&str, &str, &str, Option<&str>); 7] = [
     ("/", "10.0.0.1:1", "2001:db8:0:1::1", None),
 ];
 
-fn with_limiter(test: impl AsyncFnOnce(RateLimiter, ClientAddress)) {
+fn with_services(test: impl AsyncFnOnce(Services)) {
     TestCluster::run(1, async |cluster| {
         cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
-        let limiter = cluster.app::<Services>(0).rate_limiter("api", 1, secs(30)).start().unwrap();
+        test(cluster.app(0)).await;
+    });
+}
+
+fn with_limiter(test: impl AsyncFnOnce(RateLimiter, ClientAddress)) {
+    with_services(async |services| {
+        let limiter = services.rate_limiter("api", 1, secs(30)).start().unwrap();
         test(limiter, ClientAddress::behind(["10.0.0.0/8"]).unwrap()).await;
     });
 }
@@ -46,6 +55,7 @@ fn actix_web_responds_with_429_and_believes_only_trusted_proxies() {
             let request = TestRequest::with_uri(path).peer_addr(peer.parse().unwrap());
             let response =
                 call_service(&app, request.insert_header(("x-forwarded-for", forwarded)).to_request()).await;
+            assert!(!response.headers().contains_key("ratelimit"));
             let retry_after = response.headers().get("retry-after").map(|value| value.to_str().unwrap());
             assert_eq!(
                 (response.status().as_u16(), retry_after),
@@ -68,6 +78,7 @@ fn axum_responds_with_429_and_believes_only_trusted_proxies() {
             let request = Request::get(path).extension(ConnectInfo(peer.parse::<SocketAddr>().unwrap()));
             let request = request.header("x-forwarded-for", forwarded).body(Body::empty()).unwrap();
             let response = app.clone().oneshot(request).await.unwrap();
+            assert!(!response.headers().contains_key("ratelimit"));
             let retry_after = response.headers().get("retry-after").map(|value| value.to_str().unwrap());
             assert_eq!(
                 (response.status().as_u16(), retry_after),
