@@ -10,7 +10,7 @@ required_programs() {
     lint) echo actionlint cargo-deny shellcheck ;;
     semver) echo cargo-semver-checks ;;
     fuzz | nightly-fuzz) echo c++ ;;
-    real-time) echo chromium kubectl promtool redis-server systemd-analyze ;;
+    real-time) echo chromium haproxy kubectl nginx promtool redis-server systemd-analyze ;;
     hosts) echo go ip nft prometheus-alertmanager promtool serf ;;
     postgres) echo initdb openssl pgbouncer ;;
     kubernetes) echo etcd kube-apiserver kubectl openssl ;;

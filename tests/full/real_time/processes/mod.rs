@@ -6,6 +6,8 @@ mod examples;
 mod link_faults;
 // Only Linux routes all of 127.0.0.0/8 to loopback.
 #[cfg(target_os = "linux")]
+mod proxies;
+#[cfg(target_os = "linux")]
 mod reference_service;
 mod shared_maps;
 mod web_services;
