@@ -1,6 +1,7 @@
 //! The rate limiter's middleware for actix-web, and its layer in axum.
 
 mod addresses;
+mod recipes;
 mod response_headers;
 
 use std::net::SocketAddr;
