@@ -166,7 +166,8 @@ stage_nightly-campaigns() {
     # The ignored test with a hundred nodes covers the skipped test with ten.
     some_tests env DEPLOY_SEEDS="${DEPLOY_SEEDS:-2000}" HEAL_SEEDS="${HEAL_SEEDS:-20}" YEAR_SEEDS="${YEAR_SEEDS:-50}" \
         BAD_RELEASE_SEEDS="${BAD_RELEASE_SEEDS:-2000}" STATE_SEEDS="${STATE_SEEDS:-2000}" \
-        START_SEEDS="${START_SEEDS:-2000}" "${release_tests[@]}" --test virtual_time -- --skip ten_nodes_merge_within_30s
+        START_SEEDS="${START_SEEDS:-2000}" LIMITER_SEEDS="${LIMITER_SEEDS:-500}" \
+        "${release_tests[@]}" --test virtual_time -- --skip ten_nodes_merge_within_30s
     some_tests "${release_tests[@]}" --test virtual_time partitions:: -- --ignored
     some_tests env SESSION_DAYS="${SESSION_DAYS:-183}" cargo test "${optimized[@]}" --test full sessions::half_year
 }
