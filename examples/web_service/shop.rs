@@ -49,10 +49,11 @@ impl Shop {
         })
     }
 
-    /// Lets operators use `memberlist maps flags` and `memberlist sessions`.
+    /// Lets operators use `memberlist maps flags`, `memberlist sessions` and `memberlist rate-limits`.
     pub(crate) fn expose(&self, data: &ClusterData) {
         data.expose_map(&self.flags.0);
         data.expose_sessions(&self.sessions);
+        data.expose_rate_limiter(&self.rate_limit);
     }
 
     pub(crate) fn routes(&self) -> impl HttpServiceFactory + use<> {

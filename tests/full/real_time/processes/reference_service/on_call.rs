@@ -90,6 +90,20 @@ fn end_sessions(deployment: &Deployment, replicas: &[Replica]) {
     assert_eq!(ask(deployment, &replicas[1], "sessions")["stores"][0]["sessions"], 1);
 }
 
+fn reset_rate_limit(deployment: &Deployment, replicas: &[Replica]) {
+    let response = request(&replicas[0], "GET", "/limited/ann", "");
+    assert_eq!(response.header("ratelimit-policy"), Some(r#""requests";q=100;w=60"#));
+
+    // These commands fail if a replica is late, which can happen on a busy machine.
+    for (arguments, expected) in [
+        ("rate-limits requests ann --reset", "the key has its whole burst again\n"),
+        ("rate-limits requests ann", "100 requests remain\n"),
+    ] {
+        let run = || deployment.cli(&replicas[1]).args(arguments.split(' ')).output().unwrap();
+        wait_until(arguments, || run().stdout == expected.as_bytes());
+    }
+}
+
 fn find_actors_and_topics(deployment: &Deployment, replicas: &[Replica]) {
     assert_eq!(request(&replicas[0], "POST", "/carts/user-42/tea", "").status, 200);
     let carts = || ask(deployment, &replicas[1], "actors cart")["actors"][0].take();
@@ -157,6 +171,7 @@ fn cli_answers_the_questions_of_on_call_and_follows_the_runbooks() {
     let mut replicas = deployment.start(&[0, 1, 2]);
     restore_flags(&deployment, &replicas);
     end_sessions(&deployment, &replicas);
+    reset_rate_limit(&deployment, &replicas);
     find_actors_and_topics(&deployment, &replicas);
     for path in ["/v1/maps", "/v1/maps/flags", "/v1/jobs", "/v1/sessions"] {
         assert_eq!(request(&replicas[0], "GET", path, "").status, 404, "{path}");
