@@ -173,7 +173,8 @@ impl Sessions {
     /// Records that a session is in use, unless a recent write shows that already.
     pub(super) fn mark(&self, session: &Session, Stored { record, last_write, .. }: &Stored) {
         let now = self.now();
-        let age = now.saturating_sub(*last_write);
+        // A write from a faster clock has an unknown age, and counts as old.
+        let age = now.abs_diff(*last_write);
         // Beyond the capacity, even sessions that were used within these intervals may be evicted.
         let is_due = age >= MARK_INTERVAL
             || age >= CROWDED_MARK_INTERVAL && self.copy.memory() > self.options.max_bytes / 2

@@ -25,6 +25,18 @@ const MAX_EXPIRED_PER_CALL: usize = 1024;
 /// entries would evict each new entry before it could become protected.
 const UNPROTECTED_DIVISOR: usize = 16;
 
+/// Replaces [`UNPROTECTED_DIVISOR`] if the map is evicting [idle](IDLE_AGE) protected entries anyway, and all
+/// unprotected entries are [new](NEW_AGE).
+const NEW_UNPROTECTED_DIVISOR: usize = 4;
+
+/// Enough time to fill in a login form.
+const NEW_AGE: u64 = 120 * 1_000_000;
+
+const IDLE_AGE: u64 = 3600 * 1_000_000;
+
+/// How far a local write may be dated ahead, to follow the writes of a replica with a faster clock.
+const MAX_LEAD: u64 = 900 * 1_000_000;
+
 /// Describes the entries of an [evicting](LwwMap::evicting) map. The functions must give the same results on
 /// all replicas.
 #[derive(Debug)]
@@ -149,6 +161,12 @@ impl Class {
         self.by_time.first_key_value().map(|((time, _), _)| *time)
     }
 
+    fn newest_before(&self, time: u64) -> u64 {
+        let newest = self.by_time.last_key_value().filter(|((newest, _), _)| *newest < time);
+        let newest = newest.or_else(|| self.by_time.range(..(time, EcoBytes::new())).next_back());
+        newest.map_or(0, |((time, _), _)| *time)
+    }
+
     fn before(&self, time: u64) -> impl Iterator<Item = (&EcoBytes, u64)> {
         let old = self.by_time.iter().take_while(move |((written, _), _)| *written < time);
         old.map(|((_, key), hash)| (key, *hash))
@@ -208,16 +226,29 @@ impl Eviction {
 
     /// Returns the time of a local write. No two are equal, because a cutoff cannot separate equal times.
     pub(super) fn next_write_time(&mut self, now: u64) -> u64 {
+        // With its own clock, a replica that is behind would write entries that are evicted first.
+        let limit = now.saturating_add(MAX_LEAD);
+        let newest = self.unprotected.newest_before(limit).max(self.protected.newest_before(limit));
+
         let cutoff = self.cutoffs.unprotected.max(self.cutoffs.expired);
-        self.last_local_write = now.max(cutoff).max(self.last_local_write.saturating_add(1));
+        self.last_local_write = now.max(cutoff).max(self.last_local_write.max(newest).saturating_add(1));
         self.last_local_write
+    }
+
+    /// Returns the part of the budget that is reserved for unprotected entries.
+    fn reserve(&self, budget: usize, now: u64) -> usize {
+        let are_new = self.unprotected.oldest().is_some_and(|time| now.saturating_sub(time) < NEW_AGE);
+        // A cutoff just before the oldest entry shows that the map is over its capacity.
+        let evicts_idle = self.protected.oldest().is_some_and(|time| {
+            now.saturating_sub(time) >= IDLE_AGE && time.saturating_sub(self.cutoffs.protected) < IDLE_AGE
+        });
+        budget / if are_new && evicts_idle { NEW_UNPROTECTED_DIVISOR } else { UNPROTECTED_DIVISOR }
     }
 
     /// Returns the cutoffs that evict the least valuable entry, or `None` if the map is empty.
     fn next_cutoffs(&self, budget: usize, now: u64) -> Option<Cutoffs> {
         let (mut cutoffs, unprotected) = (Cutoffs::default(), &self.unprotected);
-        let exceeds_share =
-            unprotected.memory > budget / UNPROTECTED_DIVISOR && unprotected.by_time.len() > 1;
+        let exceeds_share = unprotected.memory > self.reserve(budget, now) && unprotected.by_time.len() > 1;
         let (expires, _) = self.by_expiry.first()?;
         match self.protected.oldest().filter(|_| !exceeds_share) {
             None => cutoffs.unprotected = unprotected.oldest()?.checked_add(1)?,
@@ -262,7 +293,8 @@ impl LwwMap {
     /// Drops up to about 1,000 entries that expired over an hour ago. Then evicts entries in the following order, until the
     /// [`memory`](Self::memory) is at most `budget`:
     ///
-    /// 1. Unprotected entries, while they use more than a sixteenth of the budget.
+    /// 1. Unprotected entries, while they use more than a sixteenth of the budget. Those of the last two minutes may
+    ///    use a quarter, if the map is already evicting protected entries that are an hour old.
     /// 2. Entries that expired over a minute ago.
     /// 3. Protected entries.
     ///

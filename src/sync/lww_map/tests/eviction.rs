@@ -84,6 +84,37 @@ fn writes_in_one_microsecond_are_evicted_one_by_one() {
 }
 
 #[test]
+fn local_write_outlives_earlier_writes_of_a_clock_that_is_under_15_minutes_ahead() {
+    let mut map = map_of([write(2, true, 1014, 2000), write(4, true, 1015, 2000)]);
+    map.set(&6_u16.to_be_bytes(), Some(&[1, 255, 255]), NOW, Room::Memory(usize::MAX)).unwrap();
+    assert_eq!(Vec::from_iter((0..3).flat_map(|_| evict_next(&mut map))), [2, 6, 4]);
+}
+
+#[test]
+fn new_unprotected_entries_get_a_quarter_of_a_map_that_evicts_idle_entries() {
+    // The minutes of the last evicted, the protected and the unprotected writes, and the number of the latter.
+    for (evicted, protected, unprotected, count, is_kept) in [
+        (880, 940, 999, 9, true),
+        (879, 940, 999, 9, false),
+        (900, 941, 999, 9, false),
+        (880, 940, 998, 9, false),
+        (880, 940, 999, 11, false),
+    ] {
+        let mut map = map_of([write(0, true, evicted, 2000)]);
+        evict_next(&mut map);
+        for key in 1..=40 {
+            let time = if key > count { protected } else { unprotected };
+            apply(&mut map, write(2 * key, key > count, time, 2000));
+        }
+        assert_eq!(
+            !evict_next(&mut map).contains(&2),
+            is_kept,
+            "{evicted} {protected} {unprotected} {count}"
+        );
+    }
+}
+
+#[test]
 fn entries_that_a_wrong_clock_has_dropped_can_be_restored() {
     let mut map = map_of([write(2, true, 10, 2000)]);
     map.evict(usize::MAX, 3 * NOW, drop);
