@@ -266,6 +266,12 @@ pub fn evicting(mut options: MapOptions, policy: &'static Policy) -> MapOptions 
     options
 }
 
+/// Keeps missed events out of the metrics, for a subscriber that loses nothing by missing them.
+pub fn tolerating_lag<K>(mut events: crate::MapEvents<K>) -> crate::MapEvents<K> {
+    events.counts_lag = false;
+    events
+}
+
 /// Prepares a map with a TTL for [`LocalCopy::evict_before`]. A copy from an old file then drops the entries that
 /// its peers have evicted, if it has no room for their entries otherwise.
 pub fn expiring_early(mut options: MapOptions) -> MapOptions {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::internal::{LocalCopy, Write, encode_value};
+use actix_memberlist::internal::{LocalCopy, Write, encode_value, tolerating_lag};
 use actix_memberlist::{MapEvent, SharedSet};
 use serde::{Deserialize, Serialize};
 
@@ -86,7 +86,7 @@ impl Revocations {
 
     /// Records when each revocation arrives, because its timestamp comes from another clock. Runs until the node stops.
     pub(super) async fn record_arrivals(&self) {
-        let mut events = self.set.events();
+        let mut events = tolerating_lag(self.set.events());
         while let Some(event) = events.recv().await {
             if let MapEvent::Written(Revocation::Session(session)) = event {
                 self.arrivals.insert(session);

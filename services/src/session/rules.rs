@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{RwLock, RwLockReadGuard};
 
-use actix_memberlist::internal::{LocalCopy, ignore_poison};
+use actix_memberlist::internal::{LocalCopy, ignore_poison, tolerating_lag};
 use actix_memberlist::{MapEvent, MapEvents, ShareError, SharedMap};
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
@@ -137,7 +137,7 @@ impl Rules {
 
 impl Index {
     fn of(map: &SharedMap<Rule, u64>) -> Self {
-        let mut index = Self { fields: BTreeMap::new(), revision: 0, changes: map.events() };
+        let mut index = Self { fields: BTreeMap::new(), revision: 0, changes: tolerating_lag(map.events()) };
         for (rule, time) in map.to_vec() {
             index.insert(rule, time);
         }

@@ -63,6 +63,8 @@ pub struct MapEvents<K> {
     replica: Arc<Replica>,
     events: Receiver<MapEvent<Key>>,
     closing: Follower<bool>,
+    /// Whether the metrics count missed events as a loss.
+    pub(crate) counts_lag: bool,
     key: PhantomData<fn() -> K>,
 }
 
@@ -72,6 +74,7 @@ impl<K: Shareable> MapEvents<K> {
             events: replica.subscribe(),
             closing: replica.node().closing.follow(),
             replica,
+            counts_lag: true,
             key: PhantomData,
         }
     }
@@ -89,7 +92,9 @@ impl<K: Shareable> MapEvents<K> {
                 Ok(MapEvent::Removed(key)) => decode(&self.replica, &key).map(MapEvent::Removed),
                 Ok(MapEvent::Expired(key)) => decode(&self.replica, &key).map(MapEvent::Expired),
                 Ok(MapEvent::Lagged { missed }) | Err(RecvError::Lagged(missed)) => {
-                    self.replica.node().counters.drop_many(DropReason::SubscriberLagged, missed as usize);
+                    if self.counts_lag {
+                        self.replica.node().counters.drop_many(DropReason::SubscriberLagged, missed as usize);
+                    }
                     Some(MapEvent::Lagged { missed })
                 }
                 Err(RecvError::Closed) => return None,
