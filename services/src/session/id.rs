@@ -1,7 +1,10 @@
 //! The hashes by which replicas refer to a session. None of them grants access to the session.
 
+use std::fmt;
+
 use data_encoding::BASE64_NOPAD;
-use serde::{Deserialize, Serialize};
+use serde::de::{self, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use sha2::{Digest, Sha256};
 
 /// A SHA-256 hash, truncated to 128 bits.
@@ -13,8 +16,8 @@ pub(super) fn hash(bytes: impl AsRef<[u8]>) -> Hash {
 }
 
 /// Identifies a session in revocations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "String")]
 pub(super) struct Id {
     /// Changes when the session is renewed.
     pub(super) session: Hash,
@@ -37,22 +40,37 @@ impl From<Id> for String {
     }
 }
 
-impl TryFrom<String> for Id {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        let parse = || {
-            let bytes = BASE64_NOPAD.decode(text.as_bytes()).ok()?;
-            let (session, rest) = bytes.split_first_chunk()?;
-            let (lineage, created) = rest.split_first_chunk()?;
-            Some(Self {
-                session: *session,
-                lineage: *lineage,
-                created: u64::from_le_bytes(created.try_into().ok()?),
-            })
-        };
-        parse().ok_or("malformed session ID")
+/// Each read of a session decodes up to two IDs, so this allocates nothing.
+impl<'de> Deserialize<'de> for Id {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(IdVisitor)
     }
+}
+
+struct IdVisitor;
+
+impl Visitor<'_> for IdVisitor {
+    type Value = Id;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a session ID")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Id, E> {
+        parse(text).ok_or_else(|| E::custom("malformed session ID"))
+    }
+}
+
+fn parse(text: &str) -> Option<Id> {
+    let mut bytes = [0; 40];
+    if BASE64_NOPAD.decode_len(text.len()) != Ok(bytes.len()) {
+        return None;
+    }
+    BASE64_NOPAD.decode_mut(text.as_bytes(), &mut bytes).ok()?;
+
+    let (session, rest) = bytes.split_first_chunk()?;
+    let (lineage, created) = rest.split_first_chunk()?;
+    Some(Id { session: *session, lineage: *lineage, created: u64::from_le_bytes(created.try_into().ok()?) })
 }
 
 /// One key of a session.
