@@ -1,5 +1,6 @@
 //! Sessions, a scheduled job and persisted files in a cluster of `shop` processes, with and without UDP.
 
+mod password_changes;
 mod services;
 
 use std::collections::BTreeMap;
@@ -94,14 +95,18 @@ impl Shops {
         poll("the running replicas are ready", || self.statuses(), |all| all.iter().all(is_settled));
     }
 
+    fn log_in(&mut self, number: usize, user: &str, old_cookie: &str) {
+        let response = self.change(number, "POST", &format!("/login/{user}"), old_cookie, "");
+        let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap();
+        self.sessions.push((format!("cookie: {cookie}\r\n"), Some(user.to_owned())));
+    }
+
     /// On each replica: logs two users in, sets two flags, and ends the oldest session and the oldest flag.
     fn write(&mut self) {
         for number in Vec::from_iter(self.running.keys().copied()) {
             for _ in 0..2 {
                 let user = format!("user-{:03}", self.sessions.len());
-                let response = self.change(number, "POST", &format!("/login/{user}"), "", "");
-                let cookie = response.header("set-cookie").unwrap().split(';').next().unwrap();
-                self.sessions.push((format!("cookie: {cookie}\r\n"), Some(user.clone())));
+                self.log_in(number, &user, "");
                 self.change(number, "PUT", &format!("/flags/{user}"), "", &name(number));
                 self.flags.insert(user, name(number));
             }
