@@ -18,23 +18,34 @@ async fn miss(site: &Site, cookie: &str) -> String {
     cookie
 }
 
-#[cluster_test(seeds = 6)]
-async fn a_cookie_survives_a_request_behind_a_partition_or_a_broken_link(cluster: TestCluster) {
+#[cluster_test(seeds = 3)]
+async fn a_replica_behind_a_broken_link_fetches_a_new_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
-    cluster.partition(case(&cluster, &[&[0, 2][..], &[0]]), &[1]);
-    login(&a, "bob").await;
+    cluster.partition(&[0], &[1]);
+    for round in 0..10 {
+        assert_eq!(user(&b, &login(&a, "ann").await).await, "ann", "in round {round}");
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_cookie_and_its_state_survive_requests_behind_a_partition(cluster: TestCluster) {
+    let [a, b, _] = start(&cluster).await;
+    cluster.partition(&[0, 2], &[1]);
     let cookie = miss(&b, &login(&a, "ann").await).await;
+    assert_eq!(b.send("renew", &cookie).await.cookie, None);
+    let separate = new_cookie(&b, "user=guest", &cookie).await;
 
     cluster.heal();
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &cookie, Some("ann"));
+    assert_everywhere(&cluster, &separate, Some("guest"));
 }
 
 #[cluster_test(seeds = 3)]
-async fn a_cookie_survives_a_request_on_a_replica_that_resumes_from_a_pause(cluster: TestCluster) {
+async fn a_replica_that_resumes_from_a_pause_fetches_a_new_session(cluster: TestCluster) {
     let [a, b, _] = start(&cluster).await;
     let ((), cookie) = tokio::join!(cluster.pause(1, secs(20)), sleep(ms(500)).then(|()| login(&a, "ann")));
-    let cookie = miss(&b, &cookie).await;
+    assert_eq!(user(&b, &cookie).await, "ann");
 
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &cookie, Some("ann"));

@@ -120,3 +120,17 @@ async fn a_request_that_ends_another_user_does_not_save_its_own_ended_session(cl
         assert_everywhere(&cluster, &in_flight.await.cookie_or(&cookie), None);
     }
 }
+
+#[cluster_test]
+async fn a_login_in_the_same_request_works_with_the_middleware_of_the_store(cluster: TestCluster) {
+    let sites = start::<2>(&cluster).await.map(|site| site.plain());
+    for script in SCRIPTS {
+        let old = login(&sites[0], "ann").await;
+        let thief = sites[0].spawn("wait=100 renew", &old);
+        let new = sites[0].spawn(script, &old).await.cookie.unwrap();
+
+        assert_eq!(users(&sites, &thief.await.cookie_or(&old)).await, "- -", "{script}");
+        assert_eq!(users(&sites, &old).await, "- -", "{script}");
+        assert_eq!(users(&sites, &new).await, "ann ann", "{script}");
+    }
+}

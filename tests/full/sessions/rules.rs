@@ -269,12 +269,16 @@ async fn a_session_that_a_rule_has_ended_does_not_return_when_the_rule_expires(c
 async fn a_call_at_the_bound_on_rules_fails_and_still_ends_the_sessions(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().max_revocation_bytes(32 << 10)).await;
     let stolen = login(&b, "ann").await;
+
+    // A long name of the field fills the budget with fewer calls.
     let mut rules = 0;
-    while a.store.end_where("user", &rules).await.is_ok() {
-        rules += 1;
-        assert!(rules < 10_000, "the rules have no bound");
+    for field in [&"x".repeat(20_000), "user"] {
+        while a.store.end_where(field, &rules).await.is_ok() {
+            rules += 1;
+            assert!(rules < 1000, "the rules have no bound");
+        }
     }
-    assert!(rules >= 10, "{rules} rules");
+    assert!(rules >= 20, "{rules} rules");
 
     let error = a.store.end_where("user", "ann").await.unwrap_err();
     assert!(error.to_string().contains("max_revocation_bytes"), "{error}");

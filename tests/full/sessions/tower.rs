@@ -1,5 +1,6 @@
 //! `axum-login` with a renamed cookie, and the records of `tower-sessions`.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 
 use actix_memberlist::cluster_test;
@@ -11,8 +12,10 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
 use axum::http::header::{COOKIE, SET_COOKIE};
 use axum::http::{Request, StatusCode};
+use axum::middleware::map_response;
 use axum::routing::get;
 use axum_login::{AuthManagerLayerBuilder, AuthSession, AuthUser, AuthnBackend};
+use memberlist_tests::secs;
 use tower::ServiceExt;
 use tower_sessions::cookie::time::{Duration as Ttl, OffsetDateTime};
 use tower_sessions::session::{Id, Record};
@@ -20,18 +23,32 @@ use tower_sessions::{Session, SessionManagerLayer, SessionStore};
 
 use super::browser::start;
 
+thread_local! {
+    /// All users have the same password.
+    static PASSWORD_HASH: Cell<u8> = const { Cell::new(0) };
+}
+
 #[derive(Clone, Debug)]
-struct User(String);
+struct User {
+    name: String,
+    password_hash: [u8; 1],
+}
+
+impl User {
+    fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), password_hash: [PASSWORD_HASH.get()] }
+    }
+}
 
 impl AuthUser for User {
     type Id = String;
 
     fn id(&self) -> String {
-        self.0.clone()
+        self.name.clone()
     }
 
     fn session_auth_hash(&self) -> &[u8] {
-        b"hash of the password"
+        &self.password_hash
     }
 }
 
@@ -48,7 +65,7 @@ impl AuthnBackend for Users {
     }
 
     async fn get_user(&self, name: &String) -> Result<Option<User>, Infallible> {
-        Ok(Some(User(name.clone())))
+        Ok(Some(User::new(name)))
     }
 }
 
@@ -64,29 +81,33 @@ async fn handle(
         "write" => session.insert("theme", "dark").await.unwrap(),
         "logout" => drop(auth.logout().await.unwrap()),
         "theme" => return Ok(session.get("theme").await.unwrap().unwrap_or_default()),
-        "password-and-cycle" | "password-and-logout" => {
+        "password" | "password-and-cycle" | "password-and-logout" => {
             let user = auth.user().await.unwrap();
-            store.end_where("/axum-login.data/user_id", &user.0).await.unwrap();
+            store.end_where("/axum-login.data/user_id", &user.name).await.unwrap();
             // `login` itself keeps the ID of a browser that is logged in.
             if action == "password-and-cycle" {
                 session.cycle_id().await.unwrap();
-            } else {
+            } else if action == "password-and-logout" {
                 auth.logout().await.unwrap();
             }
-            auth.login(&user).await.unwrap();
+            PASSWORD_HASH.set(1);
+            auth.login(&User::new(&user.name)).await.unwrap();
         }
-        user => auth.login(&User(user.to_owned())).await.unwrap(),
+        user => auth.login(&User::new(user)).await.unwrap(),
     }
-    auth.user().await.map(|user| user.0).ok_or(StatusCode::UNAUTHORIZED)
+    auth.user().await.map(|user| user.name).ok_or(StatusCode::UNAUTHORIZED)
 }
 
-fn router(store: ClusterSessionStore) -> Router {
+fn routes(store: &ClusterSessionStore) -> Router {
     let sessions = SessionManagerLayer::new(store.clone()).with_name("sid");
     Router::new()
         .route("/{action}", get(handle))
         .with_state(store.clone())
         .layer(AuthManagerLayerBuilder::new(Users, sessions).build())
-        .layer(ClusterSessionLayer::new(&store).cookie_name("sid"))
+}
+
+fn router(store: ClusterSessionStore) -> Router {
+    routes(&store).layer(ClusterSessionLayer::new(&store).cookie_name("sid"))
 }
 
 #[derive(Debug)]
@@ -172,12 +193,42 @@ async fn save_neither_revives_a_deleted_id_nor_accepts_an_id_from_the_client(clu
 #[cluster_test]
 async fn a_password_change_keeps_only_its_own_browser_logged_in(cluster: TestCluster) {
     let routers = start::<2>(&cluster).await.map(|site| router(site.store));
-    for action in ["password-and-cycle", "password-and-logout"] {
+    for action in ["password", "password-and-cycle", "password-and-logout"] {
         let old = cookie(&routers[0], "ann", "").await;
         let other = cookie(&routers[0], "ann", "").await;
         let new = cookie(&routers[1], action, &old).await;
-        for (cookie, expected) in [(&new, "ann ann"), (&old, "- -"), (&other, "- -")] {
-            assert_eq!(users(&routers, cookie).await, expected, "{action}");
+        assert_eq!(users(&routers, &new).await, "ann ann", "{action}");
+
+        // With the new hash, `axum-login` itself would reject the other sessions.
+        PASSWORD_HASH.set(0);
+        for cookie in [&old, &other] {
+            assert_eq!(users(&routers, cookie).await, "- -", "{action}");
         }
     }
+}
+
+/// Puts a prefix before the ID, as a signed cookie has.
+async fn sign(mut response: axum::response::Response) -> axum::response::Response {
+    if let Some(cookie) = response.headers_mut().get_mut(SET_COOKIE) {
+        *cookie = cookie.to_str().unwrap().replacen("sid=", "sid=signature", 1).parse().unwrap();
+    }
+    response
+}
+
+#[cluster_test]
+async fn a_browser_with_a_signed_cookie_can_write_after_its_session_is_lost(cluster: TestCluster) {
+    let [first] = start(&cluster).await;
+    let lost = cookie(&router(first.store), "ann", "").await;
+    cluster.terminate(0, secs(5)).await;
+
+    let [store] = start(&cluster).await.map(|site| site.store);
+    let signing =
+        routes(&store).layer(map_response(sign)).layer(ClusterSessionLayer::new(&store).cookie_name("sid"));
+    assert_eq!(send(&signing, "/me", &lost).await.cookie, None);
+    let form = cookie(&signing, "write", &lost).await.replace("signature", "");
+    assert_eq!(send(&signing, "/theme", &form).await.body, "dark");
+
+    let bob = cookie(&signing, "bob", &form).await.replace("signature", "");
+    assert_eq!(send(&signing, "/me", &bob).await.body, "bob");
+    assert_eq!(send(&signing, "/me", &lost).await.status, 401);
 }
