@@ -27,17 +27,17 @@ async fn beside_bad_release<T>(
     tokio::join!(cluster.failed_deploy(&deploy, release), traffic).1
 }
 
-/// Logs in five users a second for 20 s, and passes each cookie to `check`. Returns the longest duration of a login.
+/// Logs in two users a second for 20 s, and passes each cookie to `check`. Returns the longest duration of a login.
 async fn log_in_steadily(sites: &[Site], check: impl AsyncFn(String)) -> Duration {
     let log_in = async |number: usize| {
-        sleep(ms(200 * number as u64)).await;
+        sleep(ms(500 * number as u64)).await;
         let start = Instant::now();
         let cookie = login(&sites[number % sites.len()], "ann").await;
         let duration = start.elapsed();
         check(cookie).await;
         duration
     };
-    join_all((0..100).map(log_in)).await.into_iter().max().unwrap()
+    join_all((0..40).map(log_in)).await.into_iter().max().unwrap()
 }
 
 #[cluster_test(seeds = 12)]

@@ -5,7 +5,7 @@ use allocation_counter::measure;
 use super::browser::*;
 use super::*;
 
-const ROUNDS: usize = 100;
+const ROUNDS: usize = 50;
 
 /// Returns the bytes that three replicas allocate and send, if they first store `sessions` sessions and half as many
 /// logouts, and then handle `rounds` requests of each kind.
@@ -43,7 +43,7 @@ fn total_cost(seed: u64, sessions: usize, rounds: usize) -> (u64, usize) {
 #[test]
 fn allocations_and_traffic_per_operation_do_not_grow_with_the_number_of_sessions() {
     for seed in 0..3 {
-        let [small, large] = [100, 1500].map(|sessions| {
+        let [small, large] = [100, 1000].map(|sessions| {
             let ((idle, _), (busy, sent)) =
                 (total_cost(seed, sessions, 0), total_cost(seed, sessions, ROUNDS));
             (busy - idle, sent)

@@ -31,7 +31,7 @@ async fn crawlers_evict_only_each_other(cluster: TestCluster) {
 
     assert_everywhere(&cluster, &returned, Some("guest"));
     assert_eq!(users(&sites, &renewed).await, "bob bob bob");
-    assert_everywhere(&cluster, &crawlers[0], None);
+    assert_eq!(users(&sites, &crawlers[0]).await, "- - -");
     assert_ne!(user(&sites[0], &crawlers[700]).await, "-");
     cluster.rolling_deploy(app_with(options())).await;
     assert_everywhere(&cluster, &returned, Some("guest"));
@@ -148,13 +148,13 @@ async fn a_release_whose_budget_is_too_small_for_the_users_stays_unsynced(cluste
     let wire_version = case(&cluster, &[4, 5]);
     cluster.configure(move |builder| builder.max_wire_version(wire_version));
     let [a, _] = start(&cluster).await;
-    crawl(std::slice::from_ref(&a), 500).await;
-    cluster.start(1, app_with(options())).await;
+    crawl(std::slice::from_ref(&a), 125).await;
+    cluster.start(1, app_with(options().max_bytes(BUDGET / 4))).await;
     assert_eq!(cluster.app::<ClusterSessionStore>(2).sync_state(), SyncState::Synced);
     cluster.terminate(2, secs(5)).await;
 
-    let cookies = visit(&a, 500).await;
-    cluster.start(1, app_with(options())).await;
+    let cookies = visit(&a, 125).await;
+    cluster.start(1, app_with(options().max_bytes(BUDGET / 4))).await;
     cluster.run_for(SETTLE).await;
     assert_eq!(cluster.app::<ClusterSessionStore>(2).sync_state(), SyncState::Unsynced);
     let sites = ready_sites(&cluster);

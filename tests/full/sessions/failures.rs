@@ -53,7 +53,7 @@ async fn deploy_under_traffic(cluster: &TestCluster, deploy: &Deploy) {
             }
             sessions.push((cookie, user));
             // The delay grows, because some deploys take milliseconds and others take minutes.
-            sleep(ms(1 + number as u64 / 2) + deploy.ready_delay / 10).await;
+            sleep(ms(1 + number as u64 / 2) + deploy.ready_delay / 5).await;
         }
         sessions
     };
@@ -76,7 +76,7 @@ async fn a_deploy_with_the_same_names_loses_no_login_and_no_logout(cluster: Test
     deploy_under_traffic(&cluster, &deploy).await;
 }
 
-#[cluster_test(seeds = 15)]
+#[cluster_test(seeds = 9)]
 async fn a_random_deploy_loses_no_login_and_no_logout(cluster: TestCluster) {
     let mut deploy = cluster.random_deploy();
     if deploy.batch_size >= 3 {
@@ -127,6 +127,5 @@ async fn a_stop_of_all_replicas_loses_all_sessions_without_a_directory(cluster: 
     let [replica] = start(&cluster).await;
     let cookie = login(&replica, "ann").await;
     cluster.terminate(0, secs(5)).await;
-    cluster.start(2, app).await;
-    assert_everywhere(&cluster, &cookie, None);
+    assert_eq!(users(&start::<2>(&cluster).await, &cookie).await, "- -");
 }

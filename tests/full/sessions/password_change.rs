@@ -6,13 +6,12 @@ use super::browser::*;
 use super::*;
 
 /// The usual orders of the calls.
-const SCRIPTS: [&str; 9] = [
+const SCRIPTS: [&str; 8] = [
     "end=ann renew user=ann",
     "end=ann user=ann renew",
     "end=ann renew",
     "end=ann clear renew user=ann",
     "renew end=ann user=ann",
-    "end=ann end=ann renew user=ann",
     "end=ann wait=30000 renew user=ann",
     "lazy end=ann renew user=ann",
     "end-matching=ann renew user=ann",
@@ -65,10 +64,17 @@ async fn a_logout_and_a_login_in_the_same_request_work_with_tower_sessions(clust
     }
 }
 
-#[cluster_test(seeds = 3)]
-async fn a_login_in_the_same_request_works_in_a_spawned_task(cluster: TestCluster) {
-    let sites = start(&cluster).await;
+/// With `actix-session`, the handler's own task must call `end_where`.
+#[cluster_test]
+async fn a_login_in_the_same_request_works_in_a_spawned_task_with_tower_sessions(cluster: TestCluster) {
+    let sites = start(&cluster).await.map(|site| Site::new(Adapter::Tower, site.store));
     assert_only_the_new_cookie_works(&sites, "spawn end=ann renew user=ann").await;
+}
+
+/// An application repeats the call after an error.
+#[cluster_test(seeds = 3)]
+async fn a_login_in_the_same_request_works_after_two_calls(cluster: TestCluster) {
+    assert_only_the_new_cookie_works(&start(&cluster).await, "end=ann end=ann renew user=ann").await;
 }
 
 #[cluster_test(seeds = 3)]

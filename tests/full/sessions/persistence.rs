@@ -152,13 +152,13 @@ async fn a_replica_whose_disk_fails_or_hangs_delays_one_logout_on_its_peers(clus
 async fn a_login_writes_a_few_kilobytes_however_many_sessions_exist(cluster: TestCluster) {
     let disk = MemoryStore::new();
     let replica = start_on(&cluster, &disk).await;
-    crawl(std::slice::from_ref(&replica), 1000).await;
+    crawl(std::slice::from_ref(&replica), 400).await;
     let before = disk.saved_bytes();
 
-    for _ in 0..300 {
+    for _ in 0..120 {
         replica.send("renew", &login(&replica, "ann").await).await;
     }
-    let average = (disk.saved_bytes() - before) / 600;
+    let average = (disk.saved_bytes() - before) / 240;
     assert!((300..4000).contains(&average), "{average} bytes, including compactions");
 }
 

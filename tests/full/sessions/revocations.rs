@@ -255,7 +255,9 @@ async fn a_flood_of_anonymous_logouts_fails_no_login(cluster: TestCluster) {
         refused += usize::from(sites[2].send("logout", &form).await.status == 500);
         assert_eq!(users(&sites, &form).await, "- - -");
     }
-    assert!((100..200).contains(&refused), "{refused} logouts were reported as not final");
+    // A logout with `tower-sessions` leaves two revocations.
+    let revocations = (300 - refused) * if sites[0].adapter == Adapter::Tower { 2 } else { 1 };
+    assert!((101..=200).contains(&revocations), "{refused} logouts were reported as not final");
 
     for sites in [sites.clone(), sites.each_ref().map(Site::plain)] {
         let form = open_form(&sites[1]).await;

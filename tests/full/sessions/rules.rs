@@ -118,7 +118,6 @@ async fn sessions_on_a_replica_that_returns_end_however_they_were_used(cluster: 
     stolen.iter().for_each(|cookie| assert_everywhere(&cluster, cookie, None));
     assert_everywhere(&cluster, &bystander, Some("bob"));
     assert_eq!(b.store.count().await, Ok(1));
-    assert_eq!(end(&b, "ann").await, 0);
 
     // The browser can log in again although it still has the cookie.
     for (cookie, script) in stolen.iter().zip(["renew user=ann", "user=ann"]) {
@@ -312,4 +311,13 @@ async fn the_value_of_a_rule_is_neither_sent_nor_saved(cluster: TestCluster) {
     for bytes in files.chain([traffic(&tap)]) {
         assert!(!bytes.windows(ADDRESS.len()).any(|window| window == ADDRESS.as_bytes()));
     }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_call_does_not_count_a_session_that_an_earlier_rule_has_ended(cluster: TestCluster) {
+    let [a, b] = start_partitioned(&cluster, SessionOptions::new()).await;
+    login(&b, "ann").await;
+    end(&a, "ann").await;
+    heal(&cluster).await;
+    assert_eq!(end(&b, "ann").await, 0);
 }

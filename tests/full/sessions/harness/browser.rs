@@ -35,7 +35,11 @@ pub fn also_plain<const N: usize>(cluster: &TestCluster, sites: [Site; N]) -> [S
 /// Sends a request that must succeed and set a cookie. Returns that cookie.
 pub async fn new_cookie(site: &Site, script: &str, old: &str) -> String {
     let response = site.send(script, old).await;
-    assert!(response.status == 200 && response.cookie.is_some(), "{:?}: {response:?}", site.adapter);
+    assert!(
+        response.status == 200 && response.cookie.is_some(),
+        "{script:.60} with {:?}: {response:?}",
+        site.adapter
+    );
     response.cookie.unwrap()
 }
 
