@@ -105,9 +105,8 @@ impl Client<'_> {
     }
 
     /// In each round, four threads send 120 requests for each of several new users. The exact number that is allowed
-    /// depends on the timing of moves and answers, so `rate_limits` checks it in virtual time.
+    /// depends on the timing of moves and answers, so `tests/rate_limits` checks it in virtual time.
     pub fn exceed_rate_limits(&self) {
-        let mut has_refused = false;
         for round in self.rounds() {
             let count_allowed = || {
                 let mut allowed = [0; USERS];
@@ -125,10 +124,13 @@ impl Client<'_> {
                 let allowed: usize = counts.iter().map(|allowed| allowed[user]).sum();
                 // At most six replicas share the limit.
                 assert!(allowed >= 100 / 6, "round {round}: {allowed}");
-                has_refused |= allowed < 120;
             }
+
+            // While the owner is late, each replica allows a whole burst, so 120 requests may all be allowed.
+            let path = format!("/limited/user-{round}-0");
+            let is_refused = (0..2000).any(|_| self.send("GET", &path, "", "").status == 429);
+            assert!(is_refused, "round {round}");
         }
-        assert!(has_refused);
     }
 
     pub fn change_flags(&self) {
