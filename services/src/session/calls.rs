@@ -8,9 +8,10 @@ use super::ending::Ending;
 use super::error::SessionError;
 use super::id::{Hash, Session};
 use super::lookup::{Key, Status};
+use super::other_tasks::Deletion;
 use super::record::{Record, Stored};
 use super::request::{Intent, Plan, Request};
-use super::sessions::{Detached, Origin, Sessions};
+use super::sessions::{Origin, Sessions};
 use super::state::State;
 use super::store::ClusterSessionStore;
 
@@ -184,11 +185,15 @@ impl<'s> Calls<'s> {
 
     /// Ends a session outside a request. The task may work for a request, which then looks for this deletion.
     async fn delete_detached(&self, key: &impl Key) -> Result<(), SessionError> {
-        let detached = &self.sessions.detached;
-        if self.find(key).await?.is_some() {
-            detached.insert(Detached::Deleted(key.hash()));
-        } else if self.sessions.was_ended_by_this_task(key.hash()) {
-            detached.insert(Detached::EndedAndDeleted(key.hash()));
+        let other_tasks = &self.sessions.other_tasks;
+        if let Some((session, _)) = self.find(key).await?
+            && other_tasks.record_deletion(session.key, Deletion::Pending)
+        {
+            return self.sessions.end(&session, Ending::Renewal).await;
+        }
+
+        if other_tasks.was_ended_by_this_task(key.hash()) {
+            other_tasks.record_deletion(key.hash(), Deletion::AfterEnding);
         }
         self.log_out(key).await
     }
@@ -202,7 +207,8 @@ impl<'s> Calls<'s> {
 
         // A made-up key costs neither a revocation nor a wait. A session that has expired here may have been extended
         // elsewhere, and an earlier logout may have failed.
-        match sessions.record(key.hash()).and_then(|record| record.id) {
+        let id = sessions.record(key.hash()).and_then(|record| record.id);
+        match id.filter(|id| !sessions.revocations.has_ended(key.hash(), Some(id))) {
             Some(id) => sessions.end(&Session { key: key.hash(), id }, Ending::Logout).await,
             None if sessions.has_entries(key.hash()) => sessions.confirm_revocations().await,
             None => Ok(()),

@@ -39,7 +39,7 @@ impl PendingDeletion {
         prefix: KeyPrefix,
     ) -> Result<(), SessionError> {
         let sessions = &self.sessions;
-        let renewal = if sessions.was_ended_by_this_task(session.key) {
+        let renewal = if sessions.other_tasks.was_ended_by_this_task(session.key) {
             Renewal::after_ending(session)
         } else {
             Renewal::of(session, sessions.record(session.key))

@@ -2,14 +2,13 @@
 
 use actix_memberlist::internal::Write;
 use actix_memberlist::{MissingReason, ShareError};
-use tokio::task;
 
 use super::confirmation::confirm;
 use super::error::SessionError;
 use super::id::{Hash, Session};
 use super::record::{SLOTS, Summary};
 use super::revocations::Revocation;
-use super::sessions::{Detached, Sessions};
+use super::sessions::Sessions;
 
 /// Why a session ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,11 +76,6 @@ impl Sessions {
             let _ = self.revocations.set.remove(&Revocation::Session(*key));
         }
         Ok(())
-    }
-
-    /// Returns whether the current task has ended a session with `end_where` or `end_matching`.
-    pub(super) fn was_ended_by_this_task(&self, key: Hash) -> bool {
-        task::try_id().is_some_and(|task| self.detached.contains(Detached::Ended(key, task)))
     }
 
     /// Turns the errors of [`end`](Self::end) that must not fail a login into a log line.

@@ -9,8 +9,13 @@ use super::sessions::Sessions;
 pub(super) trait Key {
     fn hash(&self) -> Hash;
 
-    /// Returns what the key itself says about its session, or `None` if no replica is expected to have that session.
+    /// Returns what the key itself says about its session, or `None` if this store has not issued the key.
     fn id(&self, sessions: &Sessions) -> Option<Id>;
+
+    /// Returns whether the key shows that its session has expired unless it was extended.
+    fn is_past_first_ttl(&self, _: &Sessions) -> bool {
+        false
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -18,9 +23,11 @@ pub(super) enum Status {
     Valid(Session),
     /// The session may be valid on another replica.
     Missing(Session),
+    /// The session has expired, unless another replica has extended it.
+    Expired,
     /// Another request has just replaced the key, so the client may already have a newer cookie.
     Replaced,
-    /// The session has ended or expired, or has never existed.
+    /// The session has ended, or has never existed.
     Invalid,
 }
 
@@ -41,8 +48,12 @@ impl Sessions {
 
         Ok(match found? {
             Some(stored) if !self.rules.have_ended(&stored.record) => (Status::Valid(session), Some(stored)),
-            None if self.has_no_trace_of(&session) => (Status::Missing(session), None),
-            _ => (Status::Invalid, None),
+            Some(_) => (Status::Invalid, None),
+            None if self.was_removed(hash) => (Status::Invalid, None),
+            None if self.has_entries(hash) || !self.may_recreate(&session) || key.is_past_first_ttl(self) => {
+                (Status::Expired, None)
+            }
+            None => (Status::Missing(session), None),
         })
     }
 
@@ -50,9 +61,7 @@ impl Sessions {
         if self.revocations.was_just_renewed(id) { Status::Replaced } else { Status::Invalid }
     }
 
-    fn has_no_trace_of(&self, session: &Session) -> bool {
-        !self.has_entries(session.key)
-            && self.may_recreate(session)
-            && self.revocations.of_session(session.key).is_none()
+    fn was_removed(&self, key: Hash) -> bool {
+        self.entries(key).any(|write| write.value().is_none()) || self.revocations.of_session(key).is_some()
     }
 }

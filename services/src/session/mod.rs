@@ -36,6 +36,7 @@ mod id;
 mod key;
 mod lookup;
 mod options;
+mod other_tasks;
 mod random;
 mod recent;
 mod record;

@@ -12,9 +12,10 @@ use super::error::SessionError;
 use super::id::{Hash, Session};
 use super::key::KeyPrefix;
 use super::lookup::Status;
+use super::other_tasks::Deletion;
 use super::record::{Record, Stored};
 use super::renewal::Renewal;
-use super::sessions::{Detached, Origin, Sessions};
+use super::sessions::{Origin, Sessions};
 use super::stamp::RuleVersion;
 
 tokio::task_local! {
@@ -58,6 +59,8 @@ pub(super) struct Request {
     pub(super) own: Option<Status>,
     /// The entry whose state the application has received.
     loaded: Option<Write>,
+    /// The session for which the request follows the deletions of other tasks.
+    followed: Option<Session>,
     pub(super) intent: Intent,
     /// The key that the request has deleted for a renewal or a logout, and when.
     pub(super) deleted: Option<(Hash, Instant)>,
@@ -93,6 +96,7 @@ impl Request {
             sessions: sessions.clone(),
             own: None,
             loaded: None,
+            followed: None,
             intent: Intent::Keep,
             deleted: None,
             rules: Vec::new(),
@@ -127,6 +131,13 @@ impl Request {
     pub(super) fn record_load(&mut self, status: Status, stored: Option<&Stored>) {
         self.own = Some(status);
         self.loaded = stored.map(|stored| stored.source.clone());
+
+        if self.followed.is_none()
+            && let Status::Valid(session) = status
+        {
+            self.sessions.other_tasks.add_request(session.key);
+            self.followed = Some(session);
+        }
     }
 
     /// Makes a new session the request's own, because the application may save or delete it again.
@@ -180,15 +191,16 @@ impl Request {
     }
 
     fn renewal(&self, old: Session) -> Renewal {
-        let other_task_has = |event| self.deleted.is_none() && self.sessions.detached.contains(event);
-        if other_task_has(Detached::EndedAndDeleted(old.key)) {
+        let by_other_task =
+            if self.deleted.is_none() { self.sessions.other_tasks.take_deletion(old.key) } else { None };
+        if by_other_task == Some(Deletion::AfterEnding) {
             return Renewal::after_ending(old);
         }
 
         Renewal {
             old,
             base: self.base(),
-            is_new_lineage: self.has_ended_itself || other_task_has(Detached::Deleted(old.key)),
+            is_new_lineage: self.has_ended_itself,
             exemptions: self.rules.clone(),
             began: self.deleted.map(|(_, time)| time),
         }
@@ -196,11 +208,14 @@ impl Request {
 
     /// Completes a deletion that no renewal has followed, so that it also ends the session's concurrent renewals.
     /// Returns whether there is a new revocation to confirm.
-    pub(super) fn complete_logout(&mut self) -> bool {
+    fn complete_logout(&mut self) -> bool {
+        let other_tasks = &self.sessions.other_tasks;
+        let by_other_task =
+            self.followed.take().filter(|own| other_tasks.remove_request(own.key) == Some(Deletion::Pending));
         let is_pending = self.deleted.is_some() && self.intent != Intent::Renew;
-        let Some(session) = self.session().filter(|_| is_pending) else { return false };
+        let Some(session) = self.session().filter(|_| is_pending).or(by_other_task) else { return false };
 
-        self.own = Some(Status::Invalid);
+        self.deleted = None;
         self.sessions.complete_logout(&session).map_err(|error| self.fail(error)).is_ok()
     }
 
@@ -213,7 +228,8 @@ impl Request {
     }
 
     pub(super) fn may_remove_cookie(&self) -> bool {
-        self.intent == Intent::LogOut || !matches!(self.own, Some(Status::Missing(_) | Status::Replaced))
+        self.intent == Intent::LogOut
+            || !matches!(self.own, Some(Status::Missing(_) | Status::Expired | Status::Replaced))
     }
 }
 

@@ -65,7 +65,7 @@ impl Revocations {
 
     /// Returns whether a request may still be about to issue a new key for this session.
     pub(super) fn may_be_renewing(&self, id: &Id) -> bool {
-        self.apparent_age(id.session).is_some_and(|age| age < MAX_CLOCK_SKEW) && !self.has_lineage(id)
+        self.recent_time(id.session).is_some() && !self.has_lineage(id)
     }
 
     /// Returns whether a session was renewed a moment ago, so that its client may already have the new key.
@@ -74,14 +74,16 @@ impl Revocations {
     }
 
     fn is_new(&self, session: Hash) -> bool {
-        let Some(age) = self.apparent_age(session) else { return false };
+        let Some(time) = self.recent_time(session) else { return false };
         // The timestamp covers a revocation whose arrival is not recorded, as on a replica that has just started.
-        age < microseconds(IN_FLIGHT_TIME) || age < MAX_CLOCK_SKEW && self.arrivals.contains(session)
+        let age = self.copy.now().checked_sub(time);
+        age.is_some_and(|age| age < microseconds(IN_FLIGHT_TIME)) || self.arrivals.contains(session)
     }
 
-    fn apparent_age(&self, session: Hash) -> Option<u64> {
-        let write = self.of_session(session).filter(|write| write.value().is_some())?;
-        Some(self.copy.now().abs_diff(write.time()))
+    /// Returns the timestamp of a session's revocation, unless it is too old to be the current time of any replica.
+    fn recent_time(&self, session: Hash) -> Option<u64> {
+        let time = self.of_session(session).filter(|write| write.value().is_some())?.time();
+        (self.copy.now().saturating_sub(time) < MAX_CLOCK_SKEW).then_some(time)
     }
 
     /// Records when each revocation arrives, because its timestamp comes from another clock. Runs until the node stops.

@@ -68,7 +68,12 @@ impl Rules {
 
     /// Returns whether a rule has ended the session that has this record.
     pub(super) fn have_ended(&self, record: &Record) -> bool {
-        let matches = self.matches(&record.state);
+        self.have_ended_except(record, &[])
+    }
+
+    pub(super) fn have_ended_except(&self, record: &Record, ignored: &[RuleVersion]) -> bool {
+        let mut matches = self.matches(&record.state);
+        matches.retain(|found| !ignored.contains(&found.rule));
         if matches.is_empty() {
             return false;
         }

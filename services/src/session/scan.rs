@@ -4,7 +4,7 @@ use actix_memberlist::internal::Write;
 use actix_memberlist::{MapEvent, ShareError};
 use futures_util::FutureExt;
 use serde_json::Value;
-use tokio::task::{self, unconstrained, yield_now};
+use tokio::task::{unconstrained, yield_now};
 
 use super::confirmation::confirm;
 use super::error::SessionError;
@@ -12,7 +12,8 @@ use super::id::{Hash, Id, Session};
 use super::record::Record;
 use super::request::Request;
 use super::revocations::Revocation;
-use super::sessions::{Detached, Sessions};
+use super::sessions::Sessions;
+use super::stamp::RuleVersion;
 use super::state::{State, field_of};
 
 /// How often a search starts over because it has missed changes.
@@ -75,17 +76,21 @@ impl Sessions {
     /// Ends the sessions that have `value` under `field`, including those that this replica cannot see.
     pub(super) async fn end_where(&self, field: &str, value: &Value) -> Result<usize, SessionError> {
         // A request whose session another rule has ended must not exempt itself.
-        let base = Request::with(self, |request| request.base()).flatten();
-        let is_valid = base.is_some_and(|base| !self.rules.have_ended(&base));
+        let has_ended = Request::with(self, |request| {
+            Some(self.rules.have_ended_except(&request.base()?, &request.rules))
+        });
         let added = self.rules.add(field, value);
-        if is_valid && let Ok(rule) = added {
+        if has_ended.flatten() == Some(false)
+            && let Ok(rule) = added
+        {
             Request::with(self, |request| request.rules.push(rule));
         }
 
         let timeout = self.options.timeout;
+        let rule = added.clone().ok();
         let (confirmed, count) = tokio::join!(
             confirm(timeout, self.rules.map.flush(timeout)),
-            self.end_matching(|state| field_of(state, field) == Some(value)),
+            self.end_matching(rule, |state| field_of(state, field) == Some(value)),
         );
 
         added.map_err(|error| match error {
@@ -95,9 +100,10 @@ impl Sessions {
         confirmed?.map_or(count, |error| Err(SessionError::Unsaved(error)))
     }
 
-    /// Ends the valid sessions whose state matches, and returns their number.
+    /// Ends the valid sessions whose state matches, and returns their number. `rule` belongs to the same call.
     pub(super) async fn end_matching(
         &self,
+        rule: Option<RuleVersion>,
         mut matches: impl FnMut(&State) -> bool,
     ) -> Result<usize, SessionError> {
         let (mut count, mut revoked, mut is_complete) = (0, Ok(()), false);
@@ -111,7 +117,9 @@ impl Sessions {
                 return;
             }
             // An expired session is ended too, because the other side of a partition may have extended it.
-            count += usize::from(self.now() < record.expires);
+            let was_valid =
+                self.now() < record.expires && !self.rules.have_ended_except(&record, rule.as_slice());
+            count += usize::from(was_valid);
             revoked = revoked.clone().and(self.end_found(key, record.id));
         };
         for _ in 0..MAX_ATTEMPTS {
@@ -131,10 +139,8 @@ impl Sessions {
         let is_own = |own: Session| own.key == key || id.is_some_and(|id| id.lineage == own.id.lineage);
         let recorded =
             Request::with(self, |request| request.has_ended_itself |= request.session().is_some_and(is_own));
-        if recorded.is_none()
-            && let Some(task) = task::try_id()
-        {
-            self.detached.insert(Detached::Ended(key, task));
+        if recorded.is_none() {
+            self.other_tasks.record_ending(key);
         }
 
         let revoked = match id {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use actix_memberlist::internal::{LocalCopy, Write};
 use actix_memberlist::{Cluster, Json, MissingReason, SendError, ShareError, SyncState};
-use tokio::task;
 
 use super::allow_lists::AllowLists;
 use super::catch_up::CatchUp;
@@ -15,8 +14,8 @@ use super::cookie_key::CookieKey;
 use super::error::{ErrorLog, SessionError};
 use super::id::{Hash, Id, Session};
 use super::options::{SessionOptions, microseconds};
+use super::other_tasks::OtherTasks;
 use super::random::Random;
-use super::recent::Recent;
 use super::record::{Record, Records, SLOTS, Slot, Stored, entry_key};
 use super::revocations::Revocations;
 use super::rules::Rules;
@@ -28,19 +27,6 @@ const MARK_INTERVAL: u64 = 3600 * 1_000_000;
 
 /// Replaces [`MARK_INTERVAL`] once half of the budget is used, because a bot can fill the rest within minutes.
 const CROWDED_MARK_INTERVAL: u64 = 30 * 1_000_000;
-
-/// For how long a request can continue what another task has begun.
-const DETACHED_TIME: Duration = Duration::from_secs(600);
-
-/// What a task without the state of a request has done to the session with this key.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Detached {
-    Deleted(Hash),
-    /// The task has ended the session with `end_where` or `end_matching`.
-    Ended(Hash, task::Id),
-    /// The same task has then deleted the key, as a new login does.
-    EndedAndDeleted(Hash),
-}
 
 /// The reason for a new key, which decides the eviction order of its session.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +48,7 @@ pub(super) struct Sessions {
     pub(super) errors: ErrorLog,
     pub(super) rules: Rules,
     pub(super) catch_up: CatchUp,
-    pub(super) detached: Recent<Detached>,
+    pub(super) other_tasks: OtherTasks,
     lifetime_warning: Once,
 }
 
@@ -89,7 +75,7 @@ impl Sessions {
             errors: ErrorLog::default(),
             rules: Rules::new(rules),
             catch_up: CatchUp::default(),
-            detached: Recent::new(DETACHED_TIME),
+            other_tasks: OtherTasks::new(),
             lifetime_warning: Once::new(),
         })
     }

@@ -21,7 +21,7 @@ const MAX_POINTER_LEN: usize = 128;
 const MAX_EXEMPTIONS: usize = 256;
 
 /// Identifies one call of `end_where`. Repeated calls on one replica have the same ID and increasing times.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct RuleVersion {
     pub(super) id: u64,
     pub(super) time: u64,

@@ -137,7 +137,7 @@ impl ClusterSessionStore {
         matches: impl FnMut(&Map<String, Value>) -> bool,
     ) -> Result<usize, SessionError> {
         self.wait_until_synced().await?;
-        self.sessions.end_matching(matches).await.map_err(|error| self.explain(error))
+        self.sessions.end_matching(None, matches).await.map_err(|error| self.explain(error))
     }
 
     /// Replaces the key that encrypts the cookies of `actix-session` with a random key, on all replicas. Existing
