@@ -227,6 +227,10 @@ impl<T: DeserializeOwned> Visitor<'_> for TextVisitor<T> {
     }
 
     fn visit_bytes<E: de::Error>(self, text: &[u8]) -> Result<Parsed<T>, E> {
-        Ok(Parsed(serde_json::from_slice(text)))
+        // One check of the whole text is quicker than a check of each string.
+        Ok(Parsed(match str::from_utf8(text) {
+            Ok(text) => serde_json::from_str(text),
+            Err(_) => serde_json::from_slice(text),
+        }))
     }
 }
