@@ -20,6 +20,9 @@ pub(super) enum Slot {
 
 pub(super) const SLOTS: [Slot; 2] = [Slot::Update, Slot::Extension];
 
+/// The end of an encoded record that is unused.
+pub(super) const UNUSED_SUFFIX: &[u8] = br#","unused":true}"#;
+
 /// Returns the encoded map key of an entry.
 pub(super) fn entry_key(key: Hash, slot: Slot) -> [u8; 17] {
     std::array::from_fn(|index| key.get(index).copied().unwrap_or(slot as u8))
@@ -61,12 +64,12 @@ pub(super) struct Record {
     pub(super) keep_until: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) id: Option<Id>,
-    /// Whether the session's cookie has never come back, as with a crawler.
-    #[serde(default, rename = "unused", skip_serializing_if = "is_default")]
-    pub(super) is_unused: bool,
     /// The encoded [`Stamp`](super::stamp::Stamp) of the state. Version 0.1.4 drops it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) stamp: Option<String>,
+    /// Whether the session's cookie has never come back, as with a crawler. It stays last, for [`UNUSED_SUFFIX`].
+    #[serde(default, rename = "unused", skip_serializing_if = "is_default")]
+    pub(super) is_unused: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -106,11 +109,26 @@ impl Stored {
             let Json(record) = copy.decode(write.value()?)?;
             Some(Self { record, last_write: write.time(), source: write })
         };
-        writes.into_iter().filter_map(decode).reduce(|one, other| Self {
-            source: if other.record.overrides(&one.record) { other.source } else { one.source },
-            record: one.record.merge(other.record),
-            last_write: one.last_write.max(other.last_write),
-        })
+
+        let mut writes = writes.into_iter();
+        let first = writes.next()?;
+        let Some(second) = writes.next().and_then(decode) else { return decode(first) };
+
+        let last_write = second.last_write.max(first.time());
+        if second.includes(&first) {
+            return Some(Self { last_write, ..second });
+        }
+
+        let Some(first) = decode(first) else { return Some(second) };
+        let source = if second.record.overrides(&first.record) { second.source } else { first.source };
+        Some(Self { record: first.record.merge(second.record), last_write, source })
+    }
+
+    /// Returns true if the other entry of the session adds nothing, which saves a quarter of a read. Only the first
+    /// record of a session can be unused, and all later records derive from it.
+    fn includes(&self, other: &Write) -> bool {
+        let is_superseded = |value: &[u8]| self.record.stamp.is_some() && value.ends_with(UNUSED_SUFFIX);
+        other.value() == self.source.value() || other.value().is_some_and(is_superseded)
     }
 }
 

@@ -11,7 +11,7 @@ use super::rules::{Rule, hash_of};
 use super::stamp::Stamp;
 
 const RECORD: &str = r#"{"state":{"user":"ann"},"changed":1,"written":2,"expires":3,"keep_until":4,
-    "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","unused":true,"stamp":"AQAA"}"#;
+    "id":"AAAAAAAAAAAAAAAAAAAAAP////////////////////8BAAAAAAAAAA","stamp":"AQAA","unused":true}"#;
 
 #[test]
 fn session_entries_are_compatible_with_each_release() {

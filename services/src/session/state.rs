@@ -12,7 +12,14 @@ pub(crate) fn field_of<'s>(state: &'s State, field: &str) -> Option<&'s Value> {
 pub(super) fn value_at<'s>(state: &'s State, pointer: &str) -> Option<&'s Value> {
     let path = pointer.strip_prefix('/')?;
     let (first, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
-    state.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest)
+    if path.contains('~') {
+        return state.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest);
+    }
+
+    // `Value::pointer` allocates for each name, and each read of a session can get here.
+    let value = state.get(first)?;
+    let within_objects = rest.split('/').skip(1).try_fold(value, |value, name| value.get(name));
+    within_objects.or_else(|| value.pointer(rest))
 }
 
 /// Returns the JSON pointer of the field `name` in the object at `parent`.

@@ -1,10 +1,11 @@
 //! Replicas of different releases share sessions, so these formats must not change.
 
+use actix_memberlist::Json;
 use actix_memberlist::internal::encode_value;
 
 use super::id::{Id, hash};
 use super::key::KeyPrefix;
-use super::record::{Record, SLOTS, entry_key};
+use super::record::{Record, SLOTS, UNUSED_SUFFIX, entry_key};
 
 #[test]
 fn keys_and_their_hashes_have_the_released_format() {
@@ -41,5 +42,17 @@ fn entry_keys_are_what_the_map_encodes() {
         let mut encoded = Vec::new();
         encode_value(&(hash("key"), slot), &mut |bytes| encoded = bytes.to_vec()).unwrap();
         assert_eq!(encoded, entry_key(hash("key"), slot));
+    }
+}
+
+#[test]
+fn only_an_unused_record_has_the_suffix() {
+    let state = serde_json::from_str(r#"{"a":1,"unused":true}"#).unwrap();
+    let record = Record::new(Id::first([0; 16], 1), state, 2, 9);
+    for is_unused in [false, true] {
+        let record = Record { is_unused, stamp: Some("AQAA".into()), ..record.clone() };
+        let mut encoded = Vec::new();
+        encode_value(&Json(record), &mut |bytes| encoded = bytes.to_vec()).unwrap();
+        assert_eq!(encoded.ends_with(UNUSED_SUFFIX), is_unused);
     }
 }
