@@ -68,7 +68,7 @@ impl<'s> Adapter<'s> {
 
     pub(super) async fn save(&self, state: State, ttl: &Ttl) -> Result<String, SessionError> {
         let Calls { store, sessions, .. } = self.0;
-        let mut plan = self.0.plan(&state);
+        let mut plan = self.0.plan_for(&state);
         let mut old_prefix = self.0.request(|request| request.cookie.prefix.take()).flatten();
         if let Caller::Builder(deletion, _) = &store.caller
             && let Some((prefix, renewal)) = deletion.take_renewal()

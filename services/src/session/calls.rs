@@ -74,6 +74,14 @@ impl<'s> Calls<'s> {
             found = sessions.look_up(key).await?;
         }
 
+        // The other side of a partition may have extended the session.
+        if is_own
+            && let (Status::Expired(session), _) = found
+            && self.store.has_unreachable_peers()
+        {
+            found.0 = Status::Missing(session);
+        }
+
         if let (Status::Valid(session), Some(stored)) = &found {
             sessions.mark(session, stored);
         }
@@ -95,9 +103,14 @@ impl<'s> Calls<'s> {
         self.request(|request| request.session().filter(|own| own.key == key).and_then(|_| request.base()))?
     }
 
-    pub(super) fn plan(&self, state: &State) -> Plan {
-        let plan = self.request(|request| request.plan(state.is_empty()));
-        plan.unwrap_or(Plan::Create(Origin::FirstVisit))
+    pub(super) fn plan(&self) -> Plan {
+        self.request(|request| request.plan()).unwrap_or(Plan::Create(Origin::FirstVisit))
+    }
+
+    /// Like [`plan`](Self::plan), but an empty state is not worth the cookie of a missing session.
+    pub(super) fn plan_for(&self, state: &State) -> Plan {
+        let own = self.request(|request| request.own).flatten();
+        if state.is_empty() && matches!(own, Some(Status::Missing(_))) { Plan::Discard } else { self.plan() }
     }
 
     /// Stores a state under a new key. `issue` creates that key, in the lineage of the session that it gets.
@@ -126,6 +139,12 @@ impl<'s> Calls<'s> {
             Plan::Discard => false,
         };
 
+        // A request can also log out between `end_where` and its login.
+        let ended = self.request(|request| request.followed.filter(|_| request.has_ended_itself)).flatten();
+        if let (Plan::Create(_), Some(old)) = (&plan, ended) {
+            sessions.announce_new_key(&old).await?;
+        }
+
         self.request(|request| {
             request.has_new_key = Some(is_stored);
             if is_stored && request.intent == Intent::Renew {
@@ -150,14 +169,9 @@ impl<'s> Calls<'s> {
             Some(Status::Valid(_)) => return self.sessions.tolerate(self.log_out(key).await),
             // The key ends only if the renewal turns out to have a state.
             Some(Status::Missing(_)) if intent == Intent::Renew => Ok(()),
+            Some(Status::Missing(own)) if own.key == hash => self.delete_own(own, Intent::LogOut).await,
             _ => {
-                let is_logout = self.is_missing(key);
-                self.request(|request| {
-                    request.deleted = Some((hash, Instant::now()));
-                    if is_logout {
-                        request.own = Some(Status::Invalid);
-                    }
-                });
+                self.request(|request| request.deleted = Some((hash, Instant::now())));
                 self.log_out(key).await
             }
         };
@@ -175,7 +189,7 @@ impl<'s> Calls<'s> {
         let earlier = self.request(|request| request.deleted.replace((own.key, Instant::now()))).flatten();
         // A renewal changes the key, so only a logout can precede a second deletion.
         if intent == Intent::LogOut || earlier.is_some() {
-            self.request(|request| request.own = Some(Status::Invalid));
+            self.request(|request| request.own = Some(Status::Invalid(own.id)));
             return self.sessions.end(&own, Ending::Logout).await;
         }
 
@@ -201,17 +215,16 @@ impl<'s> Calls<'s> {
     async fn log_out(&self, key: &impl Key) -> Result<(), SessionError> {
         self.synced().await?;
         let sessions = self.sessions;
-        if let (Status::Valid(session) | Status::Missing(session), _) = sessions.look_up(key).await? {
-            return sessions.end(&session, Ending::Logout).await;
-        }
 
-        // A made-up key costs neither a revocation nor a wait. A session that has expired here may have been extended
-        // elsewhere, and an earlier logout may have failed.
-        let id = sessions.record(key.hash()).and_then(|record| record.id);
-        match id.filter(|id| !sessions.revocations.has_ended(key.hash(), Some(id))) {
-            Some(id) => sessions.end(&Session { key: key.hash(), id }, Ending::Logout).await,
-            None if sessions.has_entries(key.hash()) => sessions.confirm_revocations().await,
-            None => Ok(()),
+        match sessions.look_up(key).await?.0 {
+            Status::Valid(session) | Status::Missing(session) => sessions.end(&session, Ending::Logout).await,
+            Status::Expired(session) if sessions.has_entries(session.key) => {
+                sessions.end(&session, Ending::Logout).await
+            }
+            // An earlier logout may not be confirmed yet.
+            _ if sessions.has_entries(key.hash()) => sessions.confirm_revocations().await,
+            // A made-up key costs neither a revocation nor a wait.
+            _ => Ok(()),
         }
     }
 }

@@ -78,6 +78,15 @@ impl Sessions {
         Ok(())
     }
 
+    /// Keeps requests with the `old` key from touching the client's new cookie.
+    pub(super) async fn announce_new_key(&self, old: &Session) -> Result<(), SessionError> {
+        let announced = async {
+            self.revoke(Revocation::notice_of_new_key(&old.id))?;
+            self.confirm_revocations().await
+        };
+        self.tolerate(announced.await)
+    }
+
     /// Turns the errors of [`end`](Self::end) that must not fail a login into a log line.
     pub(super) fn tolerate(&self, result: Result<(), SessionError>) -> Result<(), SessionError> {
         match result {

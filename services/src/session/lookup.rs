@@ -24,11 +24,11 @@ pub(super) enum Status {
     /// The session may be valid on another replica.
     Missing(Session),
     /// The session has expired, unless another replica has extended it.
-    Expired,
+    Expired(Session),
     /// Another request has just replaced the key, so the client may already have a newer cookie.
     Replaced,
     /// The session has ended, or has never existed.
-    Invalid,
+    Invalid(Id),
 }
 
 impl Sessions {
@@ -37,7 +37,8 @@ impl Sessions {
         let hash = key.hash();
         let found = self.find(hash).await;
         let stored_id = found.as_ref().ok().and_then(|stored| stored.as_ref()?.record.id);
-        let Some(id) = stored_id.or_else(|| key.id(self)) else {
+        let expired_id = || self.record(hash)?.id;
+        let Some(id) = stored_id.or_else(expired_id).or_else(|| key.id(self)) else {
             return found.map(|_| (self.status_of_ended(&Id::first(hash, 0)), None));
         };
 
@@ -48,17 +49,17 @@ impl Sessions {
 
         Ok(match found? {
             Some(stored) if !self.rules.have_ended(&stored.record) => (Status::Valid(session), Some(stored)),
-            Some(_) => (Status::Invalid, None),
-            None if self.was_removed(hash) => (Status::Invalid, None),
+            Some(_) => (self.status_of_ended(&id), None),
+            None if self.was_removed(hash) => (self.status_of_ended(&id), None),
             None if self.has_entries(hash) || !self.may_recreate(&session) || key.is_past_first_ttl(self) => {
-                (Status::Expired, None)
+                (Status::Expired(session), None)
             }
             None => (Status::Missing(session), None),
         })
     }
 
     fn status_of_ended(&self, id: &Id) -> Status {
-        if self.revocations.was_just_renewed(id) { Status::Replaced } else { Status::Invalid }
+        if self.revocations.was_just_renewed(id) { Status::Replaced } else { Status::Invalid(*id) }
     }
 
     fn was_removed(&self, key: Hash) -> bool {

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use super::error::SessionError;
 use super::id::Session;
 use super::record::Record;
-use super::revocations::Revocation;
 use super::sessions::Sessions;
 use super::stamp::RuleVersion;
 use super::state::State;
@@ -59,14 +58,13 @@ impl Renewal {
         sessions.remove(self.old.key, false);
 
         let (stored, announced) = tokio::join!(sessions.confirm_records(), self.announce(sessions));
-        stored.and(sessions.tolerate(announced)).map(|()| true)
+        stored.and(announced).map(|()| true)
     }
 
     /// Tells the replicas that the client is getting a new key, unless the old key's revocation shows that.
     async fn announce(&self, sessions: &Sessions) -> Result<(), SessionError> {
         if self.is_new_lineage || self.began.is_some_and(|time| time.elapsed() > SLOW_RENEWAL) {
-            sessions.revoke(Revocation::notice_of_new_key(&self.old.id))?;
-            sessions.confirm_revocations().await?;
+            sessions.announce_new_key(&self.old).await?;
         }
         Ok(())
     }

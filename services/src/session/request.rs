@@ -60,7 +60,7 @@ pub(super) struct Request {
     /// The entry whose state the application has received.
     loaded: Option<Write>,
     /// The session for which the request follows the deletions of other tasks.
-    followed: Option<Session>,
+    pub(super) followed: Option<Session>,
     pub(super) intent: Intent,
     /// The key that the request has deleted for a renewal or a logout, and when.
     pub(super) deleted: Option<(Hash, Instant)>,
@@ -178,13 +178,13 @@ impl Request {
         }
     }
 
-    pub(super) fn plan(&self, is_empty: bool) -> Plan {
+    pub(super) fn plan(&self) -> Plan {
         match (self.own, self.intent) {
             (Some(Status::Valid(own)), Intent::Renew) => Plan::Renew(Box::new(self.renewal(own))),
-            (Some(Status::Missing(_)), _) if is_empty => Plan::Discard,
+
             (Some(Status::Missing(own)), Intent::Renew) => Plan::Replace(own),
-            (Some(Status::Missing(own)), Intent::Keep) if self.sessions.has_entries(own.key) => Plan::Discard,
-            (Some(Status::Replaced), Intent::Keep) => Plan::Discard,
+            (Some(Status::Missing(own)), Intent::Keep) if self.sessions.has_arrived(own.key) => Plan::Discard,
+            (_, Intent::Keep) if self.has_old_key() => Plan::Discard,
             (Some(Status::Missing(_)), _) | (_, Intent::Renew) => Plan::Create(Origin::KnownClient),
             _ => Plan::Create(Origin::FirstVisit),
         }
@@ -221,15 +221,27 @@ impl Request {
 
     /// Returns whether the response may set the session's cookie. It must not overwrite a better cookie.
     pub(super) fn may_set_cookie(&self) -> bool {
-        self.has_new_key.unwrap_or_else(|| match self.own {
-            Some(Status::Valid(own)) => !self.sessions.has_ended(&own),
-            _ => self.may_remove_cookie(),
-        })
+        match self.own {
+            Some(Status::Valid(own)) => self.has_new_key.unwrap_or_else(|| !self.sessions.has_ended(&own)),
+            Some(Status::Missing(_)) => self.has_new_key == Some(true),
+            _ => self.has_new_key != Some(false) && self.may_remove_cookie(),
+        }
     }
 
     pub(super) fn may_remove_cookie(&self) -> bool {
-        self.intent == Intent::LogOut
-            || !matches!(self.own, Some(Status::Missing(_) | Status::Expired | Status::Replaced))
+        self.intent == Intent::LogOut || !(matches!(self.own, Some(Status::Missing(_))) || self.has_old_key())
+    }
+
+    /// Returns whether another request has replaced a key that was invalid when this request loaded it.
+    fn has_old_key(&self) -> bool {
+        match self.own {
+            Some(Status::Replaced) => true,
+            // A password change ends the session some time before it issues the new key.
+            Some(Status::Invalid(id)) => {
+                self.deleted.is_none() && self.sessions.revocations.was_just_renewed(&id)
+            }
+            _ => false,
+        }
     }
 }
 

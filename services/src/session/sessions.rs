@@ -16,6 +16,7 @@ use super::id::{Hash, Id, Session};
 use super::options::{SessionOptions, microseconds};
 use super::other_tasks::OtherTasks;
 use super::random::Random;
+use super::recent::Recent;
 use super::record::{Record, Records, SLOTS, Slot, Stored, entry_key};
 use super::revocations::Revocations;
 use super::rules::Rules;
@@ -50,6 +51,8 @@ pub(super) struct Sessions {
     pub(super) catch_up: CatchUp,
     pub(super) other_tasks: OtherTasks,
     lifetime_warning: Once,
+    /// The sessions whose last mark has a timestamp from a faster clock.
+    marked_ahead: Recent<Hash>,
 }
 
 impl Sessions {
@@ -77,6 +80,7 @@ impl Sessions {
             catch_up: CatchUp::default(),
             other_tasks: OtherTasks::new(),
             lifetime_warning: Once::new(),
+            marked_ahead: Recent::new(Duration::from_micros(CROWDED_MARK_INTERVAL)),
         })
     }
 
@@ -131,6 +135,11 @@ impl Sessions {
         self.entries(key).next().is_some()
     }
 
+    /// Returns whether a session that was missing is here now.
+    pub(super) fn has_arrived(&self, key: Hash) -> bool {
+        self.record(key).is_some_and(|record| self.now() < record.expires)
+    }
+
     /// Returns this replica's record of a session, which may have expired or ended.
     pub(super) fn record(&self, key: Hash) -> Option<Record> {
         Stored::merge(&self.copy, self.entries(key)).map(|stored| stored.record)
@@ -166,7 +175,10 @@ impl Sessions {
             || age >= CROWDED_MARK_INTERVAL && self.copy.memory() > self.options.max_bytes / 2
             || age >= now.saturating_sub(self.copy.cutoffs().protected) / 4;
 
-        if record.is_unused || is_due {
+        if record.is_unused || is_due && !self.marked_ahead.contains(session.key) {
+            if *last_write > now {
+                self.marked_ahead.insert(session.key);
+            }
             // Without the mark, the session is only evicted earlier.
             let _ = self.write(session.key, Slot::Extension, record.clone().used(session.id));
         }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use actix_memberlist::{Cluster, ReadinessCheck, SendError, SyncState};
+use actix_memberlist::{Cluster, MemberState, ReadinessCheck, SendError, SyncState};
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
@@ -92,7 +92,7 @@ impl ClusterSessionStore {
     /// Returns the number of ended sessions, which includes the session of the current request.
     ///
     /// The call is final, like a logout. It stores a rule, which also ends the matching sessions that this replica
-    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` afterwards, in the same task.
+    /// cannot see. To keep the current client logged in, call `renew` or `cycle_id` in the same task.
     ///
     /// A `field` that starts with `/` is a [JSON pointer](Value::pointer), such as `/axum-login.data/user_id`.
     ///
@@ -161,6 +161,10 @@ impl ClusterSessionStore {
         let save_error =
             confirm(timeout, key.proposals.flush(timeout)).await.map_err(|error| self.explain(error))?;
         save_error.map_or(Ok(()), |error| Err(SessionError::Unsaved(error)))
+    }
+
+    pub(super) fn has_unreachable_peers(&self) -> bool {
+        self.node.with_view(|view| view.count(MemberState::Suspect) + view.count(MemberState::Dead) > 0)
     }
 
     pub(super) fn with_caller(&self, caller: Caller) -> Self {

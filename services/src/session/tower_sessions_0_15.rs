@@ -21,7 +21,7 @@ pub use self::layer::{ClusterSessionLayer, ClusterSessionService};
 use super::calls::{Calls, log_discarded_write};
 use super::error::SessionError;
 use super::lookup::Key;
-use super::request::Intent;
+use super::request::{Intent, Plan};
 use super::state::State;
 use super::store::ClusterSessionStore;
 
@@ -86,16 +86,15 @@ impl<'s> Adapter<'s> {
     }
 
     /// Stores a record under a new ID, because the record's ID may come from the client.
-    async fn create(&self, record: &Record) -> Result<SessionId, SessionError> {
+    async fn create(&self, plan: Plan, record: &Record) -> Result<SessionId, SessionError> {
         let state = state_of(record);
         let ttl = ttl_of(record);
-        let plan = self.0.plan(&state);
         self.0.create(plan, state, ttl, |parent| ids::issue(self.0.sessions, parent, ttl)).await
     }
 
     /// Stores a record under a new ID although `save` cannot return one. The layer puts it into the cookie.
     async fn substitute(&self, old: SessionId, record: &Record) -> Result<(), SessionError> {
-        let new = self.create(record).await?;
+        let new = self.create(self.0.plan_for(&state_of(record)), record).await?;
         self.0.request(|request| {
             request.cookie.substitution = (request.has_new_key == Some(true)).then_some((old.0, new.0));
         });
@@ -112,7 +111,7 @@ impl<'s> Adapter<'s> {
         let state = state_of(record);
         sessions.check_size(&state)?;
         let Some((session, old)) = self.0.find(&id).await? else {
-            return self.save_ended(record, &state).await;
+            return self.save_invalid(record).await;
         };
 
         // Compare with the state that this request has loaded, because a concurrent request may have changed it.
@@ -125,9 +124,29 @@ impl<'s> Adapter<'s> {
         }
     }
 
-    async fn save_ended(&self, record: &Record, state: &State) -> Result<(), SessionError> {
-        let is_login = self.0.base(record.id.hash()).is_some_and(|base| has_new_password(&base.state, state));
-        if is_login && self.0.request(|request| request.has_ended_itself) == Some(true) {
+    /// Returns whether the request has changed the password with `axum-login`, and has ended the user's sessions.
+    fn detect_password_change(&self, record: &Record) -> bool {
+        let detected = self.0.request(|request| {
+            // Between these steps, `axum-login` logs the session out in any parallel request.
+            let has_called = request.has_ended_itself || !request.rules.is_empty();
+            let is_change = has_called
+                && request.base().is_some_and(|base| has_new_password(&base.state, &state_of(record)));
+            request.has_ended_itself |= is_change;
+            is_change
+        });
+        detected == Some(true)
+    }
+
+    async fn save_invalid(&self, record: &Record) -> Result<(), SessionError> {
+        // After `clear`, the framework saves a session without loading it.
+        if self.0.request(|request| request.own.is_none()) == Some(true) {
+            self.0.load(&record.id).await?;
+        }
+        if self.0.is_missing(&record.id) {
+            return self.substitute(record.id, record).await;
+        }
+
+        if self.detect_password_change(record) {
             self.0.request(|request| request.intent = Intent::Renew);
             return self.substitute(record.id, record).await;
         }
@@ -147,7 +166,8 @@ impl SessionStore for ClusterSessionStore {
             request.cookie.substitution.take_if(|_| request.intent != Intent::Keep);
         });
 
-        record.id = adapter.create(record).await.map_err(|error| adapter.report(error))?;
+        adapter.detect_password_change(record);
+        record.id = adapter.create(adapter.0.plan(), record).await.map_err(|error| adapter.report(error))?;
         Ok(())
     }
 

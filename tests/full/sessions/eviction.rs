@@ -194,3 +194,27 @@ async fn a_login_form_survives_crawlers_in_a_full_store(cluster: TestCluster) {
     }
     assert_eq!(users(&sites, &form).await, "guest guest");
 }
+
+#[cluster_test(seeds = 6)]
+async fn loads_write_one_mark_in_30_seconds_once_half_of_the_budget_is_used(cluster: TestCluster) {
+    let disk = MemoryStore::new();
+    let [replica] = start_with(&cluster, options().persist_in_memory(disk.clone())).await;
+    cluster.set_clock(0, cluster.now() + case(&cluster, &[Duration::ZERO, SKEW]));
+    let cookie = login(&replica, "ann").await;
+    cluster.set_clock(0, cluster.now());
+
+    for (percent, expected) in [(45, [0, 0, 0]), (52, [1, 0, 1])] {
+        while metrics(&cluster.node(0), "").bytes < BUDGET as u64 * percent / 100 {
+            open_form(&replica).await;
+        }
+        let mut saves = Vec::new();
+        for seconds in [31, 29, 2] {
+            cluster.run_for(secs(seconds)).await;
+            let before = disk.saves();
+            assert_eq!(user(&replica, &cookie).await, "ann");
+            cluster.run_for(ms(200)).await;
+            saves.push((disk.saves() - before).min(1));
+        }
+        assert_eq!(saves, expected, "at {percent} %");
+    }
+}

@@ -153,3 +153,37 @@ async fn a_cookie_survives_a_request_on_a_replica_that_has_missed_its_extensions
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &cookie, Some("ann"));
 }
+
+#[cluster_test(seeds = 3)]
+async fn a_logout_is_final_on_a_replica_that_has_missed_the_extensions(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await.map(|site| site.sliding(Ttl::minutes(30)));
+    let cookie = login(&a, "ann").await;
+    cluster.partition(&[0], &[1]);
+    cluster.run_for(SETTLE).await;
+    for _ in 0..2 {
+        advance(&cluster, HOUR / 3).await;
+        assert_eq!(user(&a, &cookie).await, "ann");
+    }
+    logout(&b, &cookie).await;
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &cookie, None);
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_login_works_with_the_cookie_of_a_lost_or_expired_session(cluster: TestCluster) {
+    let [first] = start(&cluster).await;
+    let lost = login(&first, "ann").await;
+    cluster.kill(0).await;
+    let [site] = start(&cluster).await;
+    let expired = login(&site.sliding(Ttl::MINUTE), "ann").await;
+    advance(&cluster, HOUR / 2).await;
+
+    for old in [lost, expired] {
+        let old = miss(&site, &old).await;
+        for script in ["lazy clear user=bob", "user=bob", "renew user=bob"] {
+            assert_eq!(user(&site, &new_cookie(&site, script, &old).await).await, "bob", "{script}");
+        }
+    }
+}

@@ -6,7 +6,7 @@ use super::browser::*;
 use super::*;
 
 /// The usual orders of the calls.
-const SCRIPTS: [&str; 8] = [
+const SCRIPTS: [&str; 9] = [
     "end=ann renew user=ann",
     "end=ann user=ann renew",
     "end=ann renew",
@@ -14,6 +14,7 @@ const SCRIPTS: [&str; 8] = [
     "renew end=ann user=ann",
     "end=ann wait=30000 renew user=ann",
     "lazy end=ann renew user=ann",
+    "lazy renew end=ann",
     "end-matching=ann renew user=ann",
 ];
 
@@ -138,5 +139,26 @@ async fn a_login_in_the_same_request_works_with_the_middleware_of_the_store(clus
         assert_eq!(users(&sites, &thief.await.cookie_or(&old)).await, "- -", "{script}");
         assert_eq!(users(&sites, &old).await, "- -", "{script}");
         assert_eq!(users(&sites, &new).await, "ann ann", "{script}");
+    }
+}
+
+#[cluster_test(seeds = 3)]
+async fn a_request_that_begins_before_the_login_and_ends_after_it_keeps_the_new_cookie(cluster: TestCluster) {
+    let [a, b] = start(&cluster).await;
+    let [tower_a, tower_b] = [&a, &b].map(|site| Site::new(Adapter::Tower, site.store.clone()));
+    for (a, b, change) in
+        [(a, b, "end=ann wait=100 renew"), (tower_a, tower_b, "end=ann wait=100 logout renew user=ann")]
+    {
+        for script in ["wait=200", "wait=200 cart=tea"] {
+            let old = login(&a, "ann").await;
+            let parallel = async {
+                cluster.run_for(Duration::from_millis(50)).await;
+                b.send(script, &old).await
+            };
+
+            let (new, parallel) = tokio::join!(new_cookie(&a, change, &old), parallel);
+            assert_eq!(parallel.cookie, None, "{script} beside {change}");
+            assert_eq!(user(&b, &new).await, "ann");
+        }
     }
 }

@@ -93,6 +93,17 @@ async fn handle(
             PASSWORD_HASH.set(1);
             auth.login(&User::new(&user.name)).await.unwrap();
         }
+        "slow-password" => {
+            PASSWORD_HASH.set(1);
+            tokio::time::sleep(secs(1)).await;
+            store.end_where("/axum-login.data/user_id", "ann").await.unwrap();
+            auth.login(&User::new("ann")).await.unwrap();
+        }
+        "save-and-write" => {
+            session.cycle_id().await.unwrap();
+            session.save().await.unwrap();
+            session.insert("theme", "dark").await.unwrap();
+        }
         user => auth.login(&User::new(user)).await.unwrap(),
     }
     auth.user().await.map(|user| user.name).ok_or(StatusCode::UNAUTHORIZED)
@@ -231,4 +242,31 @@ async fn a_browser_with_a_signed_cookie_can_write_after_its_session_is_lost(clus
     let bob = cookie(&signing, "bob", &form).await.replace("signature", "");
     assert_eq!(send(&signing, "/me", &bob).await.body, "bob");
     assert_eq!(send(&signing, "/me", &lost).await.status, 401);
+}
+
+#[cluster_test]
+async fn a_password_change_survives_the_logout_that_axum_login_makes_in_a_parallel_request(
+    cluster: TestCluster,
+) {
+    let routers = start::<2>(&cluster).await.map(|site| router(site.store));
+    PASSWORD_HASH.set(0);
+    let old = cookie(&routers[0], "ann", "").await;
+    let parallel = async {
+        cluster.run_for(secs(1) / 2).await;
+        assert_eq!(send(&routers[1], "/me", &old).await.status, 401);
+    };
+
+    let (new, ()) = tokio::join!(cookie(&routers[0], "slow-password", &old), parallel);
+    assert_eq!(users(&routers, &new).await, "ann ann");
+}
+
+#[cluster_test]
+async fn a_session_that_replaces_a_lost_one_can_be_saved_while_it_is_empty(cluster: TestCluster) {
+    let [first] = start(&cluster).await.map(|site| router(site.store));
+    let lost = cookie(&first, "ann", "").await;
+    cluster.kill(0).await;
+
+    let [second] = start(&cluster).await.map(|site| router(site.store));
+    let new = cookie(&second, "save-and-write", &lost).await;
+    assert_eq!(send(&second, "/theme", &new).await.body, "dark");
 }

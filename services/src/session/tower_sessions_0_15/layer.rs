@@ -64,7 +64,7 @@ impl ClusterSessionLayer {
         sessions.remove(new.hash(), false);
 
         match request.own {
-            Some(Status::Missing(old)) if sessions.has_entries(old.key) => Ok(()),
+            Some(Status::Missing(old)) if sessions.has_arrived(old.key) => Ok(()),
             Some(Status::Missing(old)) => {
                 sessions.insert(&old, record.used(old.id))?;
                 sessions.confirm_records().await
