@@ -7,7 +7,7 @@
 //! The excuses, each of which the manual states:
 //! - A share has room for at least one request, even if the burst is smaller than the number of replicas.
 //! - A deploy can move a key once for each replica that starts or stops.
-//! - Each fault has new clients, because a used share returns slowly.
+//! - Each fault has new clients, because a used burst takes time to return.
 
 use std::cell::Cell;
 use std::time::Duration;

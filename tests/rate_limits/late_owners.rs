@@ -1,12 +1,14 @@
 //! An owner that is stalled, distant or new neither punishes clients nor frees them.
 
+use std::time::Duration;
+
 use actix_memberlist::cluster_test;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
 use actix_memberlist_services::rate_limit::{Decision, RateLimiter, RateLimiterBuilder};
 use futures_util::future::join_all;
 use memberlist_tests::{ms, secs};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{BURST, YEAR, allowance, app, flood_during, keys, start, total};
 
@@ -56,6 +58,90 @@ async fn whole_burst_counts_a_request_once_if_only_the_answer_is_late(cluster: T
     sleep(secs(1)).await;
     assert!(total(&cluster, |metrics| metrics.fallbacks) > 0);
     assert_eq!(allowance(&cluster).await, (BURST - 5, BURST - 5));
+}
+
+#[cluster_test]
+async fn repeated_stalls_refuse_no_client_below_its_limit(cluster: TestCluster) {
+    start(&cluster, 5, app(BURST, secs(12), RateLimiterBuilder::whole_burst_without_owner)).await;
+    for stall in 0..5 {
+        assert_eq!(refusals_in_a_stall(&cluster, 9).await.len(), 0, "stall {stall}");
+        sleep(secs(10)).await;
+    }
+    assert!(total(&cluster, |metrics| metrics.fallbacks) > 0);
+}
+
+#[cluster_test]
+async fn repeated_stalls_do_not_renew_a_used_burst(cluster: TestCluster) {
+    start(&cluster, 3, app(BURST, YEAR, RateLimiterBuilder::whole_burst_without_owner)).await;
+    assert_eq!(refusals_in_a_stall(&cluster, BURST).await, []);
+
+    sleep(secs(2)).await;
+    assert_eq!(refusals_in_a_stall(&cluster, 1).await.len(), keys().len());
+}
+
+#[cluster_test]
+async fn whole_burst_returns_at_a_share_of_the_rate_while_the_owner_stays_late(cluster: TestCluster) {
+    start(&cluster, 3, app(BURST, secs(12), RateLimiterBuilder::whole_burst_without_owner)).await;
+    delay_answers(&cluster, ms(80));
+    let limiter = cluster.app(0);
+    assert_eq!(refusals(&limiter, BURST).await, []);
+
+    sleep(secs(7)).await;
+    let remote_keys = total(&cluster, |metrics| metrics.fallbacks) / u64::from(BURST);
+    assert!(remote_keys > 0);
+    assert_eq!(refusals(&limiter, 3).await.len() as u64, remote_keys);
+}
+
+/// Delays all messages to replica 0.
+fn delay_answers(cluster: &TestCluster, delay: Duration) {
+    let link = Link { latency: delay..delay + ms(1), ..Link::default() };
+    cluster.network().set_inward(cluster.replica(0).addr(), Some(link));
+}
+
+/// Returns a key whose answer was late, after one attempt on replica 0.
+async fn attempt_with_a_late_answer(cluster: &TestCluster) -> String {
+    delay_answers(cluster, ms(80));
+    for key in keys() {
+        let began = Instant::now();
+        let _ = cluster.app::<RateLimiter>(0).check(&key).await;
+        if began.elapsed() >= ms(50) {
+            return key;
+        }
+    }
+    panic!("replica 0 owns all keys");
+}
+
+#[test]
+fn late_owner_does_not_count_refused_retries() {
+    // The owner counts the first attempt. If the share has allowed that attempt, the owner also adds the charge.
+    let refusing = app(5, YEAR, RateLimiterBuilder::refuse_without_owner);
+    for (app, left) in [(app(5, YEAR, |builder| builder), 3), (refusing, 4)] {
+        TestCluster::run(1, async |cluster| {
+            start(&cluster, 3, app).await;
+            let key = attempt_with_a_late_answer(&cluster).await;
+            for _ in 0..5 {
+                sleep(secs(1)).await;
+                assert!(!cluster.app::<RateLimiter>(0).check(&key).await.is_allowed);
+            }
+            assert_eq!(cluster.app::<RateLimiter>(1).check_cost(&key, 0).await.remaining, left);
+        });
+    }
+}
+
+#[test]
+fn recovered_owner_allows_a_request_beyond_the_share() {
+    // With the second delay, only one round trip fits into the timeout.
+    for (delay, wait) in [(ms(1), ms(40)), (ms(40), ms(250))] {
+        TestCluster::run(1, async |cluster| {
+            start(&cluster, 3, app(5, YEAR, RateLimiterBuilder::refuse_without_owner)).await;
+            let key = attempt_with_a_late_answer(&cluster).await;
+            delay_answers(&cluster, delay);
+
+            sleep(wait).await;
+            let decision = cluster.app::<RateLimiter>(0).check(&key).await;
+            assert_eq!((decision.is_allowed, decision.remaining), (true, 3), "{delay:?}");
+        });
+    }
 }
 
 #[test]

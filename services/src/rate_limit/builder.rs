@@ -122,7 +122,8 @@ impl RateLimiterBuilder {
     }
 
     /// Allows a key its whole burst on this replica if the key's owner does not answer within the
-    /// [timeout](Self::timeout). The burst returns at this replica's share of the rate.
+    /// [timeout](Self::timeout). The burst returns at this replica's share of the rate while the owner is late, and
+    /// at the whole rate afterwards.
     ///
     /// Use this for pages and APIs, where a client sends many requests over one connection, and a short stall of
     /// another replica should refuse none of them. Never use it for logins, because a client that reaches all replicas

@@ -15,7 +15,8 @@ pub(super) type Nanos = u64;
 #[non_exhaustive]
 #[must_use = "the request is limited only if you act on the decision"]
 pub struct Decision {
-    /// Whether the request is within the limit. Only an allowed request is counted.
+    /// Whether the request is within the limit. A refused request is not counted, unless the key's owner became late
+    /// while that request was in flight.
     pub is_allowed: bool,
     /// The number of further requests with a cost of 1 that would be allowed now.
     pub remaining: u32,

@@ -99,8 +99,29 @@ impl RateLimiter {
             shard.charges.debt(check.key, began) > 0
         };
         // An owner that does not know of those charges would allow the same requests again, unless the share applies.
-        let answer = if has_charges && share.is_none() { None } else { self.ask(owner, check, began).await };
-        answer.unwrap_or_else(|| self.fall_back(check, share))
+        if share.is_none() && (has_charges || !self.is_safe_to_ask(&owner, check, began).await) {
+            return self.fall_back(check, None);
+        }
+        self.ask(owner, check, began).await.unwrap_or_else(|| self.fall_back(check, share))
+    }
+
+    /// A late owner would count a request that this replica refuses after the timeout. Before it gets such a request,
+    /// it must therefore answer a check without a cost in time.
+    async fn is_safe_to_ask(&self, owner: &Peer, check: Check, began: Nanos) -> bool {
+        if !self.expects_refusal_alone(check) {
+            return true;
+        }
+        let probe = Check { cost: 0, ..check };
+        self.ask(owner.clone(), probe, began).await.is_some()
+    }
+
+    fn expects_refusal_alone(&self, Check { slot, key, cost, .. }: Check) -> bool {
+        let state = &self.0.state;
+        if !state.is_late(slot) {
+            return false;
+        }
+        let hosts = state.owners().count();
+        !state.shard(slot).allows_alone(state.settings.rules, hosts, key, cost, state.now())
     }
 
     async fn decide_as_owner(&self, check: Check, began: Nanos) -> Decision {
@@ -145,10 +166,11 @@ impl RateLimiter {
         began: Nanos,
         timeout: Duration,
     ) -> Option<Checked> {
-        let answer = owner.ask(&check, timeout).await.ok()?;
+        let state = &self.0.state;
+        let time_left = || timeout.checked_sub(Duration::from_nanos(state.now() - began));
+        let answer = owner.ask(&check, time_left()?).await.ok()?;
         let Checked::Elsewhere(name) = answer else { return Some(answer) };
 
-        let state = &self.0.state;
         let check = Check { is_redirected: true, ..check };
         let node = self.0.upkeep.node()?;
         let id = node.view().get(&name)?.id.clone();
@@ -156,8 +178,7 @@ impl RateLimiter {
             return Some(state.answer(check));
         }
 
-        let time_left = timeout.checked_sub(Duration::from_nanos(state.now() - began))?;
-        node.peer(&id)?.at(handler_number(&state.name)).ask(&check, time_left).await.ok()
+        node.peer(&id)?.at(handler_number(&state.name)).ask(&check, time_left()?).await.ok()
     }
 
     /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.
@@ -165,10 +186,12 @@ impl RateLimiter {
         let state = &self.0.state;
         state.count(&state.counters.fallbacks);
         if state.settings.rules.fallback == Fallback::Refuse {
+            state.mark_late(check.slot);
             return Decision { is_allowed: false, remaining: 0, retry_after: RETRY_WITHOUT_OWNER };
         }
 
         let mut decision = share.unwrap_or_else(|| self.take_share(check));
+        state.mark_late(check.slot);
         if decision.is_allowed {
             let hosts = state.owners().count();
             state.shard(check.slot).charge(state.settings.rules, hosts, check.key, check.cost, state.now());

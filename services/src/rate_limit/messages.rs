@@ -60,6 +60,13 @@ pub(super) struct SlotTransfer {
     pub(super) charges: Vec<Debt>,
 }
 
+impl Transfer {
+    /// Every version accepts an empty transfer, and does no work for it.
+    pub(super) fn empty(limit: Limit) -> Self {
+        Self { limit, slots: Vec::new() }
+    }
+}
+
 impl Message for Transfer {
     type Result = bool;
 }

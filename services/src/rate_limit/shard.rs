@@ -86,7 +86,25 @@ impl Shard {
         decision
     }
 
-    /// Keeps each key's number of used requests when the number of hosts changes. Returns `limit`.
+    /// Returns whether this replica would allow the request without the owner. Counts nothing.
+    pub(super) fn allows_alone(&self, rules: Rules, hosts: u64, key: KeyId, cost: u32, now: Nanos) -> bool {
+        let limit = match rules.fallback {
+            Fallback::Share => rules.limit.share(hosts, cost),
+            Fallback::WholeBurst => self.share_limit.unwrap_or(rules.limit),
+            Fallback::Refuse => return false,
+        };
+        limit.decide(self.share.debt(key, now), cost).0.is_allowed
+    }
+
+    /// Lets whole bursts return at the whole rate until the owner is late again. At a share of the rate, repeated
+    /// stalls would exhaust a key that is below its limit.
+    pub(super) fn recover(&mut self, rules: Rules, now: Nanos) {
+        if rules.fallback == Fallback::WholeBurst {
+            self.set_share_limit(rules.limit, now);
+        }
+    }
+
+    /// Keeps each key's number of used requests when the share's rate changes. Returns `limit`.
     fn set_share_limit(&mut self, limit: Limit, now: Nanos) -> Limit {
         if let Some(old) = self.share_limit.replace(limit).filter(|old| *old != limit) {
             self.share.convert(now, |debt| limit.convert(debt, old));

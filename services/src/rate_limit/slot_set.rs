@@ -19,6 +19,11 @@ impl SlotSet {
         word.load(Relaxed) & bit == 0 && word.fetch_or(bit, Relaxed) & bit == 0
     }
 
+    pub(super) fn contains(&self, slot: u16) -> bool {
+        let (word, bit) = self.position(slot);
+        word.load(Relaxed) & bit != 0
+    }
+
     pub(super) fn remove(&self, slot: u16) {
         let (word, bit) = self.position(slot);
         word.fetch_and(!bit, Relaxed);

@@ -48,11 +48,15 @@ pub(super) struct State {
     pub(super) has_transfers: Notify,
     /// Wakes the upkeep task, which drops repaid keys and updates the metrics.
     pub(super) needs_sweep: Notify,
+    /// Wakes the upkeep task, which tests whether the late owners answer in time again.
+    pub(super) needs_probe: Notify,
     /// Set while the limiter is stopping or its node is leaving. Debts that it accepted then could be lost.
     pub(super) is_closing: AtomicBool,
     shards: Box<[Mutex<Shard>]>,
     /// The slots whose shards may have keys. The upkeep task visits no other shard.
     used: SlotSet,
+    /// The slots for which this replica has decided alone, until their owners answer a probe in time.
+    late: SlotSet,
     started: Instant,
 }
 
@@ -65,9 +69,11 @@ impl State {
             counters: Counters::default(),
             has_transfers: Notify::new(),
             needs_sweep: Notify::new(),
+            needs_probe: Notify::new(),
             is_closing: AtomicBool::new(false),
             shards: (0..SLOTS).map(|_| Mutex::default()).collect(),
             used: SlotSet::default(),
+            late: SlotSet::default(),
             started: now(),
         }
     }
@@ -98,6 +104,28 @@ impl State {
     pub(super) fn mark_unused(&self, slot: u16, mut shard: MutexGuard<'_, Shard>) {
         shard.has_own_debts = false;
         self.used.remove(slot);
+    }
+
+    pub(super) fn late_slots(&self) -> impl Iterator<Item = u16> {
+        self.late.iter()
+    }
+
+    pub(super) fn is_late(&self, slot: u16) -> bool {
+        self.late.contains(slot)
+    }
+
+    pub(super) fn mark_late(&self, slot: u16) {
+        // The lock orders this change with `mark_recovered`.
+        let _shard = self.shard(slot);
+        if self.late.insert(slot) {
+            self.needs_probe.notify_one();
+        }
+    }
+
+    pub(super) fn mark_recovered(&self, slot: u16) {
+        let mut shard = self.shard(slot);
+        self.late.remove(slot);
+        shard.recover(self.settings.rules, self.now());
     }
 
     /// Increments one of the [`Counters`].

@@ -28,6 +28,7 @@ use crate::registry::registration::Registration;
 use crate::singleton::node_jobs::NodeJobs;
 
 mod links;
+mod recovery;
 mod sweep;
 
 /// The interval of the sweeps while the limiter has keys, and of the checks while its owners are unsettled.
@@ -145,6 +146,7 @@ impl Upkeep {
             () = follow => {}
             () = self.keep_transferring() => {}
             () = self.keep_links_open() => {}
+            () = self.watch_late_owners() => {}
         }
     }
 
@@ -246,7 +248,7 @@ impl Upkeep {
     /// Stops at the first failure. The remaining slots stay due.
     async fn transfer_to(&self, owner: &Peer, mut slots: &[u16]) {
         while !slots.is_empty() {
-            let mut transfer = Transfer { limit: self.state.settings.rules.limit, slots: Vec::new() };
+            let mut transfer = Transfer::empty(self.state.settings.rules.limit);
             let (mut keys, mut revisions) = (0, Vec::new());
             while keys < TRANSFER_KEYS
                 && let Some(&slot) = slots.split_off_first()

@@ -15,8 +15,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 impl Upkeep {
     /// Never returns. Needs no timer while no peer is a host.
     pub(super) async fn keep_links_open(&self) {
-        // Every version accepts an empty transfer, and does no work for it.
-        let keepalive = Transfer { limit: self.state.settings.rules.limit, slots: Vec::new() };
+        let keepalive = Transfer::empty(self.state.settings.rules.limit);
         let mut contacted = Vec::new();
         let mut next_round = Instant::now() + KEEPALIVE_INTERVAL;
         loop {
