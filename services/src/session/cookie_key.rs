@@ -28,7 +28,7 @@ pub(super) type Secret = [u8; 32];
 
 pub(super) struct CookieKey {
     /// The cookie secrets that replicas have proposed, each with the time of its proposal. A replica proposes
-    /// its own secret if it finds the synced set empty. New clients get the oldest secret. The others remain valid
+    /// its own secret if it finds the synced set empty. New clients get the oldest secret. Later secrets remain valid
     /// until a replacement, because a replica that has started apart may have issued cookies.
     pub(super) proposals: SharedSet<(u64, Secret)>,
     copy: LocalCopy,

@@ -32,9 +32,11 @@ struct Loaded {
     deletion: Option<Deletion>,
 }
 
+type Shard = CachePadded<Mutex<BTreeMap<Hash, Loaded>>>;
+
 pub(super) struct OtherTasks {
     /// The sessions of the requests in flight, by their key.
-    loaded: Box<[CachePadded<Mutex<BTreeMap<Hash, Loaded>>>; SHARDS]>,
+    loaded: Box<[Shard; SHARDS]>,
     /// The sessions that each task has ended with `end_where` or `end_matching`.
     ended: Recent<(task::Id, Hash)>,
 }

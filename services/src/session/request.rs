@@ -31,7 +31,7 @@ pub(super) enum Intent {
     LogOut,
 }
 
-/// What becomes of a state that the framework saves under a new key.
+/// The action for a state that the framework saves under a new key.
 pub(super) enum Plan {
     Create(Origin),
     Renew(Box<Renewal>),
@@ -40,7 +40,7 @@ pub(super) enum Plan {
     Discard,
 }
 
-/// What the adapters need to write the session's cookie.
+/// The data that the adapters need to write the session's cookie.
 #[derive(Default)]
 pub(super) struct Cookie {
     /// The secret that encrypts the cookie, unless the application has its own key.

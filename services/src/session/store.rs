@@ -105,7 +105,7 @@ impl ClusterSessionStore {
     /// ```
     ///
     /// # Errors
-    /// - [`SessionError::Rule`] if there is no room for the rule.
+    /// - [`SessionError::Rule`] if the budget for rules is full.
     /// - [`SessionError::Write`] if `value` cannot be converted to JSON.
     /// - The errors of [`end_matching`](Self::end_matching).
     #[doc(alias = "log out everywhere")]
