@@ -94,15 +94,15 @@ fn local_write_outlives_earlier_writes_of_a_clock_that_is_under_15_minutes_ahead
 fn new_unprotected_entries_get_a_quarter_of_a_map_that_evicts_idle_entries() {
     // The minutes of the last evicted, the protected and the unprotected writes, and the number of the latter.
     for (evicted, protected, unprotected, count, is_kept) in [
-        (880, 940, 999, 9, true),
-        (879, 940, 999, 9, false),
-        (900, 941, 999, 9, false),
-        (880, 940, 998, 9, false),
-        (880, 940, 999, 11, false),
+        (880, 940, 999, 950, true),
+        (879, 940, 999, 950, false),
+        (900, 941, 999, 950, false),
+        (880, 940, 998, 950, false),
+        (880, 940, 999, 1050, false),
     ] {
         let mut map = map_of([write(0, true, evicted, 2000)]);
         evict_next(&mut map);
-        for key in 1..=40 {
+        for key in 1..=4000 {
             let time = if key > count { protected } else { unprotected };
             apply(&mut map, write(2 * key, key > count, time, 2000));
         }
