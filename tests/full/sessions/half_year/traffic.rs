@@ -250,7 +250,10 @@ impl Simulation {
             }
 
             self.run_bots_with_cookies((2 * FLOOD_A_MINUTE).div_ceil(self.scale)).await;
-            advance(&self.cluster, secs(120)).await;
+
+            // The pause between two marks of a session follows the monotonic clock, which does not jump.
+            self.cluster.run_for(secs(30)).await;
+            advance(&self.cluster, secs(90)).await;
         }
     }
 }
