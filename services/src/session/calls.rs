@@ -141,7 +141,9 @@ impl<'s> Calls<'s> {
 
         // A request can also log out between `end_where` and its login.
         let ended = self.request(|request| request.followed.filter(|_| request.has_ended_itself)).flatten();
-        if let (Plan::Create(_), Some(old)) = (&plan, ended) {
+        if matches!(plan, Plan::Create(_))
+            && let Some(old) = ended
+        {
             sessions.announce_new_key(&old).await?;
         }
 
