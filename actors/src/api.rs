@@ -15,6 +15,7 @@ mod life;
 pub(crate) mod member_states;
 pub(crate) mod node;
 pub(crate) mod peer;
+pub(crate) mod probes;
 pub(crate) mod pump;
 pub(crate) mod readiness;
 mod readiness_checks;

@@ -16,10 +16,12 @@ pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
 use crate::actor_messages::{ToDelegates, WhenAlone};
 pub use crate::api::library_handlers::LibraryHandlers;
+pub use crate::api::probes::{Probe, ProbeResponse, liveness};
 pub use crate::api::readiness::{eligibility, is_stopping, phase_changed, readiness};
 use crate::api::registration::Registration;
 pub use crate::api::relay::{Forwarder, Relayed, Waiting};
 pub use crate::api::shared_types::LocalCopy;
+pub use crate::api::shutdown::requested::{RequestedShutdown, request_shutdown};
 pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
 pub use crate::assembly::environment::written_keys::WrittenKeys;

@@ -17,7 +17,7 @@
 //! | report readiness | [`Cluster::readiness`] | [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
 //! | list members | [`Cluster::view`] | [`Cluster::why`] for a member's suspicion history |
 //! | follow membership changes | [`Cluster::events`] in async code, [`Cluster::subscribe`] for actors | [`Cluster::subscribe_node`] for events about the local node |
-//! | shut down | [`GracefulShutdown`] | [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand off work |
+//! | serve HTTP, and shut down | [`GracefulShutdown`] | [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand off work |
 //!
 //! ## Messages and state
 //!
@@ -138,6 +138,8 @@ pub use self::api::shared_types::{
     MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
 };
 pub use self::api::shared_value::{Shared, SharedValue};
+#[cfg(any(feature = "actix-web", feature = "axum"))]
+pub use self::api::shutdown::listener::HttpListener;
 pub use self::api::shutdown::{GracefulShutdown, ShutdownError};
 pub use self::api::subscription::Subscription;
 pub use self::api::traced_addr::{TracedAddr, TracedMailbox};

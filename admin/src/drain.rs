@@ -10,6 +10,7 @@ use actix_web::http::ConnectionType;
 use actix_web::middleware::{Next, from_fn};
 
 /// Returns a middleware that adds `Connection: close` to responses once a graceful shutdown has begun.
+/// `GracefulShutdown::serve_actix` does this too, so only a server that you pass to `run` needs the middleware.
 ///
 /// A load balancer that forwards TCP connections, such as a Kubernetes Service, leaves existing connections
 /// open when a replica stops being ready. The server closes them when it stops, and a request that is sent at

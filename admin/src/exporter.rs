@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use actix_memberlist::internal::Probe;
 use actix_memberlist::metrics::{Reporter, Sample, Value, histograms};
 use actix_memberlist::{Cluster, Metrics};
 use metrics::{Label, counter, describe_gauge, gauge};
@@ -10,7 +11,6 @@ use metrics_util::MetricKindMask;
 
 use crate::doctor::paths::Over;
 use crate::doctor::reach::{MIN_LOSS, Reach};
-use crate::probe::Probe;
 
 /// A gauge that has not been updated for this long is removed. This is needed because some gauges describe
 /// individual members, and members can leave.

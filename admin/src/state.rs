@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::lock;
+use actix_memberlist::internal::{Probe, lock};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::clock::now;
@@ -14,7 +14,7 @@ use crate::doctor::recent::Recent;
 use crate::exporter::Exporter;
 use crate::history::History;
 use crate::logs::LogLines;
-use crate::probe::{Probe, ProbeReport};
+use crate::probe::{ProbeReport, why_unready};
 
 /// A function that persists a node's current tags.
 pub(crate) type SaveTags = Arc<dyn Fn(&Cluster) -> io::Result<()> + Send + Sync>;
@@ -60,7 +60,7 @@ impl AdminState {
     pub(crate) fn record_probe(&self) -> ProbeReport {
         let probe = self.probe();
         let seconds = self.onsets().note_probe(&probe, now());
-        ProbeReport { unready: probe.why_unready(), seconds: Some(seconds) }
+        ProbeReport { unready: why_unready(&probe), seconds: Some(seconds) }
     }
 
     /// Locks the record of when the node's problems began.

@@ -14,6 +14,7 @@ use crate::api::client_streams::ClientStreams;
 use crate::api::life::{Life, Phase, ShutdownStart};
 use crate::api::readiness_checks::ReadinessChecks;
 use crate::api::relay::Relays;
+use crate::api::shutdown_controls::ControlsSlot;
 use crate::api::simulation::{NetworkKind, SimulationRng};
 use crate::api::state_settings::StateSettings;
 use crate::joining::JoiningNode;
@@ -63,9 +64,11 @@ pub(crate) struct HandleNode {
     pub(super) checks: ReadinessChecks,
     pub(crate) states: StateSettings,
     pub(crate) client_streams: ClientStreams,
+    /// The shutdown whose `startup` or `run` was called last.
+    pub(super) running_shutdown: ControlsSlot,
     /// Set if the node belongs to a `TestCluster`.
     #[cfg(feature = "testing")]
-    pub(crate) simulated_signals: std::sync::OnceLock<super::shutdown_controls::SimulatedSignals>,
+    pub(crate) simulated_signals: std::sync::OnceLock<ControlsSlot>,
     /// Whether the node runs on a dedicated thread.
     pub(super) own_thread: bool,
     /// Signals the node to stop.
@@ -112,6 +115,7 @@ impl HandleNode {
             checks: ReadinessChecks::default(),
             states,
             client_streams: ClientStreams::new(),
+            running_shutdown: Mutex::default(),
             #[cfg(feature = "testing")]
             simulated_signals: std::sync::OnceLock::new(),
             own_thread,

@@ -1,31 +1,36 @@
 //! The graceful shutdown of a service: report not ready, drain, stop the server, and leave.
 
 use std::future::IntoFuture;
-use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, sleep_until, timeout};
 
-use self::system_stop::DeferredStop;
-use crate::api::cluster::{Cluster, WeakCluster};
+use crate::api::cluster::Cluster;
 use crate::api::life::Phase;
 use crate::api::readiness;
-use crate::api::shutdown_controls::Controls;
-#[cfg(feature = "testing")]
-use crate::api::shutdown_controls::Run;
-use crate::api::signals::{DUPLICATE_WINDOW, Signal, Signals};
-use crate::public_types::Stopped;
+use crate::api::shutdown_controls::{Controls, Run, RunGuard};
 use crate::public_types::leave_report::LeaveReport;
-use crate::runtime::{Latest, now, thread};
+use crate::runtime::{Latest, now};
 
+#[cfg(feature = "actix-web")]
+mod actix_web;
+#[cfg(feature = "axum")]
+mod axum;
+#[cfg(any(feature = "actix-web", feature = "axum"))]
+pub(crate) mod listener;
+pub(crate) mod requested;
+mod signal_thread;
 #[cfg(feature = "testing")]
 pub(crate) mod simulated;
+mod startup;
+mod steps;
 mod system_stop;
 mod variables;
+mod without_drain;
 
 /// The default time limit for a graceful shutdown. Kubernetes and most other platforms kill a process 30 s
 /// after SIGTERM, so this default leaves a margin of 5 s.
@@ -37,18 +42,11 @@ const DEFAULT_DRAIN_DELAY: Duration = Duration::from_secs(3);
 /// could overflow.
 const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The timeout for leaving the cluster if the user presses Ctrl-C during a graceful shutdown.
-const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The minimum time that a graceful shutdown waits for the application's server to stop. An idle actix-web
-/// server needs 300 ms. The minimum applies even after Ctrl-C or after the shutdown deadline has passed.
-const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The time after which the log reports that the server has not stopped yet.
-const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
-
-/// Shuts a service down without failing client requests or losing state during a rolling deploy. It works
-/// with any server that accepts a future as its shutdown signal, such as actix-web and axum.
+/// Runs a service from its startup to its end, without failing client requests or losing state during a rolling
+/// deploy. With the feature `axum` or `actix-web`, `serve_axum` or `serve_actix` also runs the HTTP server. For any
+/// other server, and for a worker, use [`run`](Self::run).
+///
+/// The shutdown has these steps:
 ///
 /// 1. [`Cluster::readiness`] reports "shutting down". Keyed actors and jobs begin to move to the replicas
 ///    that stay, and `Services::find` prefers those replicas.
@@ -58,21 +56,19 @@ const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 /// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and handlers finish
 ///    their messages. Shared maps and any remaining keyed actors are handed off.
 ///
-/// One [deadline](Self::deadline) covers all steps. The library never exits the process, so the deadline does
-/// not limit any code that your application runs before or after [`run`](Self::run). In particular, tokio
-/// keeps `main` from returning while a `spawn_blocking` task is still running.
+/// One [deadline](Self::deadline) covers all steps. It does not limit the code that your application runs after
+/// them. In particular, tokio keeps `main` from returning while a `spawn_blocking` task is still running.
 ///
 /// ```no_run
-/// use actix_memberlist::{ClusterBuilder, GracefulShutdown};
+/// use actix_memberlist::prelude::*;
 ///
-/// # async fn serve_until(stop: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
+/// # async fn connect() -> Result<(), Box<dyn std::error::Error>> { Ok(()) }
+/// # async fn serve_until(_: (), stop: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let node = ClusterBuilder::from_env()?.start().await?;
 /// let shutdown = GracefulShutdown::on_signal(&node)?;
-/// // actix-web: HttpServer::new(app).shutdown_signal(shutdown.stop_serving()).bind(address)?.run()
-/// // axum: axum::serve(listener, app).with_graceful_shutdown(shutdown.stop_serving())
-/// let server = serve_until(shutdown.stop_serving());
-/// shutdown.run(server).await?;
+/// let database = shutdown.startup(connect()).await?;
+/// shutdown.run(serve_until(database, shutdown.stop_serving())).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -89,6 +85,7 @@ const SLOW_SERVER_THRESHOLD: Duration = Duration::from_millis(1500);
 #[must_use = "a GracefulShutdown does nothing until `run` is called"]
 #[doc(alias = "SIGTERM", alias = "drain")]
 pub struct GracefulShutdown {
+    kind: Kind,
     node: Cluster,
     controls: Arc<Latest<Controls>>,
     deadline: Duration,
@@ -97,6 +94,14 @@ pub struct GracefulShutdown {
     /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
     /// dropped.
     _signal_thread: Option<Arc<oneshot::Sender<()>>>,
+}
+
+/// The two public shutdowns divide their time differently, and give a second signal different meanings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    WithDrain,
+    /// `Cluster::shutdown_on_signal`.
+    WithoutDrain,
 }
 
 /// The error of a [`GracefulShutdown`].
@@ -121,6 +126,9 @@ pub enum ShutdownError {
     /// The node stopped before it could leave, for example after too many panics. The server was stopped too.
     #[error("the node stopped before it could leave the cluster; its log has the cause")]
     Stopped,
+    /// The shutdown began during [`GracefulShutdown::startup`]. The node has left the cluster.
+    #[error("the startup was cancelled, because the application was asked to stop")]
+    StartupCancelled,
 }
 
 memberlist_protocol::debug_as_display!(ShutdownError);
@@ -139,7 +147,7 @@ impl GracefulShutdown {
     /// Creates a shutdown that begins on SIGTERM or SIGINT (Ctrl-C).
     ///
     /// After this call, those signals no longer terminate the process. Call it right after the node has
-    /// started, so that a signal during the rest of startup also leads to a graceful leave.
+    /// started, and pass the rest of the startup to [`startup`](Self::startup), which a signal cancels.
     ///
     /// Pressing Ctrl-C during the shutdown skips the remaining waiting periods, and the node leaves in about
     /// a second. A repeated SIGTERM has no effect, because some process managers send it twice. For the same
@@ -158,7 +166,7 @@ impl GracefulShutdown {
         let shutdown = Self::manual(node);
         #[cfg(feature = "testing")]
         if let Some(signals) = node.node().simulated_signals.get() {
-            *memberlist_protocol::internal::lock(signals) = Arc::downgrade(&shutdown.controls);
+            *lock(signals) = Arc::downgrade(&shutdown.controls);
             return Ok(shutdown);
         }
         let read =
@@ -166,30 +174,18 @@ impl GracefulShutdown {
         let shutdown = Self { drain_delay: read(variables::DRAIN_DELAY)?, ..shutdown }
             .deadline(read(variables::DEADLINE)?.unwrap_or(DEFAULT_DEADLINE));
         node.node().waits.can_skip.store(true, Relaxed);
-        let node = node.downgrade();
-        let controls = shutdown.controls.clone();
-        let ((report, listening), (keep_running, dropped)) = (mpsc::channel(), oneshot::channel());
-        // A dedicated thread receives signals even while the application blocks or has no runtime.
-        let listen = async move || match Signals::listen() {
-            Err(error) => drop(report.send(Err(error))),
-            Ok(signals) => {
-                drop(report.send(Ok(())));
-                tokio::select! {
-                    _ = dropped => {}
-                    () = follow_signals(signals, &node, &controls) => {}
-                }
-            }
-        };
-        thread::start("signals", listen)
-            .and_then(|_| listening.recv().map_err(io::Error::other)?)
-            .map_err(ShutdownError::Signals)?;
-        Ok(Self { _signal_thread: Some(Arc::new(keep_running)), ..shutdown })
+        shutdown.listen().map_err(ShutdownError::Signals)
     }
 
     /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
     pub fn manual(node: &Cluster) -> Self {
         node.node().life.advance(Phase::Starting);
+        Self::new(node, Kind::WithDrain)
+    }
+
+    fn new(node: &Cluster, kind: Kind) -> Self {
         Self {
+            kind,
             node: node.clone(),
             controls: Arc::new(Latest::new(Controls::default())),
             deadline: DEFAULT_DEADLINE,
@@ -222,7 +218,7 @@ impl GracefulShutdown {
     /// Returns whether the shutdown has begun. From then on, answer HTTP requests with `Connection: close`, so that
     /// clients move their keep-alive connections to other replicas before the server stops.
     pub fn has_begun(&self) -> bool {
-        self.node.node().life.borrow().shutdown.is_some()
+        has_begun(&self.node)
     }
 
     /// Returns a future that completes when the shutdown begins, or once this `GracefulShutdown` and all its clones
@@ -261,8 +257,9 @@ impl GracefulShutdown {
     /// Runs the server until the shutdown begins, performs all shutdown steps, and stops the node. If the
     /// server exits first, the node leaves immediately. The future requires tokio's timers.
     ///
-    /// Pass the result of actix-web's `HttpServer::run` directly, not wrapped in another future. actix-web then stops
-    /// the application's arbiters only after the node has left.
+    /// For actix-web, use `serve_actix` instead. A server with `HttpServer::shutdown_signal` stops the actix system, and
+    /// with it the jobs and actors on all arbiters. This method defers that stop until the node has left only if it
+    /// gets the result of `HttpServer::run` directly. Otherwise it logs a warning.
     ///
     /// Any lost state or abandoned requests are logged, and listed in the report.
     ///
@@ -274,112 +271,20 @@ impl GracefulShutdown {
         server: impl IntoFuture<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
         readiness::begin_serving(&self.node);
-        #[cfg(feature = "testing")]
-        self.controls.modify(|controls| controls.run = Run::InProgress);
-        let mut system_stop = None;
-        let served = self.serve(pin!(server.into_future()), &mut system_stop).await;
-        self.node.node().client_streams.close_all();
-        let requests_abandoned = served.is_none();
-        let report = self.leave().await.map(|report| LeaveReport { requests_abandoned, ..report });
-        self.node.shutdown().await;
-        drop(system_stop);
-        #[cfg(feature = "testing")]
-        self.controls.modify(|controls| controls.run = Run::Ended(report.clone().ok()));
-        served.transpose().map_err(ShutdownError::Server)?;
-        report.map_err(|_| ShutdownError::Stopped)
+        let _running = self.enter(Run::InProgress);
+        self.serve_and_leave(server.into_future()).await
     }
 
-    /// Drives the server future during the drain delay, and then until the server stops. Returns the server's
-    /// result, or `None` if the server's open requests did not finish in time.
-    async fn serve<S: Future<Output = io::Result<()>>>(
-        &self,
-        mut server: Pin<&mut S>,
-        system_stop: &mut Option<DeferredStop>,
-    ) -> Option<io::Result<()>> {
-        let mut closing = self.node.node().closing.follow();
-        tokio::select! {
-            biased;
-            () = self.begun() => {}
-            _ = closing.until(|closing| *closing) => {}
-            result = &mut server => return Some(result),
-        }
-        let began = begin(&self.node);
-        tokio::select! {
-            biased;
-            result = &mut server => {
-                tracing::warn!("the server exited during the drain delay; pass it GracefulShutdown::stop_serving");
-                return Some(result);
-            }
-            () = self.drain(began) => {}
-        }
-        *system_stop = DeferredStop::for_server::<S>();
-        self.node.node().life.advance(Phase::Closing);
-        let stopped = async {
-            match system_stop {
-                Some(system_stop) => system_stop.finish(server).await,
-                None => server.await,
-            }
-        };
-        tokio::select! {
-            biased;
-            result = stopped => return Some(result),
-            () = self.requests_timeout(began) => {}
-        }
-        tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
-        None
+    /// Records that a call is in progress, so that an operator's command can begin the shutdown.
+    fn enter(&self, run: Run) -> RunGuard<'_> {
+        self.controls.modify(|controls| controls.run = run);
+        *lock(&self.node.node().running_shutdown) = Arc::downgrade(&self.controls);
+        RunGuard(&self.controls)
     }
 
-    /// Waits for the drain delay, and closes the application's streams.
-    async fn drain(&self, began: Instant) {
-        let node = self.node.node();
-        let default = if node.waits.stops_alone.load(Relaxed) { Duration::ZERO } else { DEFAULT_DRAIN_DELAY };
-        let requested = self.drain_delay.unwrap_or(default);
-        let drain_delay = requested.min(self.deadline / 2);
-        if drain_delay < requested {
-            tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
-        }
-        if !drain_delay.is_zero() {
-            node.log_wait(&format!("the drain delay of {drain_delay:?}"));
-            node.client_streams.spread_until(began + drain_delay);
-            let mut closing = node.closing.follow();
-            tokio::select! {
-                biased;
-                () = self.hurried() => {}
-                _ = closing.until(|closing| *closing) => {}
-                () = sleep_until((began + drain_delay).into()) => {}
-            }
-        }
-        node.client_streams.close_all_and_wait().await;
-    }
-
-    /// Waits until the server has had its time to finish the open requests.
-    async fn requests_timeout(&self, began: Instant) {
-        // If the signal arrived during startup, the drain delay may have ended long ago.
-        let limit = (began + self.deadline).saturating_duration_since(now()) / 2;
-        let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
-        let hurried = async {
-            let mut hurried = pin!(self.hurried());
-            if timeout(SLOW_SERVER_THRESHOLD, &mut hurried).await.is_err() {
-                self.node.node().log_wait("the server's open requests and streams");
-                hurried.await;
-            }
-        };
-        let _ = timeout(limit, hurried).await;
-        minimum.await;
-    }
-
-    async fn leave(&self) -> Result<LeaveReport, Stopped> {
-        let deadline = begin(&self.node) + self.deadline;
-        let remaining = || deadline.saturating_duration_since(now());
-        // Allow some time to leave even if the deadline has passed, because leaving late is better than not
-        // leaving.
-        let minimum = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
-        tokio::select! {
-            biased;
-            () = self.hurried() => {}
-            report = self.node.leave(remaining().max(minimum)) => return report,
-        }
-        self.node.leave(remaining().clamp(minimum, HURRIED_LEAVE_TIMEOUT)).await
+    /// Waits until the node stops for any reason.
+    async fn node_stopped(&self) {
+        let _ = self.node.node().closing.follow().until(|closing| *closing).await;
     }
 
     /// Waits until the replica reaches `phase`, or until all clones of this shutdown have been dropped.
@@ -394,10 +299,10 @@ impl GracefulShutdown {
             }
         }
     }
+}
 
-    async fn hurried(&self) {
-        let _ = self.controls.follow().until(|controls| controls.is_hurried).await;
-    }
+fn has_begun(node: &Cluster) -> bool {
+    node.node().life.borrow().shutdown.is_some()
 }
 
 /// Begins the shutdown if necessary, and returns the time at which it began.
@@ -411,20 +316,7 @@ fn begin(node: &Cluster) -> Instant {
     now()
 }
 
-async fn follow_signals(mut signals: Signals, node: &WeakCluster, controls: &Latest<Controls>) {
-    loop {
-        let signal = signals.next().await;
-        let Some(node) = node.upgrade() else { return };
-        // Another listener may just have begun the shutdown because of the same signal.
-        let has_begun =
-            node.node().life.borrow().shutdown.is_some_and(|start| start.at + DUPLICATE_WINDOW <= now());
-        if !has_begun {
-            signal.note_if_alone(&node);
-            begin(&node);
-            drop(node);
-            signals.skip_duplicates().await;
-        } else if signal == Signal::Interrupt {
-            controls.modify(|controls| controls.is_hurried = true);
-        }
-    }
+/// Returns whether the node has no seeds and has never had a peer, so that it need not wait for a successor.
+fn is_standalone(node: &Cluster) -> bool {
+    !node.view().has_met_peers() && !node.node().attempts.has_seeds()
 }

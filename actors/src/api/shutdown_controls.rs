@@ -1,31 +1,48 @@
-//! The state that the clones of a `GracefulShutdown` share with the source of its signals.
+//! The state that the clones of a `GracefulShutdown` share with signals and with an operator's commands.
 
-#[cfg(feature = "testing")]
 use std::sync::{Mutex, Weak};
+use std::time::Duration;
 
-#[cfg(feature = "testing")]
 use crate::public_types::leave_report::LeaveReport;
-#[cfg(feature = "testing")]
 use crate::runtime::Latest;
 
 #[derive(Default)]
 pub(crate) struct Controls {
+    pub(super) was_signalled: bool,
     /// Whether the user has pressed Ctrl-C during the shutdown.
     pub(super) is_hurried: bool,
-    #[cfg(feature = "testing")]
     pub(super) run: Run,
+    /// The number of commands that have yet to pass the report on to an operator.
+    pub(super) waiting_commands: usize,
 }
 
-/// The state of the call to `GracefulShutdown::run`.
-#[cfg(feature = "testing")]
+/// The progress of the application's calls to `GracefulShutdown::startup` and `GracefulShutdown::run`.
 #[derive(Clone, Default)]
 pub(super) enum Run {
+    /// No call would react to the beginning of the shutdown.
     #[default]
-    NotCalled,
+    Idle,
+    Starting {
+        deadline: Duration,
+    },
     InProgress,
+    Left(Option<LeaveReport>),
     Ended(Option<LeaveReport>),
 }
 
-/// The shutdown that listens for the signals of one simulated process.
-#[cfg(feature = "testing")]
-pub(crate) type SimulatedSignals = Mutex<Weak<Latest<Controls>>>;
+/// The place where a node keeps the controls of one of its shutdowns.
+pub(crate) type ControlsSlot = Mutex<Weak<Latest<Controls>>>;
+
+/// Returns to [`Run::Idle`] if a call ends, or is cancelled, before the node has left.
+pub(super) struct RunGuard<'a>(pub(super) &'a Latest<Controls>);
+
+impl Drop for RunGuard<'_> {
+    fn drop(&mut self) {
+        self.0.modify(|controls| {
+            controls.run = match std::mem::take(&mut controls.run) {
+                Run::Left(report) | Run::Ended(report) => Run::Ended(report),
+                _ => Run::Idle,
+            };
+        });
+    }
+}

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use actix_memberlist::internal::Probe;
 use serde::{Deserialize, Serialize};
 
 use super::finding::{CauseKey, Finding};
-use crate::probe::Probe;
 
 /// The wall clock counts as adjusted if it has moved by this many milliseconds against the monotonic clock.
 const CLOCK_STEP: u64 = 2000;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use actix_memberlist::{JoinState, Readiness};
+use actix_memberlist::internal::{ProbeResponse, liveness};
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use serde_json::json;
@@ -10,16 +10,12 @@ use serde_json::json;
 use super::{Answer, answer};
 use crate::access::Access;
 use crate::doctor::local;
-use crate::probe::Probe;
 use crate::state::AdminState;
 
 /// The liveness probe, which succeeds while the node's actors are running.
 pub(super) async fn livez(admin: Data<AdminState>) -> HttpResponse {
-    if admin.node.is_running() {
-        HttpResponse::Ok().body("it runs\n")
-    } else {
-        HttpResponse::ServiceUnavailable().body("it has stopped\n")
-    }
+    let ProbeResponse { passes, body } = liveness(&admin.node);
+    probe_response(passes, body.to_owned())
 }
 
 /// The readiness probe, which succeeds if the node is ready and not drained.
@@ -29,31 +25,22 @@ pub(super) async fn readyz(
     request: HttpRequest,
 ) -> HttpResponse {
     let probe = admin.probe();
-    let is_ready = probe.is_ready();
-    let Probe { readiness, is_drained } = probe;
-
-    let mut response = if is_ready { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
     // The details name seeds and keys, so only authorized clients receive them.
-    response.body(match (access.check(&request, &admin).is_ok(), is_drained) {
-        (false, _) if is_ready => "ready\n".to_owned(),
-        (false, true) => "not ready: drained\n".to_owned(),
-        (false, false) => format!("not ready{}\n", public_reason(&readiness)),
-        (true, true) => "drained\n".to_owned(),
-        (true, false) if is_ready => format!("{}\n", admin.node.join_state()),
-        (true, false) => format!("{readiness}\n"),
-    })
+    let body = if access.check(&request, &admin).is_err() {
+        probe.public_response().body.to_owned()
+    } else if probe.is_drained {
+        "drained\n".to_owned()
+    } else if probe.is_ready() {
+        format!("{}\n", admin.node.join_state())
+    } else {
+        format!("{}\n", probe.readiness)
+    };
+    probe_response(probe.is_ready(), body)
 }
 
-/// Returns why the replica is not ready, without any name or address.
-fn public_reason(readiness: &Readiness) -> &'static str {
-    match readiness {
-        Readiness::NotJoined(JoinState::Joining) => ": joining",
-        Readiness::NotJoined(JoinState::Alone { .. }) => ": no seed could be joined; see the log",
-        Readiness::NotJoined(JoinState::Unreachable { .. }) => ": peers cannot reach this node",
-        Readiness::Waiting(_) => ": starting",
-        Readiness::ShuttingDown => ": shutting down",
-        _ => "",
-    }
+fn probe_response(passes: bool, body: String) -> HttpResponse {
+    let mut response = if passes { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
+    response.body(body)
 }
 
 pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {

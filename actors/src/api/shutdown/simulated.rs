@@ -12,7 +12,7 @@ use crate::public_types::leave_report::LeaveReport;
 pub(crate) async fn terminate(node: &Cluster) -> Option<LeaveReport> {
     let controls = lock(node.node().simulated_signals.get()?).upgrade()?;
     begin(node);
-    let _ = controls.follow().until(|controls| !matches!(controls.run, Run::InProgress)).await;
+    let _ = controls.follow().until(|controls| matches!(controls.run, Run::Idle | Run::Ended(_))).await;
     let run = controls.borrow().run.clone();
     if let Run::Ended(report) = run { report } else { None }
 }

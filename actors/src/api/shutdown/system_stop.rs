@@ -2,7 +2,7 @@
 //!
 //! After a stop by `HttpServer::shutdown_signal`, the server's future stops the current system, and with it every
 //! arbiter. Keyed actors and jobs on those arbiters could then not be handed off. The future is therefore polled with
-//! a stand-in as its current system, and the real system is stopped after the leave.
+//! a stand-in as its current system, and `GracefulShutdown::run` stops the real system after the leave.
 
 use std::any::type_name;
 use std::future::poll_fn;
@@ -14,6 +14,8 @@ use std::thread::JoinHandle;
 use actix_rt::System;
 use tokio::runtime::Builder;
 
+use crate::api::cluster::Cluster;
+
 /// The exit code of a stand-in that the server has not stopped.
 const UNUSED: i32 = -1;
 
@@ -21,15 +23,29 @@ const UNUSED: i32 = -1;
 pub(super) struct DeferredStop {
     application: System,
     stand_in: System,
-    /// The thread of the stand-in, which returns the first exit code that it gets.
+    /// The thread of the stand-in, which returns the first exit code that it gets. `None` discards that code.
     thread: Option<JoinHandle<io::Result<i32>>>,
 }
 
 impl DeferredStop {
     /// Returns `None` unless `S` is the server of actix-web. Any other future may run application code, which needs
     /// the real system to find its system services.
+    ///
+    /// The name of a type is only a guess. Released programs rely on it, because they pass their server to `run`.
     pub(super) fn for_server<S>() -> Option<Self> {
-        let application = System::try_current().filter(|_| type_name::<S>().starts_with("actix_server::"))?;
+        if type_name::<S>().starts_with("actix_server::") { Self::of_current_system() } else { None }
+    }
+
+    /// Returns a value that never stops the real system, because other nodes in the process may still need it.
+    #[cfg(feature = "actix-web")]
+    pub(super) fn forever() -> Option<Self> {
+        let mut deferred = Self::of_current_system()?;
+        deferred.thread = None;
+        Some(deferred)
+    }
+
+    fn of_current_system() -> Option<Self> {
+        let application = System::try_current()?;
         let warn =
             |error: &io::Error| tracing::warn!(%error, "cannot keep the arbiters running for the leave");
         Self::new(application).inspect_err(warn).ok()
@@ -71,5 +87,18 @@ impl Drop for DeferredStop {
         {
             self.application.stop_with_code(code);
         }
+    }
+}
+
+/// Call this right after the leave. A system stops asynchronously, so an earlier check could miss the stop.
+pub(super) fn warn_if_system_has_stopped(node: &Cluster) {
+    let Some(system) = System::try_current() else { return };
+    let is_running = system.arbiter().spawn(async {});
+    if !is_running {
+        tracing::warn!(
+            node = node.view().local().name(),
+            "the actix system stopped before the node had left, which ended the jobs and actors on its arbiters; \
+             run actix-web with GracefulShutdown::serve_actix or serve_actix_servers"
+        );
     }
 }

@@ -1,0 +1,147 @@
+//! Serves actix-web applications for the whole life of a replica.
+
+use std::fmt::Debug;
+use std::io;
+use std::pin::pin;
+
+use actix_http::{Request, Response};
+use actix_service::{IntoServiceFactory, ServiceFactory};
+use actix_web::body::{EitherBody, MessageBody};
+use actix_web::dev::{AppConfig, Server};
+use actix_web::{Error, HttpServer};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+
+use self::front::Front;
+use super::listener::HttpListener;
+use super::system_stop::DeferredStop;
+use super::{GracefulShutdown, ShutdownError};
+use crate::public_types::leave_report::LeaveReport;
+
+mod front;
+
+/// An `HttpServer` whose applications are wrapped in a [`Front`].
+type FrontedServer<F, S, B> = HttpServer<F, Front<S, B>, Front<S, B>, EitherBody<B>>;
+
+impl GracefulShutdown {
+    /// Serves an actix-web application until the shutdown, and then performs all of its steps, as [`run`](Self::run)
+    /// does. `app` is the closure that you would pass to `HttpServer::new`.
+    ///
+    /// - `/livez` and `/readyz` are answered in front of the application, so its middleware does not apply to them.
+    ///   `/readyz` passes while the replica is [ready](crate::Cluster::readiness) and not drained.
+    /// - Once the shutdown has begun, responses close their connections, so that clients move to other replicas.
+    /// - The actix system keeps running, with the jobs and actors on its arbiters.
+    ///
+    /// For several servers, or for settings such as TLS, use [`serve_actix_servers`](Self::serve_actix_servers).
+    ///
+    /// ```no_run
+    /// use actix_memberlist::prelude::*;
+    /// use actix_web::{App, web};
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = ClusterBuilder::from_env()?.start().await?;
+    /// let shutdown = GracefulShutdown::on_signal(&node)?;
+    /// let app = || App::new().route("/", web::get().to(async || "hello"));
+    /// shutdown.serve_actix("0.0.0.0:8080", app).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ShutdownError::Server`] if the address cannot be bound, or the server fails.
+    /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
+    pub async fn serve_actix<F, I, S, B>(
+        &self,
+        listener: impl Into<HttpListener>,
+        app: F,
+    ) -> Result<LeaveReport, ShutdownError>
+    where
+        F: Fn() -> I + Send + Clone + 'static,
+        I: IntoServiceFactory<S, Request> + 'static,
+        S: ServiceFactory<Request, Config = AppConfig, Error = Error, InitError: Debug> + 'static,
+        S::Response: Into<Response<B>>,
+        B: MessageBody + 'static,
+    {
+        // `app` outlives the leave, because it may own the handle of a running job.
+        let listen = |listener| Ok(self.actix_server(app.clone()).listen(listener)?.run());
+        let server = self.open(listener.into(), listen).await?;
+        self.serve_actix_servers([server]).await
+    }
+
+    /// Returns an `HttpServer` with the probes and the connection draining of [`serve_actix`](Self::serve_actix).
+    /// Configure and bind it as usual, and pass it to [`serve_actix_servers`](Self::serve_actix_servers).
+    pub fn actix_server<F, I, S, B>(
+        &self,
+        app: F,
+    ) -> FrontedServer<impl Fn() -> Front<S, B> + Send + Clone + use<F, I, S, B>, S, B>
+    where
+        F: Fn() -> I + Send + Clone + 'static,
+        I: IntoServiceFactory<S, Request> + 'static,
+        S: ServiceFactory<Request, Config = AppConfig, Error = Error, InitError: Debug> + 'static,
+        S::Response: Into<Response<B>>,
+        B: MessageBody + 'static,
+    {
+        let node = self.node.clone();
+        let server = HttpServer::new(move || Front::new(node.clone(), app().into_factory()));
+
+        // The shutdown limits the open requests itself, and reports those that it abandons.
+        server.disable_signals().shutdown_timeout(self.deadline.as_secs() + 1)
+    }
+
+    /// Does the same as [`serve_actix`](Self::serve_actix) for servers from [`actix_server`](Self::actix_server).
+    /// All servers stop together. If one of them ends by itself, the shutdown begins.
+    ///
+    /// ```no_run
+    /// # use actix_memberlist::prelude::*;
+    /// # use actix_web::App;
+    /// # async fn example(shutdown: GracefulShutdown) -> Result<(), Box<dyn std::error::Error>> {
+    /// let public = shutdown.actix_server(App::new).bind("0.0.0.0:8080")?;
+    /// let internal = shutdown.actix_server(App::new).workers(1).bind("127.0.0.1:9090")?;
+    /// shutdown.serve_actix_servers([public.run(), internal.run()]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A server from `HttpServer::new` has no probes and no draining. Call its `disable_signals`, or it stops before
+    /// the drain delay is over.
+    ///
+    /// # Errors
+    /// - [`ShutdownError::Server`] if a server fails.
+    /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
+    pub async fn serve_actix_servers(
+        &self,
+        servers: impl IntoIterator<Item = Server>,
+    ) -> Result<LeaveReport, ShutdownError> {
+        let servers = join_all(servers.into_iter().map(|server| self.run_actix_server(server)));
+        self.run(servers.map(|results| results.into_iter().collect())).await
+    }
+
+    async fn run_actix_server(&self, mut server: Server) -> io::Result<()> {
+        tokio::select! {
+            biased;
+            result = &mut server => {
+                if !self.has_begun() {
+                    tracing::warn!(error = result.as_ref().err().map(tracing::field::display), "an HTTP server has ended");
+                    self.begin();
+                }
+                return result;
+            }
+            () = self.begun() => {}
+        }
+
+        let stop = pin!(async {
+            tokio::select! {
+                biased;
+                result = &mut server => return result,
+                () = self.stop_serving() => {}
+            }
+            let stopped = server.handle().stop(true);
+            tokio::join!(server, stopped).0
+        });
+        // A stop through the handle leaves the system running, but the server may also follow a signal of its own.
+        match DeferredStop::forever() {
+            Some(system_stop) => system_stop.finish(stop).await,
+            None => stop.await,
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The socket of an HTTP server.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+
+use tokio::net::{TcpSocket, lookup_host};
+
+use super::{GracefulShutdown, ShutdownError};
+
+/// Maximum number of connections that wait to be accepted. Clients reconnect in bursts when another replica stops,
+/// and the standard library's 128 would make some of them wait a second.
+const BACKLOG: u32 = 1024;
+
+/// Where an HTTP server listens. Pass one of these values, which all convert to this type:
+///
+/// - A string such as `0.0.0.0:8080` or `localhost:8080`. The server uses the first address of a name that it can bind.
+/// - A `SocketAddr`.
+/// - A `TcpListener` of the standard library or of tokio, for example to learn which port the system has assigned.
+#[derive(Debug)]
+pub struct HttpListener(Source);
+
+#[derive(Debug)]
+enum Source {
+    Address(String),
+    Bound(io::Result<TcpListener>),
+}
+
+impl From<&str> for HttpListener {
+    fn from(address: &str) -> Self {
+        Self(Source::Address(address.trim().to_owned()))
+    }
+}
+
+impl From<&String> for HttpListener {
+    fn from(address: &String) -> Self {
+        address.as_str().into()
+    }
+}
+
+impl From<String> for HttpListener {
+    fn from(address: String) -> Self {
+        address.as_str().into()
+    }
+}
+
+impl From<SocketAddr> for HttpListener {
+    fn from(address: SocketAddr) -> Self {
+        address.to_string().into()
+    }
+}
+
+impl From<TcpListener> for HttpListener {
+    fn from(listener: TcpListener) -> Self {
+        Self(Source::Bound(listener.set_nonblocking(true).map(|()| listener)))
+    }
+}
+
+impl From<tokio::net::TcpListener> for HttpListener {
+    fn from(listener: tokio::net::TcpListener) -> Self {
+        Self(Source::Bound(listener.into_std()))
+    }
+}
+
+impl GracefulShutdown {
+    /// Opens the socket, and passes it to `adopt`. A failure ends the replica before it gets any work.
+    pub(super) async fn open<T>(
+        &self,
+        listener: HttpListener,
+        adopt: impl FnOnce(TcpListener) -> io::Result<T>,
+    ) -> Result<T, ShutdownError> {
+        let listener = match listener.0 {
+            Source::Bound(listener) => listener,
+            Source::Address(address) => bind(&address).await.map_err(|error| explain(&address, &error)),
+        };
+        let adopted = listener.and_then(|listener| {
+            let addr = listener.local_addr()?;
+            tracing::info!(node = self.node.view().local().name(), %addr, "serving HTTP");
+            adopt(listener)
+        });
+
+        if adopted.is_err() {
+            self.abandon_startup().await;
+        }
+        adopted.map_err(ShutdownError::Server)
+    }
+}
+
+async fn bind(address: &str) -> io::Result<TcpListener> {
+    let mut last_error = io::Error::other("the name has no address");
+    for addr in lookup_host(address).await? {
+        match listen(addr) {
+            // With the name's next address, two replicas would share one port without noticing.
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => last_error = error,
+            result => return result,
+        }
+    }
+    Err(last_error)
+}
+
+fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // A restart must not wait for its old connections to expire. On Windows, the option would take a port that is in use.
+    socket.set_reuseaddr(cfg!(unix))?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)?.into_std()
+}
+
+fn explain(address: &str, error: &io::Error) -> io::Error {
+    let is_malformed =
+        error.kind() == io::ErrorKind::InvalidInput || address.starts_with(':') || address.contains('/');
+    let message = if is_malformed {
+        format!("cannot listen on {address:?}: expected a host and a port, such as 0.0.0.0:8080")
+    } else {
+        format!("cannot listen on {address}: {error}")
+    };
+    io::Error::new(error.kind(), message)
+}
