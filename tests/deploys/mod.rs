@@ -20,6 +20,7 @@ mod schedule_ledger;
 mod service;
 mod shop;
 mod shutdown;
+mod startup;
 mod state_fields;
 mod state_settings;
 mod stop_of_all;

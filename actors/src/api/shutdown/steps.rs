@@ -50,7 +50,7 @@ impl GracefulShutdown {
     ) -> Result<LeaveReport, ShutdownError> {
         self.node.node().client_streams.close_all();
         let report = self.leave().await.ok().map(|report| LeaveReport { requests_abandoned, ..report });
-        warn_if_system_has_stopped(&self.node);
+        warn_if_system_has_stopped(&self.node).await;
 
         self.controls.modify(|controls| controls.run = Run::Left(report.clone()));
         let mut controls = self.controls.follow();

@@ -13,6 +13,7 @@ use std::thread::JoinHandle;
 
 use actix_rt::System;
 use tokio::runtime::Builder;
+use tokio::task::yield_now;
 
 use crate::api::cluster::Cluster;
 
@@ -90,9 +91,13 @@ impl Drop for DeferredStop {
     }
 }
 
-/// Call this right after the leave. A system stops asynchronously, so an earlier check could miss the stop.
-pub(super) fn warn_if_system_has_stopped(node: &Cluster) {
+/// Call this right after the leave.
+pub(super) async fn warn_if_system_has_stopped(node: &Cluster) {
     let Some(system) = System::try_current() else { return };
+
+    // A stop passes through the system's task and then the arbiter's task, and a quick leave may not have yielded.
+    yield_now().await;
+    yield_now().await;
     let is_running = system.arbiter().spawn(async {});
     if !is_running {
         tracing::warn!(

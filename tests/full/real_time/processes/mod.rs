@@ -10,4 +10,5 @@ mod proxies;
 #[cfg(target_os = "linux")]
 mod reference_service;
 mod shared_maps;
+mod stuck_startups;
 mod web_services;

@@ -4,6 +4,7 @@ mod blocking_handlers;
 mod dns;
 mod fan_out;
 mod faulty_endpoints;
+mod http_servers;
 mod joining;
 mod keyed_threads;
 mod lent_connections;
