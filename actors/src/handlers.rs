@@ -55,7 +55,7 @@ mod window;
 pub(crate) use self::deadline::Deadline;
 pub(crate) use self::flow_control::PausedKinds;
 pub use self::gate::FlowGate;
-pub(crate) use self::queue::{Handled, HandlerOwner};
+pub(crate) use self::queue::HandlerOwner;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
 pub(crate) use self::route::{Forward, read};

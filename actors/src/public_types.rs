@@ -1,6 +1,7 @@
 //! Public data types: errors, events, join states, and requests to the application.
 
 pub(crate) mod display;
+pub(crate) mod embedded;
 pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod handler_span;

@@ -5,7 +5,7 @@
 
 use proc_macro2::TokenStream;
 use quote::quote;
-use syn::{DeriveInput, Error, Ident, LitInt, LitStr, Result, parse_macro_input};
+use syn::{DeriveInput, Error, Ident, LitInt, LitStr, Result, Token, parse_macro_input};
 
 mod cluster_test;
 
@@ -19,7 +19,8 @@ const MAX_KIND: usize = 64;
 ///
 /// | attribute | effect |
 /// |---|---|
-/// | `#[peer_message(version = 2)]` | Sets the version. The default is 1. Increase it whenever the fields change. |
+/// | `#[peer_message(json)]` | Encodes the message and its result as JSON, so that a rolling deploy can add fields with defaults. Adding or removing this attribute requires a new version. |
+/// | `#[peer_message(version = 2)]` | Sets the version. The default is 1. Increase it for an incompatible change of the fields. |
 /// | `#[peer_message(kind = "cache.lookup/1")]` | Sets the whole `KIND`. Use it to keep the existing `KIND` when you rename the type or the package. |
 /// | `#[peer_message(lane = Urgent)]` | Sets the `Lane`: `Urgent`, `Ordered` (the default) or `Bulk`. |
 #[proc_macro_derive(PeerMessage, attributes(peer_message))]
@@ -49,6 +50,7 @@ struct Attributes {
     kind: Option<LitStr>,
     version: Option<LitInt>,
     lane: Option<Ident>,
+    is_json: bool,
 }
 
 impl Attributes {
@@ -62,8 +64,13 @@ impl Attributes {
                     attributes.version = Some(meta.value()?.parse()?);
                 } else if meta.path.is_ident("lane") {
                     attributes.lane = Some(meta.value()?.parse()?);
+                } else if meta.path.is_ident("json") {
+                    if !meta.input.is_empty() && !meta.input.peek(Token![,]) {
+                        return Err(meta.error("`json` takes no value; write `#[peer_message(json)]`"));
+                    }
+                    attributes.is_json = true;
                 } else {
-                    return Err(meta.error("unknown attribute; expected `version`, `kind` or `lane`"));
+                    return Err(meta.error("unknown attribute; expected `json`, `version`, `kind` or `lane`"));
                 }
                 Ok(())
             })?;
@@ -73,7 +80,7 @@ impl Attributes {
 }
 
 fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
-    let Attributes { kind, version, lane } = Attributes::of(input)?;
+    let Attributes { kind, version, lane, is_json } = Attributes::of(input)?;
     let name = &input.ident;
     if !input.generics.params.is_empty() {
         let why = "cannot derive `PeerMessage` for a generic type, because a KIND names one type; \
@@ -119,11 +126,13 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
     let lane = lane.map(|lane| {
         quote! { const LANE: ::actix_memberlist::Lane = ::actix_memberlist::Lane::#lane; }
     });
+    let json = is_json.then(|| quote! { const IS_JSON: bool = true; });
     Ok(quote! {
         #[automatically_derived]
         impl ::actix_memberlist::PeerMessage for #name {
             const KIND: &'static str = #kind;
             #lane
+            #json
         }
     })
 }
@@ -158,10 +167,11 @@ mod tests {
         let long = format!("struct {};", "L".repeat(40));
         for (text, why) in [
             (&*long, "too long: 49 bytes (max 46); set a shorter KIND with `#[peer_message(kind"),
+            ("#[peer_message(json = false)] struct A;", "`json` takes no value"),
             ("struct Of<T>(T);", "implement it manually for each concrete type"),
             ("#[peer_message(kind = \"\")] struct A;", "KIND must be 1 to 64 bytes long, not 0"),
             ("#[peer_message(kind = \"a/1\", version = 2)] struct A;", "include the version in `kind`"),
-            ("#[peer_message(name = \"a\")] struct A;", "expected `version`, `kind` or `lane`"),
+            ("#[peer_message(name = \"a\")] struct A;", "expected `json`, `version`, `kind` or `lane`"),
         ] {
             let error = expanded(text).unwrap_err();
             assert!(error.contains(why), "{error}");

@@ -21,7 +21,7 @@ use crate::api::handle::HandleNode;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
-use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message, readable};
+use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
 use crate::send_queues::delivery::DeliveryReport;
@@ -368,7 +368,7 @@ impl Peer {
             }
         };
         let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.node.stopped))))?;
-        readable::decode_response(&bytes)
+        peer_message::decode_result::<M>(&bytes)
     }
 
     /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer

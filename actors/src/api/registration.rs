@@ -10,7 +10,6 @@ use memberlist_protocol::wire::shared_state::MAX_KEY;
 use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
-use crate::handlers::Handled;
 use crate::handlers::{FlowGate, Forward, HandlerOwner, HandlerRegistration};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
@@ -22,6 +21,7 @@ use crate::public_types::{
 use crate::runtime::subscribers::Overflow;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{NewSubscription, Pump, SubscriberQueue};
+use crate::send_queues::answers::Handled;
 
 /// Maximum number of shared states from peers that may be queued for the application to merge.
 const MAX_PENDING_MERGES: usize = 1024;

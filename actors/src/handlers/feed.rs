@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::blocked;
 use super::label::HandlerLabel;
-use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
+use super::queue::{HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
 use super::window::{ActorThread, RequestWindow, is_late};
 use crate::metrics::DropReason;
 use crate::public_types::handler_span::HandlerSpan;
@@ -19,7 +19,7 @@ use crate::runtime::intake::NestedRequest;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::tasks::SendTask;
 use crate::runtime::{Core, LogLine, now};
-use crate::send_queues::answers::{Answer, HandlerResult, IntoHandlerResult};
+use crate::send_queues::answers::{Answer, Handled, HandlerResult};
 use crate::supervisor::catch;
 
 /// A feed with its message type erased, as its pump uses it.
@@ -92,7 +92,7 @@ impl<T: Handled> Feed for HandlerFeed<T> {
             *bytes -= request.len;
             *has_failed |= result.is_err();
             *panicked &= result.is_err();
-            end(core, request, result);
+            end::<T>(core, request, result);
         });
         self.has_forwarded = false;
 
@@ -195,7 +195,7 @@ impl<T: Handled> HandlerFeed<T> {
                 slots = None;
                 self.bytes -= request.len;
                 self.has_failed |= result.is_err();
-                end(&self.core, request, result);
+                end::<T>(&self.core, request, result);
             }
         };
         drop(slots);
@@ -258,12 +258,12 @@ impl<T: Handled> Drop for HandlerFeed<T> {
 
 /// Sends a request's result to the requester, if the requester is waiting for a response.
 #[inline]
-fn end<R: IntoHandlerResult>(core: &Core, request: InFlight, result: Result<R, MailboxError>) {
+fn end<T: Handled>(core: &Core, request: InFlight, result: Result<T::Result, MailboxError>) {
     match (result, request.answer) {
-        (Ok(_), None) if !needs_drop::<R>() => {}
+        (Ok(_), None) if !needs_drop::<T::Result>() => {}
         // The result's `Drop` is application code, which may panic.
         (Ok(result), None) => drop(catch(|| drop(result))),
-        (Ok(result), Some(answer)) => answer.send(result.into_handler_result(core.config.max_message_size)),
+        (Ok(result), Some(answer)) => answer.send(T::encode_result(result, core.config.max_message_size)),
         // The request has already been cancelled and counted.
         (Err(MailboxError::Timeout), _) => {}
         // The handler skipped the expired request before the expiry task ran.

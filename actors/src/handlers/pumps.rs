@@ -11,10 +11,10 @@ use memberlist_protocol::internal::{SortedMap, lock};
 
 use super::feed::Feed;
 use super::pump::{NewFeeds, Pump};
-use super::queue::Handled;
 use super::wakeups::{FeedWaker, WokenFeeds};
 use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
+use crate::send_queues::answers::Handled;
 
 /// Identifies an actor for as long as one of its addresses exists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,7 +9,7 @@ use std::task::Waker;
 use std::thread::ThreadId;
 use std::time::Instant;
 
-use actix::{Message, Recipient};
+use actix::Recipient;
 use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
@@ -20,7 +20,7 @@ use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::Core;
 use crate::runtime::intake::{Accepted, NestedRequest};
-use crate::send_queues::answers::{Answer, IntoHandlerResult};
+use crate::send_queues::answers::{Answer, Handled};
 use crate::supervisor::catch;
 
 /// Number of messages in a handler's queue at which peers are asked to pause sending. If a peer does not
@@ -61,11 +61,6 @@ impl ExcessBytes {
         self.used.load(Relaxed) + excess <= self.max
     }
 }
-
-/// A message type that can be delivered to a handler, and whose result can be sent back to a peer.
-pub(crate) trait Handled: Message<Result: IntoHandlerResult + Send> + Send + 'static {}
-
-impl<T: Message<Result: IntoHandlerResult + Send> + Send + 'static> Handled for T {}
 
 /// A handler's queue, with the message type erased.
 pub(super) trait MessageQueue: Send + Sync {

@@ -13,7 +13,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use super::feed::HandlerFeed;
 use super::label::HandlerLabel;
 use super::pumps::ActorId;
-use super::queue::{Handled, HandlerOwner, HandlerQueue, MessageQueue};
+use super::queue::{HandlerOwner, HandlerQueue, MessageQueue};
 use super::route::{Forward, Recipients, Route, check_same_type, to_function, to_queue, to_responder};
 use super::{FlowGate, Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
@@ -24,6 +24,7 @@ use crate::public_types::{Sender, UserBytes};
 use crate::runtime::tasks::LocalTask;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, thread};
+use crate::send_queues::answers::Handled;
 
 /// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration {

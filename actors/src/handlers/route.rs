@@ -10,24 +10,23 @@ use memberlist_protocol::internal::lock;
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
-use memberlist_protocol::wire::native as codec;
 
 use super::IncomingMessage;
 use super::PausedKinds;
 use super::gate::FlowGate;
-use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue};
+use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
 use super::registration::Wrap;
 use super::window::is_late;
 use crate::metrics::DropReason;
+use crate::public_types::Sender;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
-use crate::public_types::peer_message::{FromPeer, PeerMessage};
-use crate::public_types::{Sender, readable};
+use crate::public_types::peer_message::{FromPeer, PeerMessage, decode_unguarded, why_undecodable};
 use crate::runtime::intake::Accepted;
 use crate::runtime::logs::Subject;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Core, LogLine, log, logs, now};
-use crate::send_queues::answers::{Answer, HandlerResult};
+use crate::send_queues::answers::{Answer, Handled, HandlerResult};
 use crate::supervisor::catch;
 
 /// The route to the handler for a message type.
@@ -156,7 +155,7 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
         }
         pause_if(route.gate().is_some_and(FlowGate::is_closed), arrived.paused, route.name);
         if let Some(answer) = arrived.answer {
-            answer.send(HandlerResult::encode((), core.config.max_message_size));
+            answer.send(HandlerResult::of::<M>((), core.config.max_message_size));
         }
         Receipt::Taken
     })
@@ -178,7 +177,7 @@ pub(super) fn to_responder<M: PeerMessage>(
             return refused(arrived.answer, Receipt::Undecodable);
         };
         if let Some(answer) = arrived.answer {
-            answer.send(HandlerResult::encode(result, core.config.max_message_size));
+            answer.send(HandlerResult::of::<M>(result, core.config.max_message_size));
         }
         Receipt::Taken
     })
@@ -192,7 +191,7 @@ pub(crate) fn read<M: PeerMessage, R>(
     bytes: &[u8],
     then: impl FnOnce(M) -> R,
 ) -> Option<R> {
-    if let Ok(Ok(done)) = catch(|| codec::decode_payload(bytes).map(then)) {
+    if let Ok(Ok(done)) = catch(|| decode_unguarded(bytes).map(then)) {
         return Some(done);
     }
     core.counters.drop(DropReason::Undecodable);
@@ -205,7 +204,7 @@ pub(crate) fn read<M: PeerMessage, R>(
         kind = of.kind(),
         served = of.name(),
         from,
-        why = readable::why_not::<M>(bytes),
+        why = why_undecodable::<M>(bytes),
         "cannot decode message as the served type"
     );
     None

@@ -75,7 +75,7 @@ impl UploadRoute {
             let task: LocalTask = Box::pin(async move {
                 let _guards = (counted, accepted);
                 let answered = match asked.await {
-                    Ok(result) => HandlerResult::encode(result, max),
+                    Ok(result) => HandlerResult::of::<M>(result, max),
                     Err(_) => HandlerResult::HandlerGone,
                 };
                 let _ = answer.send(answered);

@@ -27,8 +27,8 @@ use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
 use super::deadline;
-use super::queue::Handled;
 use crate::runtime::{self, now};
+use crate::send_queues::answers::Handled;
 use crate::supervisor::catch;
 
 /// Maximum number of requests in flight to one actor. It is 64 because each request is tracked by one bit of

@@ -30,8 +30,8 @@ mod tests;
 ///
 /// `Json<T>` can be a field of a message, a result, or a value of a [`SharedMap`](crate::SharedMap) or a
 /// [`SharedCell`](crate::SharedCell). If `T` is a [`PeerMessage`](trait@PeerMessage), then `Json<T>` is a
-/// message with the same `KIND`, lane and result. The message's result is encoded as JSON only if the result
-/// type is itself a `Json`.
+/// message with the same `KIND`, lane and result. The wrapper does not change the encoding of that result. To
+/// encode both as JSON without wrappers, use [`#[peer_message(json)]`](PeerMessage::IS_JSON).
 ///
 /// ```
 /// use actix::Message;
@@ -122,6 +122,7 @@ impl<T: Message> Message for Json<T> {
 impl<T: PeerMessage> PeerMessage for Json<T> {
     const KIND: &'static str = T::KIND;
     const LANE: Lane = T::LANE;
+    const IS_JSON: bool = T::IS_JSON;
 }
 
 impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for Json<T> {

@@ -13,6 +13,7 @@ use memberlist_protocol::wire::schema::{Schema, Shape};
 use memberlist_protocol::wire::tagged_kind;
 use serde::de::DeserializeOwned;
 
+use crate::public_types::json::Json;
 use crate::public_types::peer_message::PeerMessage;
 use crate::supervisor::catch;
 
@@ -48,6 +49,7 @@ struct Described {
     name: &'static str,
     schema: Schema,
     is_envelope: bool,
+    is_json: bool,
     bytes: Vec<u8>,
     tagged_kind: Option<String>,
 }
@@ -66,12 +68,17 @@ impl MessageType {
     /// Returns the description of `M`.
     ///
     /// The fields are discovered by running the type's `Deserialize` on sample values. Fields that cannot be
-    /// discovered this way are unknown, and match any type.
+    /// discovered this way are unknown, and match any type. The fields inside
+    /// [JSON](PeerMessage::IS_JSON) are not described, so they are not compared either.
     pub fn of<M: PeerMessage>() -> Self {
         if let Some(known) = Self::find::<M>() {
             return known;
         }
-        let (name, message, result) = (type_name::<M>(), shape::<M>(), shape::<M::Result>());
+
+        let name = type_name::<M>();
+        // All JSON values have the same shape.
+        let message = if M::IS_JSON { shape::<Json<()>>() } else { shape::<M>() };
+        let result = if M::IS_JSON { message.clone() } else { shape::<M::Result>() };
         let schema = Schema { name: name.into(), message, result };
         let bytes = schema.to_bytes();
         // Decode the schema again, so that it is identical to what a peer sees.
@@ -81,6 +88,7 @@ impl MessageType {
             id,
             kind: M::KIND,
             is_envelope: M::IS_ENVELOPE,
+            is_json: M::IS_JSON,
             name,
             schema,
             bytes,
@@ -150,9 +158,12 @@ impl MessageType {
         written.against(&self.0.schema).message.map_or(Ok(()), |difference| Err(difference.to_string()))
     }
 
-    /// Returns whether both types have the same fields and result, regardless of the type names.
+    /// Returns whether both types have the same fields and result, regardless of the type names. A
+    /// [JSON message](PeerMessage::IS_JSON) is like no other type, because its fields are not described.
     pub fn is_like(&self, other: &Self) -> bool {
-        self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
+        let are_described = !self.0.is_json && !other.0.is_json;
+        self.0.id == other.0.id
+            || are_described && self.0.schema.against(&other.0.schema) == Mismatch::default()
     }
 
     /// Compares the sender's schema for this message type (`sent`) with the receiver's schema (`served`), and

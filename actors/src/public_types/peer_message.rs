@@ -7,6 +7,7 @@ use actix::Message;
 use bytes::Bytes;
 pub use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::handler_name::MAX_NUMBERED_KIND;
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::native as codec;
@@ -14,8 +15,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::public_types::handler_span::HandlerSpan;
+use crate::public_types::json::Json;
+use crate::public_types::json::fields::decode_value;
 use crate::public_types::message_type::MessageType;
-use crate::public_types::{SendError, readable};
+use crate::public_types::{AskError, SendError, readable};
 use crate::supervisor::catch;
 
 /// An actix message that can be sent to other nodes. The type must be serializable, and must have a name
@@ -38,17 +41,16 @@ use crate::supervisor::catch;
 /// ```
 ///
 /// # Changing a type
-/// Messages are encoded with bincode, which is compact and fast but not self-describing. If the fields
+/// By default, messages are encoded with bincode, which is compact and fast but not self-describing. If the fields
 /// change, give the type a new [`KIND`](Self::KIND), such as `"cache.lookup/2"`, and register handlers for
 /// both versions during the rolling deploy. A peer [refuses](crate::Cause::Undecodable) messages that it
-/// would misread. Alternatively, wrap a field or the whole message in [`Json`](crate::Json), which lets you
-/// add fields without a new `KIND`.
+/// would misread. With [`#[peer_message(json)]`](Self::IS_JSON), you can add fields without a new `KIND`.
 ///
 /// # Encoding limits
 /// bincode cannot decode `serde_json::Value`, types that use serde's `tag`, `untagged` or `flatten`, or
 /// fields omitted by `skip_serializing_if`. Sending such a type fails with
-/// [`SendError::Encode`](crate::SendError::Encode), which names the cause. Wrap the type in `Json` to use
-/// these features.
+/// [`SendError::Encode`](crate::SendError::Encode), which names the cause. To use these features, add
+/// `#[peer_message(json)]`, or wrap the field in [`Json`].
 ///
 /// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. With
 /// either option, encoding 64 KiB takes less than 1 µs, compared with 76 µs for a `Vec<u8>`.
@@ -64,6 +66,13 @@ pub trait PeerMessage:
 
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
     const LANE: Lane = Lane::Ordered;
+
+    /// Whether the message and its result are encoded with their field names, as if each were wrapped in
+    /// [`Json`]. `#[peer_message(json)]` sets this constant. The rules and limits of `Json` apply.
+    ///
+    /// Changing the constant requires a new [`KIND`](Self::KIND). It has no effect where the type is a field or
+    /// the result of another message, or a value of a shared map.
+    const IS_JSON: bool = false;
 
     /// Whether this type is an envelope. An envelope is a message that only wraps an already encoded payload.
     /// The envelope's result type wraps an encoded response in the same way.
@@ -161,8 +170,8 @@ pub(crate) const fn check_numbered<M: PeerMessage>() {
 
 /// Encodes a message in the format that nodes exchange. Use [`from_bytes`](crate::from_bytes) to decode it.
 ///
-/// The encoding is not self-describing. If another release will read the bytes, encode a
-/// [`Json`](crate::Json), or store the type's [description](MessageType::description) with them.
+/// The default encoding is not self-describing. If another release will read the bytes, use
+/// [JSON](PeerMessage::IS_JSON), or store the type's [description](MessageType::description) with them.
 ///
 /// # Errors
 /// Returns [`SendError::Encode`] if the message cannot be encoded.
@@ -188,13 +197,43 @@ pub(crate) fn collect_bytes<E>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>
 /// # Errors
 /// Returns the reason if the bytes are not a valid `M`.
 pub fn decode<M: PeerMessage>(bytes: &[u8]) -> Result<M, String> {
+    if M::IS_JSON {
+        return decode_value(bytes).map(Json::into_inner);
+    }
+
     // `Deserialize` is application code, and may panic.
     let read = catch(|| codec::decode_payload(bytes))?;
     read.map_err(|error| readable::why_not::<M>(bytes).unwrap_or_else(|| error.to_string()))
 }
 
+/// Decodes a message like [`decode`], but neither catches a panic nor explains a failure.
+#[inline]
+pub(crate) fn decode_unguarded<M: PeerMessage>(bytes: &[u8]) -> Result<M, WireError> {
+    if M::IS_JSON { codec::decode_payload(bytes).map(Json::into_inner) } else { codec::decode_payload(bytes) }
+}
+
+/// Explains why `bytes` are not a valid `M`, if the cause is known. The text quotes no value, so it can be logged.
+#[cold]
+pub fn why_undecodable<M: PeerMessage>(bytes: &[u8]) -> Option<String> {
+    if M::IS_JSON { decode::<M>(bytes).err() } else { readable::why_not::<M>(bytes) }
+}
+
+/// Decodes the response to a request of type `M`.
+#[inline]
+pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, AskError> {
+    if M::IS_JSON {
+        decode_value(bytes).map(Json::into_inner).map_err(AskError::Reply)
+    } else {
+        readable::decode_response(bytes)
+    }
+}
+
 fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
-    let is_first = codec::encode_payload(msg, out).and_then(|()| readable::check::<M>(out));
+    let is_first = if M::IS_JSON {
+        codec::encode_payload(&Json(msg), out).and_then(|()| readable::check::<Json<M>>(out))
+    } else {
+        codec::encode_payload(msg, out).and_then(|()| readable::check::<M>(out))
+    };
     if is_first.map_err(SendError::Encode)? {
         // Links send this description of the type to their peers.
         MessageType::of::<M>();

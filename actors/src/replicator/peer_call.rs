@@ -10,7 +10,7 @@ use super::Replicator;
 use super::legacy::{Changes, HandOver, Pull};
 use super::wire::{Announce, Compare, Confirm, Fetch, FetchKept, GetLimits, Greet, LookUp, Push};
 use crate::public_types::peer_message::PeerMessage;
-use crate::send_queues::answers::HandlerResult;
+use crate::send_queues::answers::{Handled, HandlerResult};
 
 /// A message from a peer, with its sender if the message does not name the sender itself.
 #[derive(Message)]
@@ -31,6 +31,12 @@ pub(crate) enum PeerCall {
     HandOver(NodeId, HandOver),
 }
 
+impl Handled for PeerCall {
+    fn encode_result(result: HandlerResult, _: usize) -> HandlerResult {
+        result
+    }
+}
+
 /// The encoded response to a [`PeerCall`].
 pub(crate) enum Response {
     Ready(HandlerResult),
@@ -40,11 +46,11 @@ pub(crate) enum Response {
 // These functions take the message type `M`, because peers decode the response as an `M::Result`.
 impl Response {
     fn ready<M: PeerMessage>(result: M::Result, max: usize) -> Self {
-        Self::Ready(HandlerResult::encode(result, max))
+        Self::Ready(HandlerResult::of::<M>(result, max))
     }
 
     fn pending<M: PeerMessage>(result: ResponseActFuture<Replicator, M::Result>, max: usize) -> Self {
-        Self::Pending(Box::pin(result.map(move |result, _, _| HandlerResult::encode(result, max))))
+        Self::Pending(Box::pin(result.map(move |result, _, _| HandlerResult::of::<M>(result, max))))
     }
 }
 

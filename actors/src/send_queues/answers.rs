@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use actix::Message;
 use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::link::AnswerKind;
@@ -11,8 +12,9 @@ use memberlist_protocol::wire::native as codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::public_types::peer_message::collect_bytes;
-use crate::public_types::{AskError, readable};
+use crate::public_types::json::Json;
+use crate::public_types::peer_message::{FromPeer, PeerMessage, Request, collect_bytes};
+use crate::public_types::{AskError, UserBytes, readable};
 use crate::supervisor::catch;
 
 /// The ID of a node, paired with a future that resolves to that node's answer.
@@ -42,25 +44,43 @@ pub(crate) enum HandlerResult {
     Unfit(String),
 }
 
-/// The return type of a handler: either a value to encode, or a result that is already encoded.
-pub(crate) trait IntoHandlerResult {
+/// A message type that can be delivered to a handler, and whose result can be sent back to a peer.
+pub(crate) trait Handled: Message<Result: Send> + Send + 'static {
     /// Returns the encoded result, which must not exceed `max` bytes.
-    fn into_handler_result(self, max: usize) -> HandlerResult;
+    fn encode_result(result: Self::Result, max: usize) -> HandlerResult;
 }
 
-impl<R: Serialize + DeserializeOwned + 'static> IntoHandlerResult for R {
-    fn into_handler_result(self, max: usize) -> HandlerResult {
-        HandlerResult::encode(self, max)
+impl<M: PeerMessage> Handled for M {
+    fn encode_result(result: M::Result, max: usize) -> HandlerResult {
+        HandlerResult::of::<M>(result, max)
     }
 }
 
-impl IntoHandlerResult for HandlerResult {
-    fn into_handler_result(self, _: usize) -> HandlerResult {
-        self
+impl<M: PeerMessage> Handled for FromPeer<M> {
+    fn encode_result(result: M::Result, max: usize) -> HandlerResult {
+        HandlerResult::of::<M>(result, max)
+    }
+}
+
+impl<M: PeerMessage> Handled for Request<M> {
+    fn encode_result(result: M::Result, max: usize) -> HandlerResult {
+        HandlerResult::of::<M>(result, max)
+    }
+}
+
+impl Handled for UserBytes {
+    fn encode_result((): (), max: usize) -> HandlerResult {
+        HandlerResult::encode((), max)
     }
 }
 
 impl HandlerResult {
+    /// Encodes the result of an `M` in the encoding of that message type.
+    #[inline]
+    pub(crate) fn of<M: PeerMessage>(result: M::Result, max: usize) -> Self {
+        if M::IS_JSON { Self::encode(Json(result), max) } else { Self::encode(result, max) }
+    }
+
     /// Encodes a handler's result, which must not exceed `max` bytes.
     pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
         // serde and `Drop` run application code, which may panic.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
-use crate::public_types::{AskError, Cause, NotSent, SendError, readable};
+use crate::public_types::{AskError, Cause, NotSent, SendError};
 use crate::runtime::{Core, after};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::waiters::RETRY_INTERVAL;
@@ -76,7 +76,7 @@ impl NodeShared {
     ) -> Result<M::Result, AskError> {
         let response = self.timers.timeout_at(until, response).await.map_err(|_| AskError::Timeout)?;
         let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.stopped))))?;
-        readable::decode_response(&bytes)
+        peer_message::decode_result::<M>(&bytes)
     }
 
     /// Calls `queue` until it no longer returns [`SendError::Full`], in turn with the other senders that wait.

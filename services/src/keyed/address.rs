@@ -14,7 +14,7 @@ use super::host::supervisor::HostHandle;
 use super::key::MAX_KEY;
 use super::reporting::stats::KeyedStats;
 use super::routing::error::{KeyedError, NotHandled};
-use super::routing::messages::{DeleteState, Deliver, IS_NESTED, decode};
+use super::routing::messages::{DeleteState, Deliver, IS_NESTED, decode_result};
 use super::routing::redirects::Route;
 use crate::eligibility::{StartupHold, add_hold, is_eligible};
 use crate::placement::hashing::slot_of;
@@ -162,7 +162,7 @@ impl KeyedActor {
                 async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
             };
             let result = route.ask::<M, _>(slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
-            decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
+            decode_result::<M>(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
     }
 

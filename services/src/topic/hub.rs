@@ -108,7 +108,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
             }
         };
         let message = match msg {
-            Publication::Message(_, message) => Some(message),
+            Publication::Message(_, message) => Some(message.0),
             Publication::Last { .. } => None,
             Publication::Piece { index, left, bytes: piece, .. } => {
                 let Some(whole) = received.add(at.number, index, left, &piece) else { return true };

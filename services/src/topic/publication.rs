@@ -1,9 +1,9 @@
 //! The wire format of published messages.
 
 use actix::Message;
+use actix_memberlist::internal::{Embedded, Encoding};
 use actix_memberlist::{PeerMessage, SendError, to_bytes};
 use bytes::{Bytes, BytesMut};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::{SmallVec, smallvec};
 
@@ -32,6 +32,8 @@ pub(super) struct Position {
 /// with every message type.
 pub(super) struct AnyMessage;
 
+impl Encoding for AnyMessage {}
+
 impl Serialize for AnyMessage {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_unit()
@@ -46,8 +48,9 @@ impl<'de> Deserialize<'de> for AnyMessage {
 
 /// A message from a publisher to a hub.
 #[derive(Serialize, Deserialize)]
+#[serde(bound = "M: Encoding")]
 pub(super) enum Publication<M> {
-    Message(Position, M),
+    Message(Position, Embedded<M>),
     /// One piece of a published message that is too large to send over the link at once. `left` is the number
     /// of pieces that follow.
     Piece {
@@ -68,7 +71,7 @@ impl<M: 'static> Message for Publication<M> {
     type Result = ();
 }
 
-impl<M: Serialize + DeserializeOwned + Send + 'static> PeerMessage for Publication<M> {
+impl<M: Encoding> PeerMessage for Publication<M> {
     const KIND: &'static str = "services.publication/1";
 }
 
@@ -88,7 +91,7 @@ pub(super) fn publications(
     let longest = longest.saturating_sub(MESSAGE_OVERHEAD).max(MAX_SHORT_MESSAGE);
     if message.len() <= longest {
         // The publication's fields precede the encoded message.
-        let own = to_bytes(&Publication::Message(at, AnyMessage))?;
+        let own = to_bytes(&Publication::Message(at, Embedded::new(AnyMessage)))?;
         let len = own.len() + message.len();
         if buffer.capacity() < len {
             *buffer = BytesMut::with_capacity(if is_busy && len <= MAX_SHORT_MESSAGE {

@@ -26,7 +26,7 @@ const WITH_VALUES: [&str; 5] =
 const VALUE_KINDS: [&str; 7] = ["boolean", "integer", "floating point", "string", "null", "sequence", "map"];
 
 pub(super) fn encoding<T>(error: &Error) -> String {
-    format!("cannot encode {} as JSON: {error}", type_name::<T>())
+    format!("cannot encode {} as JSON: {error}", type_name::<T>().trim_start_matches('&'))
 }
 
 pub(super) fn decoding<T>(error: &Error) -> String {

@@ -27,7 +27,7 @@ use super::unloading::Unloading;
 use crate::keyed::clock;
 use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
-use crate::keyed::routing::messages::{Outcome, Refusal, encode};
+use crate::keyed::routing::messages::{Outcome, Refusal, encode_result};
 use crate::keyed::routing::queue::Envelope;
 use crate::keyed::saved_state::HandedState;
 use crate::keyed::state_types::StateTypes;
@@ -98,7 +98,7 @@ where
     let outcome = |result: Option<M::Result>| {
         // The span stays open until the result exists, whatever type of response the handler has.
         drop(span);
-        match result.map(encode) {
+        match result.map(encode_result::<M>) {
             Some(Ok(bytes)) => Outcome::Done(bytes),
             Some(Err(why)) => Outcome::Unsendable(why),
             None => Outcome::Interrupted,

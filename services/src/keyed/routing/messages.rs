@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use actix::Message;
-use actix_memberlist::{Lane, PeerMessage, from_bytes, to_bytes};
+use actix_memberlist::internal::{Embedded, decode_value};
+use actix_memberlist::{Json, Lane, PeerMessage, from_bytes, to_bytes};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ pub(crate) const IS_NESTED: u64 = 1 << 63;
 
 /// A request for the actor of a key. It has the same `KIND` as the application's message.
 #[derive(Serialize, Deserialize)]
+#[serde(bound = "M: PeerMessage")]
 pub(crate) struct Deliver<M> {
     pub(crate) key: Arc<str>,
     /// The ID that matches an [`Answer`] to this request.
@@ -24,11 +26,11 @@ pub(crate) struct Deliver<M> {
     pub(crate) body: Bytes,
     /// Always `None`. The field only adds `M` to the message schema. The link can then check that `body` has
     /// the handler's message type.
-    pub(crate) of: Option<M>,
+    pub(crate) of: Option<Embedded<M>>,
 }
 
 impl<M: PeerMessage> Message for Deliver<M> {
-    type Result = Reply<M::Result>;
+    type Result = Reply<M>;
 }
 
 impl<M: PeerMessage> PeerMessage for Deliver<M> {
@@ -45,12 +47,13 @@ pub(crate) struct DeleteState;
 
 /// The response to [`Deliver`].
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Reply<R> {
+#[serde(bound = "")]
+pub(crate) struct Reply<M: PeerMessage> {
     /// The outcome of the request, or `None` if it will be sent later in an [`Answer`].
     pub(crate) outcome: Option<Outcome>,
-    /// Always `None`. As in [`Deliver`], the field exists only to include the result type `R` in the message
+    /// Always `None`. As in [`Deliver`], the field exists only to include the result type in the message
     /// schema.
-    pub(crate) of: Option<R>,
+    pub(crate) of: Option<Embedded<M, M::Result>>,
 }
 
 /// The outcome of a request, sent separately if the [`Reply`] did not include it.
@@ -109,4 +112,14 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned + Send + 'static>(value: T)
 
 pub(crate) fn decode<T: Serialize + DeserializeOwned + Send + 'static>(bytes: &[u8]) -> Result<T, String> {
     from_bytes(bytes).map(|Value(value)| value)
+}
+
+#[inline]
+pub(crate) fn encode_result<M: PeerMessage>(result: M::Result) -> Result<Bytes, String> {
+    if M::IS_JSON { encode(Json(result)) } else { encode(result) }
+}
+
+#[inline]
+pub(crate) fn decode_result<M: PeerMessage>(bytes: &[u8]) -> Result<M::Result, String> {
+    if M::IS_JSON { decode_value(bytes).map(Json::into_inner) } else { decode(bytes) }
 }

@@ -26,7 +26,7 @@ pub(crate) enum Admission {
 }
 
 impl<A: Actor, M: PeerMessage> MessageResponse<A, Request<Deliver<M>>> for Admission {
-    fn handle(self, _: &mut A::Context, response: Option<oneshot::Sender<Reply<M::Result>>>) {
+    fn handle(self, _: &mut A::Context, response: Option<oneshot::Sender<Reply<M>>>) {
         let respond = |outcome| drop(response.map(|response| response.send(Reply { outcome, of: None })));
         match self {
             Self::Done(outcome) => respond(Some(outcome)),
