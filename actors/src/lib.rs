@@ -29,7 +29,7 @@
 //! | send to one member | [`Peer::ask`], [`Peer::send`] | [`Peer::cast`] for datagrams; [`Peer::upload`] for streams |
 //! | send to all members | [`Topic::publish`]†; [`Cluster::ask_all`] for queries | [`Cluster::broadcast`] for best-effort notifications; [`Cluster::send_all`] to select the receivers |
 //! | share state | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`] | [`Shared`] for a custom CRDT |
-//! | publish facts about a node | [`ClusterBuilder::tag`] | [`Cluster::set_tags`] to change tags at runtime |
+//! | publish facts about a node | [`ClusterBuilder::tag`] | [`Cluster::set_tag`] and [`Cluster::remove_tag`] to change tags at runtime |
 //! | run work on one node | [`Services::schedule`]†, [`Services::while_claimed`]† | [`Services::fenced`]† for fencing; [`Services::claim`]† for an actor |
 //!
 //! ## Operations and testing

@@ -73,6 +73,8 @@ messages! {
 #[derive(Default)]
 pub(crate) struct OwnUpdate {
     pub(crate) tags: Option<Tags>,
+    /// Single tags to set, or to remove if they have no value.
+    pub(crate) tag_changes: Vec<(String, Option<String>)>,
     pub(crate) meta: Option<Bytes>,
     pub(crate) ip: Option<IpAddr>,
     /// Begins or ends an operator's drain.

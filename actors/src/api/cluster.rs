@@ -24,6 +24,7 @@ use crate::public_types::{AskError, Condition, MemberEvent, Stopped, UpdateError
 mod joining;
 mod security;
 mod sending;
+mod tags;
 
 /// A handle to a running node.
 ///
@@ -247,19 +248,6 @@ impl Cluster {
     #[doc(alias = "NodeMeta", alias = "UpdateNode")]
     pub async fn set_meta(&self, meta: Bytes) -> Result<(), UpdateError> {
         self.node().update(None, Some(meta)).await
-    }
-
-    /// Replaces all tags of this node. Tags are the usual way to publish facts about a node, such as its role
-    /// or zone. If an operator has drained the node, the tag `drain` stays, and counts towards the limit.
-    ///
-    /// Tags are limited to 512 bytes in total; see [`ClusterBuilder::tag`](crate::ClusterBuilder::tag). The
-    /// future completes when this node has applied the change and started to gossip it.
-    ///
-    /// # Errors
-    /// Returns an [`UpdateError`] if the tags are too large, or if the node is overloaded, has left or has
-    /// stopped. The tags are unchanged in that case.
-    pub async fn set_tags(&self, tags: BTreeMap<String, String>) -> Result<(), UpdateError> {
-        self.node().update(Some(tags), None).await
     }
 
     /// Sets the payload of this node's ping acks, like `AckPayload` in HashiCorp memberlist. Prefer

@@ -76,6 +76,15 @@ impl HandleNode {
         self.request_update(|reply| ToState::Update { update: own_update, reply }).await
     }
 
+    pub(crate) async fn change_tags(
+        &self,
+        tag_changes: Vec<(String, Option<String>)>,
+        drain: Option<bool>,
+    ) -> Result<(), UpdateError> {
+        let update = Box::new(OwnUpdate { tag_changes, drain, ..OwnUpdate::default() });
+        self.request_update(|reply| ToState::Update { update, reply }).await
+    }
+
     /// Begins or ends an operator's drain. `tags` replaces the node's other tags in the same update.
     pub(crate) async fn set_drain(&self, is_on: bool, tags: Option<Tags>) -> Result<(), UpdateError> {
         let update = Box::new(OwnUpdate { tags, drain: Some(is_on), ..OwnUpdate::default() });

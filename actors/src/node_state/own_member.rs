@@ -20,7 +20,8 @@ use crate::public_types::UpdateError;
 impl NodeState {
     /// Changes this node's own record.
     pub(super) fn update(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
-        let OwnUpdate { tags, meta, ip, drain } = update;
+        let OwnUpdate { tags, tag_changes, meta, ip, drain } = update;
+        let tags = tags.or_else(|| self.changed_tags(tag_changes));
         let tags = self.tags_with_drain(tags, drain);
 
         // The caller has checked the size, but another update may have been applied since.
@@ -42,6 +43,21 @@ impl NodeState {
         }
         self.publish();
         updated
+    }
+
+    /// Returns this node's tags with the `changes`, or `None` if they have no effect.
+    fn changed_tags(&self, changes: Vec<(String, Option<String>)>) -> Option<Tags> {
+        let state = self.state.borrow();
+        let current = state.members.local().tags();
+
+        let mut tags = current.clone();
+        for (name, value) in changes {
+            match value {
+                Some(value) => tags.insert(name, value),
+                None => tags.remove(&name),
+            };
+        }
+        (tags != *current).then_some(tags)
     }
 
     /// Applies an operator's `command` to the tags of an update. Without a command, an earlier drain stays.
