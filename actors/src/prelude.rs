@@ -1,11 +1,29 @@
 //! The items that most applications need: `use actix_memberlist::prelude::*;`.
 //!
-//! [`SendError`](crate::SendError), [`Condition`](crate::Condition) and [`Request`](crate::Request) are left
-//! out, because `actix::prelude` has items with the same names.
+//! These names are left out, because they would be ambiguous beside other glob imports:
+//!
+//! - [`SendError`](crate::SendError), [`Condition`](crate::Condition) and [`Request`](crate::Request), which
+//!   `actix::prelude` has too.
+//! - [`channel`](crate::channel()), [`Receiver`](crate::Receiver) and [`Sender`](crate::Sender), which the channel
+//!   modules of `std` and tokio have too.
+//! - [`Key`](crate::Key) and [`Subscription`](crate::Subscription), which are common in cookie libraries and in an
+//!   application's database entities.
 
+#[cfg(feature = "testing")]
+#[doc(no_inline)]
+pub use crate::cluster_test;
+#[doc(no_inline)]
+pub use crate::config::Preset;
+#[doc(no_inline)]
+pub use crate::discover::{FromDns, FromFile};
+#[cfg(feature = "testing")]
+#[doc(no_inline)]
+pub use crate::testing::{Deploy, Strikes, TestCluster};
 #[doc(no_inline)]
 pub use crate::{
-    AskError, Cluster, ClusterBuilder, Config, FromPeer, GracefulShutdown, Json, MapOptions, Member,
-    MemberEvent, MemberState, NodeId, Peer, PeerMessage, Replay, SharedCell, SharedCounter, SharedMap,
-    SharedSet, handler_fn,
+    AccusationOutcome, Admit, AskError, BindAddr, Broadcast, BroadcastSent, Cluster, ClusterBuilder, Config,
+    DEFAULT_PORT, FromPeer, GracefulShutdown, JoinError, Json, LeaveReport, MapEvent, MapOptions, Member,
+    MemberEvent, MemberState, NodeEvent, NodeId, Peer, PeerMessage, Readiness, ReadinessCheck, Replay, Seed,
+    Sent, ShareError, SharedCell, SharedCounter, SharedMap, SharedSet, ShutdownError, Until, UserBytes, View,
+    Wire, concurrent_handler_fn, handler_fn,
 };

@@ -6,6 +6,8 @@ pub use crate::KubernetesLeaseStore;
 #[cfg(feature = "postgres")]
 #[doc(no_inline)]
 pub use crate::PostgresLeaseStore;
+#[doc(no_inline)]
+pub use crate::rate_limit::{ClientAddress, RateLimiter, RateLimiterError};
 #[cfg(feature = "actix-session-0_12")]
 #[doc(no_inline)]
 pub use crate::session::ClusterSessionMiddleware;
@@ -15,10 +17,10 @@ pub use crate::session::ClusterSessionMiddleware;
     feature = "tower-sessions-0_15"
 ))]
 #[doc(no_inline)]
-pub use crate::session::{ClusterSessionStore, SessionOptions};
+pub use crate::session::{ClusterSessionStore, SessionError, SessionOptions};
 #[doc(no_inline)]
 pub use crate::{
-    ActorKey, Fenced, FencingToken, JobError, Keyed, KeyedContext, KeyedError, LeaseStore, MemoryLeaseStore,
-    Registration, Run, Schedule, ScheduledJob, ServiceEvent, Services, ServicesError, StopReason, Topic,
-    TopicEvent,
+    ActorKey, Choice, Fenced, FencingToken, JobError, Keyed, KeyedBuilder, KeyedContext, KeyedError,
+    LeaseStore, MemoryLeaseStore, NotHandled, Registration, Run, Schedule, ScheduledJob, ServiceEvent,
+    Services, ServicesError, StopReason, Topic, TopicEvent, Watch,
 };
