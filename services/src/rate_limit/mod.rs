@@ -7,6 +7,8 @@
 #[cfg(feature = "rate-limit-actix-web")]
 mod actix;
 pub(crate) mod allowance;
+#[cfg(feature = "axum")]
+mod axum;
 mod builder;
 mod client_address;
 mod gcra;

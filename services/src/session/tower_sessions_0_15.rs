@@ -1,7 +1,8 @@
 //! Sessions for `tower-sessions` 0.15, which axum and `axum-login` 0.19 use. Requires the feature
 //! `tower-sessions-0_15`.
 //!
-//! Pass a [`ClusterSessionStore`] to `SessionManagerLayer::new`, and add a [`ClusterSessionLayer`] around that layer.
+//! With the feature `axum`, `ClusterSessionStore::layer` returns the complete layer. Otherwise, pass a
+//! [`ClusterSessionStore`] to `SessionManagerLayer::new`, and add a [`ClusterSessionLayer`] around that layer.
 //!
 //! - `create` always chooses a new ID.
 //! - `load` returns an empty record if it is the first load of a request, and the session may be valid on another
@@ -17,6 +18,8 @@ use time::OffsetDateTime;
 use tower_sessions_core::session::{Id as SessionId, Record};
 use tower_sessions_core::session_store::{Error, SessionStore};
 
+#[cfg(feature = "axum")]
+pub use self::complete_layer::CompleteSessionLayer;
 pub use self::layer::{ClusterSessionLayer, ClusterSessionService};
 use super::calls::{Calls, log_discarded_write};
 use super::error::SessionError;
@@ -25,6 +28,8 @@ use super::request::{Intent, Plan};
 use super::state::State;
 use super::store::ClusterSessionStore;
 
+#[cfg(feature = "axum")]
+mod complete_layer;
 mod ids;
 mod layer;
 

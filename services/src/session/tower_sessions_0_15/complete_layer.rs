@@ -1,0 +1,101 @@
+//! The layer of `tower-sessions` and the layer of this library, in the right order and with the same settings.
+
+use std::borrow::Cow;
+
+use tower_layer::Layer;
+use tower_sessions::cookie::SameSite;
+use tower_sessions::{Expiry, SessionManagerLayer};
+
+use super::layer::{ClusterSessionLayer, ClusterSessionService};
+use crate::session::store::ClusterSessionStore;
+
+/// A `SessionManagerLayer` inside a [`ClusterSessionLayer`]. Create it with [`ClusterSessionStore::layer`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct CompleteSessionLayer<L = SessionManagerLayer<ClusterSessionStore>> {
+    outer: ClusterSessionLayer,
+    manager: L,
+}
+
+impl ClusterSessionStore {
+    /// Returns the layer that gives the handlers of an axum router their `tower_sessions::Session`.
+    ///
+    /// The cookie is `Secure`, `HttpOnly` and `SameSite=Strict`. Both the cookie and the session expire when the
+    /// store's [TTL](crate::session::SessionOptions::ttl) has passed since the last change.
+    ///
+    /// ```
+    /// # use {actix_memberlist_services::prelude::*, axum::Router};
+    /// fn with_sessions(routes: Router, sessions: &ClusterSessionStore) -> Router {
+    ///     routes.layer(sessions.layer())
+    /// }
+    /// ```
+    pub fn layer(&self) -> CompleteSessionLayer {
+        let ttl = self.sessions.options.ttl.try_into().unwrap_or(time::Duration::MAX);
+        let manager = SessionManagerLayer::new(self.clone()).with_expiry(Expiry::OnInactivity(ttl));
+        CompleteSessionLayer { outer: ClusterSessionLayer::new(self), manager }
+    }
+}
+
+impl CompleteSessionLayer {
+    /// Sets the name of the cookie. Default: `id`.
+    pub fn with_name(self, name: impl Into<Cow<'static, str>>) -> Self {
+        let name = name.into();
+        Self { outer: self.outer.cookie_name(&name), manager: self.manager.with_name(name) }
+    }
+
+    /// Sets whether browsers send the cookie only over HTTPS. Default: true.
+    pub fn with_secure(self, secure: bool) -> Self {
+        self.map(|manager| manager.with_secure(secure))
+    }
+
+    /// Sets whether browsers hide the cookie from scripts. Default: true.
+    pub fn with_http_only(self, http_only: bool) -> Self {
+        self.map(|manager| manager.with_http_only(http_only))
+    }
+
+    /// Sets the cookie's `SameSite` attribute. Default: `Strict`. A login through another site, as in OAuth, needs `Lax`.
+    pub fn with_same_site(self, same_site: SameSite) -> Self {
+        self.map(|manager| manager.with_same_site(same_site))
+    }
+
+    /// Sets the cookie's path. Default: `/`.
+    pub fn with_path(self, path: impl Into<Cow<'static, str>>) -> Self {
+        self.map(|manager| manager.with_path(path))
+    }
+
+    /// Sets the cookie's domain. By default, only the host that has set the cookie receives it.
+    pub fn with_domain(self, domain: impl Into<Cow<'static, str>>) -> Self {
+        self.map(|manager| manager.with_domain(domain))
+    }
+
+    /// Replaces the store's TTL. `tower-sessions` gives a session with `Expiry::OnSessionEnd` two weeks.
+    /// [`max_lifetime`](crate::session::SessionOptions::max_lifetime) always applies.
+    pub fn with_expiry(self, expiry: Expiry) -> Self {
+        self.map(|manager| manager.with_expiry(expiry))
+    }
+
+    /// Sets whether every request extends its session. By default, only a change does.
+    pub fn with_always_save(self, always_save: bool) -> Self {
+        self.map(|manager| manager.with_always_save(always_save))
+    }
+}
+
+impl<L> CompleteSessionLayer<L> {
+    /// Replaces the `SessionManagerLayer` with a layer that is built from it, such as that of `axum-login` or one with
+    /// signed cookies.
+    ///
+    /// Rename the cookie with [`with_name`](CompleteSessionLayer::with_name) and not in `build`, because the
+    /// [`ClusterSessionLayer`] must know the name too.
+    #[doc(alias = "axum-login", alias = "configure")]
+    pub fn map<M>(self, build: impl FnOnce(L) -> M) -> CompleteSessionLayer<M> {
+        CompleteSessionLayer { outer: self.outer, manager: build(self.manager) }
+    }
+}
+
+impl<S, L: Layer<S>> Layer<S> for CompleteSessionLayer<L> {
+    type Service = ClusterSessionService<L::Service>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        self.outer.layer(self.manager.layer(inner))
+    }
+}
