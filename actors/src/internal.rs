@@ -15,6 +15,7 @@ pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
 use crate::actor_messages::{ToDelegates, WhenAlone};
+pub use crate::api::checked_open::open_with_check;
 pub use crate::api::library_handlers::LibraryHandlers;
 pub use crate::api::probes::{Probe, ProbeResponse, liveness};
 pub use crate::api::readiness::{eligibility, is_stopping, phase_changed, readiness};
@@ -79,6 +80,18 @@ pub fn is_configured_in_code(node: &Cluster) -> bool {
 /// Returns the errors of [`Cluster::set_tags`].
 pub async fn set_drain(node: &Cluster, is_on: bool, tags: Option<Tags>) -> Result<(), UpdateError> {
     node.node().set_drain(is_on, tags).await
+}
+
+/// Sets the tags that have a value and removes those without, in one step. `drain` also begins or ends a drain.
+///
+/// # Errors
+/// Returns the errors of [`Cluster::set_tags`].
+pub async fn change_tags(
+    node: &Cluster,
+    changes: Vec<(String, Option<String>)>,
+    drain: Option<bool>,
+) -> Result<(), UpdateError> {
+    node.node().change_tags(changes, drain).await
 }
 
 /// Saves whether an operator has drained the node. Returns `false` if the node has no rejoin file.

@@ -26,9 +26,34 @@ pub(super) enum CheckProgress {
     WasReady,
 }
 
+/// A check that fails for as long as this value exists.
+pub(super) struct Placeholder<'a> {
+    checks: &'a ReadinessChecks,
+    check: ReadinessCheck,
+}
+
+impl Drop for Placeholder<'_> {
+    fn drop(&mut self) {
+        lock(&self.checks.pending).retain(|check| !check.is(&self.check));
+    }
+}
+
 impl ReadinessChecks {
     pub(super) fn add(&self, check: ReadinessCheck) {
         lock(&self.pending).push(check);
+    }
+
+    pub(super) fn add_placeholder(&self, description: &str) -> Placeholder<'_> {
+        let check = ReadinessCheck::new(description, || false);
+        self.add(check.clone());
+        Placeholder { checks: self, check }
+    }
+
+    /// Adds a check in place of those with the same description, so that repeated calls do not grow the list.
+    pub(super) fn replace(&self, check: ReadinessCheck) {
+        let mut pending = lock(&self.pending);
+        pending.retain(|other| other.description() != check.description());
+        pending.push(check);
     }
 
     /// Returns whether a pending check keeps the replica from getting work.

@@ -5,10 +5,12 @@ use actix::{Addr, Recipient};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
 
+use crate::api::checked_open::open_with_check;
 use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::public_types::message_type::shape;
 use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::readiness::ReadinessCheck;
 use crate::public_types::{Replay, SendError, ShareError};
 use crate::replicator::peer_call::PeerCall;
 use crate::replicator::{MapOptions, Replicator, wire};
@@ -64,13 +66,26 @@ impl Cluster {
     pub async fn shared_map_with<K: Shareable, V: Shareable>(
         &self,
         name: &str,
-        options: MapOptions,
+        mut options: MapOptions,
     ) -> Result<SharedMap<K, V>, ShareError> {
         options.check()?;
         if encoding::names_unordered_collection::<K>() {
             return Err(ShareError::UnorderedKey(std::any::type_name::<K>()));
         }
-        self.open_map(name, Some(options)).await
+
+        // The check belongs to this call, so calls with and without it can open the same map.
+        let has_check = std::mem::take(&mut options.has_readiness_check);
+        let open = self.open_map(name, Some(options));
+        if !has_check {
+            return open.await;
+        }
+
+        let description = format!("the shared value {name:?}");
+        let check = |map: &SharedMap<K, V>| {
+            let replica = map.replica().clone();
+            ReadinessCheck::new(&description, move || !replica.awaits_sync())
+        };
+        open_with_check(self, &description, Box::pin(open), check).await
     }
 
     /// Opens the replicated set called `name`. See [`shared_map_with`](Self::shared_map_with) for the initial

@@ -48,6 +48,7 @@ pub struct MapOptions {
     /// Whether this node confirms a peer's write only after it has saved the write.
     pub(crate) confirms_when_saved: bool,
     pub(crate) journal_from: usize,
+    pub(crate) has_readiness_check: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +82,7 @@ impl MapOptions {
             expires_early: false,
             confirms_when_saved: false,
             journal_from: DEFAULT_JOURNAL_FROM,
+            has_readiness_check: false,
         }
     }
 
@@ -134,6 +136,15 @@ impl MapOptions {
     /// members stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
+    }
+
+    /// Keeps the replica [unready](crate::Cluster::add_readiness_check) while the value opens, and then until it is
+    /// [synced](crate::SyncState::is_synced) or closed. No check remains if opening fails or is cancelled.
+    ///
+    /// Use this option at startup. A replica that is already serving would give up its requests, keys and jobs
+    /// until the value is synced.
+    pub fn with_readiness_check(self) -> Self {
+        Self { has_readiness_check: true, ..self }
     }
 
     pub(crate) fn check(&self) -> Result<(), ShareError> {

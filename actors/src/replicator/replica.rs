@@ -155,6 +155,12 @@ impl Replica {
         self.status.borrow().sync_state
     }
 
+    /// Returns whether the copy is open and has not completed its initial sync.
+    pub(crate) fn awaits_sync(&self) -> bool {
+        let status = self.status.borrow();
+        !status.sync_state.is_synced() && !status.is_closed
+    }
+
     pub(crate) async fn synced(&self) -> Result<(), Stopped> {
         let (mut status, mut closing) = (self.status.follow(), self.node().closing.follow());
         tokio::select! {

@@ -2,12 +2,11 @@
 //!
 //! ```no_run
 //! use actix_memberlist::Cluster;
-//! use actix_memberlist_services::session::{ClusterSessionMiddleware, ClusterSessionStore};
+//! use actix_memberlist_services::prelude::*;
 //! use actix_web::{App, HttpServer};
 //!
 //! async fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
-//!     let store = ClusterSessionStore::open(node).await?;
-//!     node.add_readiness_check(&store);
+//!     let store = ClusterSessionStore::open_with(node, SessionOptions::new().with_readiness_check()).await?;
 //!     let server = HttpServer::new(move || App::new().wrap(ClusterSessionMiddleware::new(&store)));
 //!     server.bind(("127.0.0.1", 8080))?.run().await?;
 //!     Ok(())

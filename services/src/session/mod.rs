@@ -2,12 +2,12 @@
 //!
 //! | framework | feature | module |
 //! |---|---|---|
-//! | `actix-session` 0.12 | `session`, or `actix-session-0_12` | `actix_session_0_12` |
+//! | `actix-session` 0.12 | `actix-web`, `session`, or `actix-session-0_12` | `actix_session_0_12` |
 //! | `actix-session` 0.11, and `actix-identity` 0.9 | `actix-session-0_11` | `actix_session_0_11` |
-//! | `tower-sessions` 0.15, and `axum-login` 0.19 | `tower-sessions-0_15` | `tower_sessions_0_15` |
+//! | `tower-sessions` 0.15, and `axum-login` 0.19 | `axum`, or `tower-sessions-0_15` | `tower_sessions_0_15` |
 //!
-//! Open a [`ClusterSessionStore`] at startup, pass it to
-//! [`Cluster::add_readiness_check`](actix_memberlist::Cluster::add_readiness_check), and give it to the middleware of
+//! Open a [`ClusterSessionStore`] at startup, with [`SessionOptions::with_readiness_check`],
+//! and give it to the middleware of
 //! that module. Stop the HTTP server before the node leaves, as
 //! [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does, because a node that is leaving refuses writes.
 //!

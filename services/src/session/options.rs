@@ -50,6 +50,7 @@ pub struct SessionOptions {
     pub(super) timeout: Duration,
     pub(super) max_bytes: usize,
     pub(super) max_revocation_bytes: usize,
+    pub(super) has_readiness_check: bool,
     place: Place,
 }
 
@@ -64,6 +65,7 @@ impl SessionOptions {
             timeout: Duration::from_secs(10),
             max_bytes: 80 << 20,
             max_revocation_bytes: 80 << 20,
+            has_readiness_check: false,
             place: Place::Nowhere,
         }
     }
@@ -74,8 +76,8 @@ impl SessionOptions {
         Self { name: name.into(), ..self }
     }
 
-    /// Sets the TTL of sessions with `actix-session`, unless the middleware's `session_lifecycle` sets another. Default:
-    /// one day. `tower-sessions` always sets its own expiry.
+    /// Sets the TTL of sessions, unless the middleware or the layer sets another. Default: one day. A
+    /// `SessionManagerLayer` that you create yourself always sets its own expiry.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
     }
@@ -134,6 +136,16 @@ impl SessionOptions {
     #[cfg(feature = "testing")]
     pub fn persist_in_memory(self, store: MemoryStore) -> Self {
         Self { place: Place::Memory(MapOptions::new().persist_in_memory(store)), ..self }
+    }
+
+    /// Keeps the replica [unready](actix_memberlist::Cluster::add_readiness_check) while the store opens, and then
+    /// until it is [synced](super::ClusterSessionStore::sync_state). No check remains if opening fails or is cancelled.
+    pub fn with_readiness_check(self) -> Self {
+        Self { has_readiness_check: true, ..self }
+    }
+
+    pub(super) fn check_description(&self) -> String {
+        format!("the session store {:?}", self.name)
     }
 
     pub(super) fn check(&self) -> Result<(), SessionError> {

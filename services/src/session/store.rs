@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use actix_memberlist::internal::open_with_check;
 use actix_memberlist::{Cluster, MemberState, ReadinessCheck, SendError, SyncState};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -58,6 +59,15 @@ impl ClusterSessionStore {
     ///   store's [files](SessionOptions::persist) are unusable.
     pub async fn open_with(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
         options.check()?;
+        if !options.has_readiness_check {
+            return Self::start(node, options).await;
+        }
+
+        let description = options.check_description();
+        open_with_check(node, &description, Box::pin(Self::start(node, options)), |store| store.into()).await
+    }
+
+    async fn start(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
         let sessions = Arc::new(Sessions::open(node, options).await.map_err(SessionError::Open)?);
         // The first replica proposes its cookie key now, and saves that key before it issues a cookie.
         if sessions.sync_state() == SyncState::First && sessions.cookie_key.current().is_some() {
@@ -211,7 +221,7 @@ impl ClusterSessionStore {
 impl From<&ClusterSessionStore> for ReadinessCheck {
     fn from(store: &ClusterSessionStore) -> Self {
         let sessions = store.sessions.clone();
-        Self::new(format!("the session store {:?}", sessions.options.name), move || {
+        Self::new(sessions.options.check_description(), move || {
             sessions.sync_state().is_synced() && !sessions.cookie_key.has_conflict()
         })
     }

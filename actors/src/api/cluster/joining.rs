@@ -93,9 +93,9 @@ impl Cluster {
         readiness::readiness(self, false)
     }
 
-    /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready". Typical checks
-    /// wait until a shared map is synced, keyed actors have received their keys, or a Raft voter has caught
-    /// up.
+    /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready", for example
+    /// that a cache is warm or a Raft voter has caught up. Shared values, keyed actors and the session store have the
+    /// option [`with_readiness_check`](crate::MapOptions::with_readiness_check) instead.
     ///
     /// Until the check has passed, the replica gets keyed actors and jobs only if no other replica can take
     /// them.
@@ -104,11 +104,9 @@ impl Cluster {
     /// lost quorum, would remove every replica from the load balancer.
     ///
     /// ```
-    /// # use actix_memberlist::{Cluster, MapOptions, ShareError};
-    /// # async fn example(node: Cluster) -> Result<(), ShareError> {
-    /// let flags = node.shared_map_with::<String, bool>("flags", MapOptions::new()).await?;
-    /// node.add_readiness_check(&flags);
-    /// # Ok(())
+    /// # use {actix_memberlist::prelude::*, std::sync::{Arc, OnceLock}};
+    /// # fn example(node: Cluster, prices: Arc<OnceLock<Vec<u64>>>) {
+    /// node.add_readiness_check(ReadinessCheck::new("the price list", move || prices.get().is_some()));
     /// # }
     /// ```
     pub fn add_readiness_check(&self, check: impl Into<ReadinessCheck>) {

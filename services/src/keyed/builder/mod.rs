@@ -184,6 +184,7 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     resumes_after_move: bool,
     max_keys: usize,
     max_state_bytes: usize,
+    has_readiness_check: bool,
 }
 
 /// The callback that reads an actor's state.
@@ -217,6 +218,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             max_state_bytes: DEFAULT_MAX_STATE_BYTES,
             state_types: StateTypes::default(),
             resumes_after_move: false,
+            has_readiness_check: false,
         }
     }
 
@@ -277,6 +279,14 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
+    /// Keeps the replica [unready](actix_memberlist::Cluster::add_readiness_check) until the host has taken over its
+    /// share of the keys. With [`keep_state`](Self::keep_state), the check also stops the rollout of a release that
+    /// can read none of its peers' states. No check is added if the host cannot start.
+    pub fn with_readiness_check(mut self) -> Self {
+        self.has_readiness_check = true;
+        self
+    }
+
     /// Starts hosting this node's share of the keys. The actors run on the current arbiter; see
     /// [`Services::keyed_on_threads`] for an alternative.
     ///
@@ -315,6 +325,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         }
 
         let Self { resumes_after_move, max_keys, max_state_bytes, backup_interval, .. } = self;
+        let has_readiness_check = self.has_readiness_check;
         let inner = self.inner.clone();
         let name = self.name.clone();
         let fencing = self.fencing.clone();
@@ -334,7 +345,13 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             runner: runner(&name, hooks.into_new_body()),
         };
         let host = start_host(&inner, settings)?;
-        Ok((Keyed::new(&inner, name, Some(host.clone())), host))
+        let keyed = Keyed::new(&inner, name, Some(host.clone()));
+
+        // This is the host's thread, so the check exists before the host first runs.
+        if has_readiness_check && let Some(node) = inner.node.upgrade() {
+            node.add_readiness_check(&keyed);
+        }
+        Ok((keyed, host))
     }
 
     fn limits(&self, keeps_state: bool) -> Result<Limits, ServicesError> {
