@@ -26,7 +26,7 @@ async fn application(
     deadline: Duration,
     startup: impl Future<Output = ()>,
 ) -> Result<(), Box<dyn Error>> {
-    let builder = if seed.is_empty() { local("stuck") } else { local("stuck").seeds(seed) };
+    let builder = if seed.is_empty() { local("stuck") } else { local("stuck").seeds(seed.to_owned()) };
     let node = builder.start().await?;
     let shutdown = GracefulShutdown::on_signal(&node)?.deadline(deadline);
 
