@@ -25,6 +25,7 @@ pub use crate::api::shared_types::LocalCopy;
 pub use crate::api::shutdown::requested::{RequestedShutdown, request_shutdown};
 pub use crate::assembly::agent::{for_agent, keyring_error, start_errors};
 pub use crate::assembly::environment::mistakes::{is_unknown_variable, stray_character};
+pub use crate::assembly::environment::parse_dead_retention;
 pub use crate::assembly::environment::written_keys::WrittenKeys;
 pub use crate::handlers::FlowGate;
 pub use crate::joining::decision::{Basis, Decision};

@@ -7,9 +7,11 @@ use std::ffi::OsString;
 use std::fmt::{self, Display};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use memberlist_protocol::config::address::{BindAddr, Seed};
-use memberlist_protocol::config::{ConfigError, Preset, parse};
+use memberlist_protocol::config::{Config, ConfigError, Preset, Span, parse};
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::keyring::Key;
 use memberlist_protocol::membership::check_name;
@@ -33,6 +35,7 @@ const KEY_FILE: &str = "MEMBERLIST_KEY_FILE";
 const KEYRING_FILE: &str = "MEMBERLIST_KEYRING_FILE";
 const REJOIN_FILE: &str = "MEMBERLIST_REJOIN_FILE";
 const PRESET: &str = "MEMBERLIST_PRESET";
+const DEAD_RETENTION: &str = "MEMBERLIST_DEAD_RETENTION";
 const TCP_ONLY: &str = "MEMBERLIST_TCP_ONLY";
 const BOOTSTRAP: &str = "MEMBERLIST_BOOTSTRAP";
 const MACHINE: &str = "MEMBERLIST_MACHINE";
@@ -50,6 +53,7 @@ impl ClusterBuilder {
     ///
     /// The variables have the same names and formats as for the `memberlist agent` command. Later builder
     /// calls override the variables. The exception is `seeds`, which adds to the seeds from the environment.
+    /// [`config`](Self::config) replaces both the preset and the retention.
     ///
     /// | variable | value | default |
     /// |---|---|---|
@@ -61,6 +65,7 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_KEY_FILE` | a file that contains the key; overrides `MEMBERLIST_KEY` | none |
     /// | `MEMBERLIST_LABEL` | the cluster's [label](Self::label) | empty |
     /// | `MEMBERLIST_PRESET` | `lan`, `wan` or `local` | `lan` |
+    /// | `MEMBERLIST_DEAD_RETENTION` | how long a [dead member is remembered](Config::dead_retention), such as `1h` | `3days` |
     /// | `MEMBERLIST_TCP_ONLY` | `true` if the network has [no UDP](Self::tcp_only) | `false` |
     /// | `MEMBERLIST_BOOTSTRAP` | `true` to become ready [without the seeds](Self::bootstrap) | `false` |
     /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
@@ -158,6 +163,9 @@ impl Variables {
         builder.plan.is_from_env = true;
         if let Some(preset) = self.parse(PRESET, str::parse::<Preset>) {
             builder = builder.config(preset.into());
+        }
+        if let Some(dead_retention) = self.parse(DEAD_RETENTION, parse_dead_retention) {
+            Arc::make_mut(&mut builder.plan.config).dead_retention = dead_retention;
         }
         if let Some(on) = self.parse(TCP_ONLY, parse::switch) {
             builder = builder.tcp_only(on);
@@ -269,6 +277,17 @@ impl Variables {
     fn unknown(&self) -> impl Iterator<Item = &str> {
         self.unread.iter().filter(|(name, value)| is_unknown_variable(name, value)).map(|(name, _)| &**name)
     }
+}
+
+/// Parses a value for [`Config::dead_retention`].
+///
+/// # Errors
+/// Fails if the text is not a duration within the setting's range.
+pub fn parse_dead_retention(text: &str) -> Result<Duration, String> {
+    let dead_retention = text.parse::<Span>().map_err(|error| error.to_string())?.0;
+    let config = Config { dead_retention, ..Config::lan() };
+    config.validate().map_err(|error| error.to_string())?;
+    Ok(dead_retention)
 }
 
 fn parse_machine(name: &str) -> Result<String, String> {

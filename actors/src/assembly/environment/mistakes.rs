@@ -7,7 +7,7 @@ pub(super) const PREFIX: &str = "MEMBERLIST_";
 /// The variables of a node, its shutdown, the admin server, the CLI and tests, without their prefix.
 const KNOWN_SUFFIXES: &str = "NAME BIND ADVERTISE JOIN LABEL KEY KEY_FILE KEYRING_FILE REJOIN_FILE PRESET \
     TCP_ONLY BOOTSTRAP DRAIN_DELAY SHUTDOWN_DEADLINE HTTP NODE SOCKET URL TOKEN TOKEN_FILE TEST_SEED \
-    MACHINE ACCEPT_UNREADABLE_STATES";
+    MACHINE ACCEPT_UNREADABLE_STATES DEAD_RETENTION";
 
 /// Returns whether a variable has the prefix `MEMBERLIST_`, although an application does not read it.
 pub fn is_unknown_variable(name: &str, value: &OsStr) -> bool {

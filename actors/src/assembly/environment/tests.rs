@@ -1,5 +1,3 @@
-use memberlist_protocol::config::Config;
-
 use super::*;
 
 const SECRET: &str = "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60";
@@ -35,6 +33,27 @@ fn each_variable_reaches_its_setting() {
     assert_eq!(plan.keyring.unwrap().list(), [SECRET.parse::<Key>().unwrap()]);
     assert!(plan.keyring_file.is_some() && plan.store.is_some() && plan.bootstraps);
     assert_eq!(*plan.config, Config::wan());
+}
+
+#[test]
+fn dead_retention_changes_one_setting_of_the_preset() {
+    let config = |text| builder(&[(PRESET, "wan"), (DEAD_RETENTION, text)]).unwrap().plan.config;
+    let expected = Config { dead_retention: Duration::from_secs(5400), ..Config::wan() };
+    for text in ["90m", "1h30m", "1.5H", "1 hour 30 minutes", "\"90min\"", " 5400s\r\n"] {
+        assert_eq!(*config(text), expected, "{text:?}");
+    }
+    assert_eq!(*config(""), Config::wan());
+}
+
+#[test]
+fn dead_retention_needs_a_unit_and_a_value_in_its_range() {
+    for text in ["1ms", "366days"] {
+        assert!(builder(&[(DEAD_RETENTION, text)]).is_ok(), "{text}");
+    }
+    for text in ["0", "366days 1s", "3600", "-1h"] {
+        let error = builder(&[(DEAD_RETENTION, text)]).unwrap_err();
+        assert_eq!(error.variables().collect::<Vec<_>>(), [DEAD_RETENTION], "{text}");
+    }
 }
 
 #[test]
@@ -111,6 +130,7 @@ fn key_in_a_wrong_place_is_not_shown() {
         (KEY_FILE, SECRET),
         (KEYRING_FILE, SECRET),
         (PRESET, SECRET),
+        (DEAD_RETENTION, SECRET),
         (BIND, &url),
         (JOIN, &url),
     ] {

@@ -6,10 +6,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::Duration;
 
 use actix_memberlist::config::address::Host;
 use actix_memberlist::config::{Preset, parse};
-use actix_memberlist::internal::{WrittenKeys, for_agent, read_text_file};
+use actix_memberlist::internal::{WrittenKeys, for_agent, parse_dead_retention, read_text_file};
 use actix_memberlist::tls::TlsError;
 use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, DEFAULT_PORT, Seed};
 use actix_memberlist_admin::internal::sockets;
@@ -68,6 +69,9 @@ pub(crate) struct Options {
     /// Timing preset for the network: lan, wan or local
     #[arg(long, env = "MEMBERLIST_PRESET")]
     preset: Option<Preset>,
+    /// How long to remember a dead member, such as 1h [default: 3days]
+    #[arg(long, env = "MEMBERLIST_DEAD_RETENTION", value_name = "DURATION", value_parser = parse_dead_retention)]
+    dead_retention: Option<Duration>,
     /// Send all traffic over TCP, for networks without UDP. Set this on all nodes
     #[arg(long, env = "MEMBERLIST_TCP_ONLY", value_name = "BOOL", value_parser = parse::switch)]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
@@ -91,6 +95,22 @@ impl Options {
     /// Returns the options of an agent that is started with only `--config`.
     pub(crate) fn with_only(config: &Path) -> Self {
         Self { config: Some(config.to_owned()), ..Self::default() }
+    }
+
+    /// Reads the settings file, if there is one, and applies the options that change its `[cluster]` table.
+    fn read_file(&self) -> Result<(File, toml::Table, Problems), Failure> {
+        let (mut file, table, problems) = match &self.config {
+            Some(path) => problems::read(path, self.preset)?,
+            None => {
+                let cluster = self.preset.unwrap_or_default().into();
+                (File { cluster, ..File::default() }, toml::Table::new(), Problems::default())
+            }
+        };
+
+        if let Some(dead_retention) = self.dead_retention {
+            file.cluster.dead_retention = dead_retention;
+        }
+        Ok((file, table, problems))
     }
 }
 
@@ -159,13 +179,7 @@ impl Settings {
     /// Reads the agent's settings. Returns the valid settings, together with a list of the problems with the
     /// invalid settings.
     pub(crate) fn read(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
-        let (file, table, mut problems) = match &options.config {
-            Some(path) => problems::read(path, options.preset)?,
-            None => {
-                let cluster = options.preset.unwrap_or_default().into();
-                (File { cluster, ..File::default() }, toml::Table::new(), Problems::default())
-            }
-        };
+        let (file, table, mut problems) = options.read_file()?;
         let name = options
             .name
             .or(file.name)

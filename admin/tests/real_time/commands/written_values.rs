@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use memberlist_tests::process::Process;
 
-use crate::real_time::agents::{TestDir, first_line};
+use crate::real_time::agents::{Agent, TestDir, count, first_line};
 
 /// Starts an agent with the given variables, and returns its warnings.
 fn warnings(test: &str, variables: &[(&str, &str)]) -> Vec<String> {
@@ -22,7 +22,8 @@ fn warnings(test: &str, variables: &[(&str, &str)]) -> Vec<String> {
 
 #[test]
 fn agent_treats_empty_variables_as_unset() {
-    let empty = "CONFIG ADVERTISE KEYRING_FILE REJOIN_FILE PRESET TCP_ONLY BOOTSTRAP HTTP TOKEN TOKEN_FILE";
+    let empty = "CONFIG ADVERTISE KEYRING_FILE REJOIN_FILE PRESET TCP_ONLY BOOTSTRAP HTTP TOKEN TOKEN_FILE \
+        DEAD_RETENTION";
     let names: Vec<_> = empty.split(' ').map(|suffix| format!("MEMBERLIST_{suffix}")).collect();
     let mut variables: Vec<_> = names.iter().map(|name| (&**name, "")).collect();
     variables.extend([("MEMBERLIST_PORT", "tcp://10.0.0.1:7946"), ("MEMBERLIST_LOG", "info")]);
@@ -46,6 +47,25 @@ fn agent_warns_about_likely_mistakes() {
             "{lines:?}"
         );
     }
+}
+
+#[test]
+fn dead_retention_variable_overrides_the_settings_file() {
+    let dir = TestDir::new("retention");
+    let peer = Agent::start(&dir, "n2", "127.0.0.1:0", &[]);
+    let settings = dir.file("n1.toml");
+    std::fs::write(&settings, "[cluster]\npreset = 'local'\ndead_retention = '1day'").unwrap();
+    let mut program = dir.program();
+    program.args(["--json", "agent", "--name", "n1", "--bind", "127.0.0.1:0", "--join", &peer.addr]);
+    program.args(["--config", &settings, "--key-file", &dir.file("key")]);
+
+    program.env("MEMBERLIST_DEAD_RETENTION", "\"0.1 s\"\r");
+    let mut agent = Process::spawn(program.stdout(Stdio::piped()).stderr(Stdio::null()));
+    assert_eq!(first_line(&mut agent)["event"], "started");
+    dir.until("n1", |answer| count(answer, "alive") == 2);
+
+    drop(peer);
+    dir.until("n1", |answer| answer["members"].as_array().unwrap().len() == 1);
 }
 
 #[test]
