@@ -1,5 +1,7 @@
 //! The service's routes on a cluster in virtual time: `cargo test --example web_service --features web-tests`.
 
+mod websockets;
+
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 

@@ -13,6 +13,9 @@ const SOCKETS: usize = 1000;
 /// A close frame with the code 1012.
 const SERVICE_RESTART: [u8; 4] = [0x88, 2, 0x03, 0xf4];
 
+const PING: [u8; 2] = [0x89, 0];
+const MASKED_PONG: [u8; 6] = [0x8a, 0x80, 0, 0, 0, 0];
+
 fn connect(replica: &Replica, user: usize) -> TcpStream {
     let mut socket = TcpStream::connect(&replica.http_addr).unwrap();
     socket.set_read_timeout(Some(WAIT_LIMIT)).unwrap();
@@ -35,6 +38,18 @@ fn read<const LEN: usize>(socket: &mut TcpStream) -> [u8; LEN] {
     bytes
 }
 
+/// Reads a frame with a payload of two bytes. On a slow machine, pings may precede that frame.
+fn next_frame(socket: &mut TcpStream) -> Vec<u8> {
+    loop {
+        let head = read(socket);
+        if head != PING {
+            return [head, read(socket)].concat();
+        }
+        // The replica may have exited by now.
+        let _ = socket.write_all(&MASKED_PONG);
+    }
+}
+
 #[test]
 fn shutdown_closes_a_thousand_websockets_with_a_close_frame() {
     rlimit::increase_nofile_limit(8 * SOCKETS as u64).unwrap();
@@ -44,10 +59,10 @@ fn shutdown_closes_a_thousand_websockets_with_a_close_frame() {
     let online = || http(&staying.http_addr, "GET", "/online", "").1.matches("user-").count();
     wait_until("the presence of all users", || online() == SOCKETS);
     http(&staying.http_addr, "POST", "/announcements", "hi");
-    sockets.iter_mut().for_each(|socket| assert_eq!(&read(socket), b"\x81\x02hi"));
+    sockets.iter_mut().for_each(|socket| assert_eq!(&next_frame(socket), b"\x81\x02hi"));
 
     stopping.terminate();
-    sockets.iter_mut().for_each(|socket| assert_eq!(read(socket), SERVICE_RESTART));
+    sockets.iter_mut().for_each(|socket| assert_eq!(next_frame(socket), SERVICE_RESTART));
     assert_eq!(deployment.log_lines_with("has not stopped in time"), [""; 0]);
     wait_until("the end of their presence", || online() == 0);
 }
