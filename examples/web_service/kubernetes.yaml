@@ -1,4 +1,4 @@
-# The web service as a Deployment. Build an image named `web-service` that runs it, and create the cluster's key:
+# The web service as a Deployment. Build its image from the Containerfile in this directory, and create the cluster's key:
 #   kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
 apiVersion: apps/v1
 kind: Deployment
@@ -31,6 +31,9 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: { app: web-service }
+          # Count only the pods of one release. Otherwise, the new pods avoid the hosts of the old pods, and may all end up
+          # on one host. This field requires Kubernetes 1.27.
+          matchLabelKeys: [pod-template-hash]
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -48,6 +51,8 @@ spec:
             - { name: MEMBERLIST_JOIN, value: "web-service-peers:7946" }
             - { name: MEMBERLIST_KEY, valueFrom: { secretKeyRef: { name: web-service, key: key } } }
             - { name: MEMBERLIST_SHUTDOWN_DEADLINE, value: 15s }
+            # A lost pod never returns under its name, so it should not count as a dead member for three days.
+            - { name: MEMBERLIST_DEAD_RETENTION, value: 1h }
             # In a cluster with only IPv6, use "[::]:8080".
             - { name: HTTP_ADDR, value: "0.0.0.0:8080" }
             - { name: DATA_DIR, value: /data }
