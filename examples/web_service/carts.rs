@@ -66,7 +66,7 @@ impl Handler<ListItems> for Cart {
 pub(crate) struct Carts(Keyed);
 
 impl Carts {
-    pub(crate) fn start(node: &Cluster, services: &Services) -> Result<Self, ServicesError> {
+    pub(crate) fn start(services: &Services) -> Result<Self, ServicesError> {
         let carts = services
             .keyed("cart", async |_user| Ok(Cart::default()))
             .handles::<AddItem>()
@@ -77,8 +77,8 @@ impl Carts {
             .state_kind("shop.Cart/1")
             .max_keys(MAX_CARTS)
             .max_state_bytes(MAX_TOTAL_BYTES)
+            .with_readiness_check()
             .start()?;
-        node.add_readiness_check(&carts);
         Ok(Self(carts))
     }
 }

@@ -19,12 +19,11 @@ impl Flags {
         node: &Cluster,
         data_dir: Option<&std::path::Path>,
     ) -> Result<Self, Box<dyn Error>> {
-        let mut options = MapOptions::new().max_bytes(MAX_BYTES);
+        let mut options = MapOptions::new().max_bytes(MAX_BYTES).with_readiness_check();
         if let Some(dir) = data_dir {
             options = options.persist(dir.join("flags"));
         }
         let flags = node.shared_map_with("flags", options).await?;
-        node.add_readiness_check(&flags);
         Ok(Self(flags))
     }
 }

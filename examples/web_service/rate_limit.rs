@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist_services::Services;
-use actix_memberlist_services::rate_limit::{RateLimiter, RateLimiterError};
+use actix_memberlist_services::prelude::*;
 use actix_web::dev::HttpServiceFactory;
 use actix_web::{HttpResponse, web};
 

@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-use actix_memberlist::Cluster;
-use actix_memberlist_services::session::{ClusterSessionMiddleware, ClusterSessionStore, SessionOptions};
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
 use actix_session::Session;
 use actix_web::error::{ErrorServiceUnavailable, ErrorUnauthorized};
 use actix_web::web::{Data, Path};
@@ -13,13 +13,11 @@ pub(crate) async fn open(
     node: &Cluster,
     data_dir: Option<&std::path::Path>,
 ) -> Result<ClusterSessionStore, Box<dyn Error>> {
-    let mut options = SessionOptions::new();
+    let mut options = SessionOptions::new().with_readiness_check();
     if let Some(dir) = data_dir {
         options = options.persist(dir);
     }
-    let store = ClusterSessionStore::open_with(node, options).await?;
-    node.add_readiness_check(&store);
-    Ok(store)
+    Ok(ClusterSessionStore::open_with(node, options).await?)
 }
 
 pub(crate) fn middleware(store: &ClusterSessionStore) -> ClusterSessionMiddleware {

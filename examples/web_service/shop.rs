@@ -3,11 +3,9 @@
 use std::error::Error;
 use std::time::Duration;
 
-use actix_memberlist::Cluster;
+use actix_memberlist::prelude::*;
 use actix_memberlist_admin::ClusterData;
-use actix_memberlist_services::rate_limit::RateLimiter;
-use actix_memberlist_services::session::ClusterSessionStore;
-use actix_memberlist_services::{KeyedError, NotHandled, Services};
+use actix_memberlist_services::prelude::*;
 use actix_web::dev::HttpServiceFactory;
 use actix_web::error::{ErrorServiceUnavailable, ErrorUriTooLong};
 use actix_web::web::{self, Data};
@@ -44,7 +42,7 @@ impl Shop {
             sessions: Data::new(sessions),
             flags: Data::new(flags),
             rate_limit: rate_limit::start(&services)?,
-            carts: Data::new(Carts::start(node, &services)?),
+            carts: Data::new(Carts::start(&services)?),
             lobby: Data::new(Lobby::new(&services)),
         })
     }

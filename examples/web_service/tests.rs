@@ -5,8 +5,7 @@ mod websockets;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use actix_memberlist::testing::{Deploy, TestCluster};
-use actix_memberlist::{Cluster, cluster_test};
+use actix_memberlist::prelude::*;
 use actix_web::App;
 use actix_web::cookie::Cookie;
 use actix_web::http::{Method, StatusCode};
@@ -15,6 +14,7 @@ use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use crate::settings::Settings;
 use crate::shop::Shop;
 
+/// Runs the same startup as `main`, without files.
 async fn app(node: Cluster) -> Shop {
     let settings = Settings {
         http_addr: String::new(),

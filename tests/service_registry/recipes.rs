@@ -159,7 +159,7 @@ fn user_is_notified_on_each_replica_to_which_it_is_connected() {
 }
 
 async fn start_rooms(node: Cluster) -> Rooms {
-    Rooms::start(&node, Services::start(&node).await.unwrap()).unwrap()
+    Rooms::start(Services::start(&node).await.unwrap()).unwrap()
 }
 
 /// Follows room 1 on a replica, and returns the lines that are shown.

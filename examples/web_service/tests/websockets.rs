@@ -3,8 +3,7 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
-use actix_memberlist::testing::TestCluster;
-use actix_memberlist::{GracefulShutdown, cluster_test};
+use actix_memberlist::prelude::*;
 use actix_web::App;
 use actix_web::body::{BoxBody, MessageBody, to_bytes};
 use actix_web::dev::Payload;

@@ -69,15 +69,15 @@ pub struct Rooms {
 }
 
 impl Rooms {
-    pub fn start(node: &Cluster, services: Services) -> Result<Self, ServicesError> {
+    pub fn start(services: Services) -> Result<Self, ServicesError> {
         let actors = services
             .keyed("room", async |_| Ok(Room::default()))
             .handles::<Post>()
             .handles::<LinesFrom>()
             .keep_state()
             .keep_for(Duration::from_secs(7 * 24 * 3600))
+            .with_readiness_check()
             .start()?;
-        node.add_readiness_check(&actors);
         Ok(Self { services, actors })
     }
 
