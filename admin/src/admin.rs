@@ -83,6 +83,7 @@ impl Admin {
             requests: Semaphore::new(MAX_REQUESTS),
             imports: Semaphore::new(1),
             left: Notify::new(),
+            shutdown_requested: Notify::new(),
             save_tags: OnceLock::new(),
             logs: OnceLock::new(),
             recent: Mutex::default(),
@@ -154,8 +155,19 @@ impl Admin {
     }
 
     /// Waits until the node has left the cluster at an operator's request.
+    ///
+    /// An application that runs a [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does not need this method,
+    /// because the request begins that shutdown. This method then returns at the end of the shutdown.
     pub async fn left(&self) {
-        self.0.left.notified().await;
+        // In this order, a cancelled call does not consume the notification.
+        let shut_down = async {
+            stopped(&self.0.node).await;
+            self.0.shutdown_requested.notified().await;
+        };
+        tokio::select! {
+            () = self.0.left.notified() => {}
+            () = shut_down => {}
+        }
     }
 }
 

@@ -19,6 +19,7 @@ mod data;
 mod events;
 mod health;
 mod keys;
+mod leave;
 mod members;
 mod raft;
 
@@ -65,7 +66,7 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/doctor", "GET", to(health::doctor)))
         .service(path("/v1/join", "POST", to(control::join)))
         .service(path("/v1/bootstrap", "POST", to(control::bootstrap)))
-        .service(path("/v1/leave", "POST", to(control::leave)))
+        .service(path("/v1/leave", "POST", to(leave::leave)))
         .service(path("/v1/force-leave", "POST", to(control::force_leave)))
         .service(path("/v1/drain", "POST", to(control::drain)))
         .service(path("/v1/tags", "POST", to(control::tags)))

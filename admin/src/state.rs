@@ -1,10 +1,11 @@
 //! The state shared by the admin routes of a node.
 
+use std::cell::Cell;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use actix_memberlist::Cluster;
-use actix_memberlist::internal::{Probe, lock};
+use actix_memberlist::internal::{Probe, RequestedShutdown, lock};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::clock::now;
@@ -22,6 +23,11 @@ pub(crate) type SaveTags = Arc<dyn Fn(&Cluster) -> io::Result<()> + Send + Sync>
 /// Marks the requests of a server that serves only the admin routes.
 pub(crate) struct OwnServer;
 
+/// Delays the application's exit until a connection has closed, so that its last response is written. Only the
+/// connections of an [`OwnServer`] have this value.
+#[derive(Default)]
+pub(crate) struct ExitGuard(pub(crate) Cell<Option<RequestedShutdown>>);
+
 pub(crate) struct AdminState {
     pub(crate) node: Cluster,
     pub(crate) data: ClusterData,
@@ -37,6 +43,7 @@ pub(crate) struct AdminState {
     /// Allows one import at a time, because its file is held in memory.
     pub(crate) imports: Semaphore,
     pub(crate) left: Notify,
+    pub(crate) shutdown_requested: Notify,
     pub(crate) save_tags: OnceLock<SaveTags>,
     pub(crate) logs: OnceLock<LogLines>,
     pub(crate) recent: Mutex<Recent>,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
-use std::time::Duration;
 
 use actix_memberlist::JoinState;
 use actix_memberlist::internal::{DRAIN_TAG, save_drain, set_drain};
@@ -16,9 +15,6 @@ use super::{Answer, answer};
 use crate::absent;
 use crate::refused::Refused;
 use crate::state::AdminState;
-
-/// Maximum time to spend notifying peers that this node is leaving.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length of a logged command, in characters.
 const MAX_LOGGED_LEN: usize = 300;
@@ -70,13 +66,6 @@ pub(super) async fn bootstrap(admin: Data<AdminState>) -> Answer {
     };
     let (state, view) = (logged("bootstrap", outcome)?, admin.node.view());
     answer(&admin, json!({ "members": view.alive_count(), "joined": state.is_ready() }))
-}
-
-/// Leaves the cluster and notifies the application through [`Admin::left`](crate::Admin::left).
-pub(super) async fn leave(admin: Data<AdminState>) -> Answer {
-    let report = logged("leave", admin.node.leave(LEAVE_TIMEOUT).await.map_err(Refused::conflict))?;
-    admin.left.notify_one();
-    answer(&admin, json!({ "announced": report.announced }))
 }
 
 #[derive(Deserialize)]

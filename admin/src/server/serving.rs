@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::sockets::{self, SocketFile};
 use crate::access::{Access, trust_socket};
 use crate::admin::Admin;
-use crate::state::OwnServer;
+use crate::state::{ExitGuard, OwnServer};
 
 /// Maximum number of open connections per server.
 const MAX_CONNECTIONS: usize = 256;
@@ -57,7 +57,10 @@ impl Serving {
         let server =
             HttpServer::new(move || App::new().app_data(OwnServer).service(admin.scope("", access.clone())));
         let server = server.workers(1).max_connections(MAX_CONNECTIONS).disable_signals();
-        let server = server.shutdown_timeout(SHUTDOWN_TIMEOUT_SECS).on_connect(trust_socket);
+        let server = server.shutdown_timeout(SHUTDOWN_TIMEOUT_SECS).on_connect(|connection, data| {
+            trust_socket(connection, data);
+            data.insert(ExitGuard::default());
+        });
         match listener {
             Listener::Http(listener) => server.listen(listener).map(HttpServer::run),
             #[cfg(unix)]

@@ -6,6 +6,7 @@ mod changes;
 mod findings;
 mod forms;
 mod leaks;
+mod leave;
 mod rollouts;
 mod signals;
 mod startup;

@@ -18,6 +18,7 @@ mod data;
 mod doctor;
 mod jobs;
 mod keys;
+mod leave;
 mod maps;
 mod members;
 mod raft;
@@ -109,7 +110,7 @@ pub(crate) enum NodeCommand {
     },
     /// Make the node ready although its seeds are unreachable or refuse it; this may found a second cluster
     Bootstrap,
-    /// Leave the cluster gracefully; an agent then exits
+    /// Leave the cluster gracefully; an agent exits, and an application runs its graceful shutdown
     Leave,
     /// Mark a dead member as permanently gone
     ForceLeave {
@@ -240,14 +241,7 @@ pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result
                 }
             })
         }
-        NodeCommand::Leave => {
-            let answer = node.post("/v1/leave", &json!({})).await?;
-            let to_text = |answer: &Value| match answer["announced"] == true {
-                true => "left",
-                false => "left, but no peer received the leave message; peers will declare the node dead",
-            };
-            print_object(&answer, json, |answer| to_text(answer).to_owned())
-        }
+        NodeCommand::Leave => leave::leave(&node, json).await,
         NodeCommand::ForceLeave { name } => {
             let answer = node.post("/v1/force-leave", &json!({ "name": name })).await?;
             print_object(&answer, json, |_| {
