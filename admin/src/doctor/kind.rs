@@ -210,7 +210,9 @@ impl Kind {
                  change the other members."
             }
             Self::DuplicateName => "Stop the second node, or give it a unique name.",
-            Self::Certificate => "Renew the certificate.",
+            Self::Certificate => {
+                "Renew the certificate. An application must then restart, or call Tls::replace."
+            }
             Self::JobOverdue => "Look for a run that hangs, a blocked thread or an unreachable lease store.",
             Self::JobRecordAhead => "Check the clocks of that node and of the replicas that ran the job.",
             Self::JobCrashes => "Check whether the job runs out of memory or aborts the process.",

@@ -108,7 +108,8 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
         create_directory().map_err(with_path)?;
     }
     if UnixStream::connect(path).is_ok() {
-        let why = "another agent is listening on this socket; give each agent its own --name or --socket";
+        let why = "another agent is listening on this socket; give each agent its own --name or --socket, \
+            and each application its own MEMBERLIST_NAME or MEMBERLIST_SOCKET";
         // The other agent may be this node's previous process, which is still leaving.
         return Err(io::Error::new(io::ErrorKind::AddrInUse, format!("{}: {why}", path.display())));
     }

@@ -2,3 +2,4 @@
 
 mod architecture;
 mod documentation;
+mod operations;

@@ -287,8 +287,8 @@ fn sole_agent() -> Result<PathBuf, Failure> {
     let mut alive = sockets::alive();
     match alive.len() {
         0 => Err(Failure::NoNode(format!(
-            "no running agent found in {}; start an agent with `memberlist agent`, run as root to \
-                reach a system service, or pass --socket or --url",
+            "no running agent found in {}; start an agent with `memberlist agent` or an AdminServer in \
+                your application, run as root to reach a system service, or pass --socket or --url",
             sockets::directory().display()
         ))),
         1 => Ok(alive.remove(0)),

@@ -52,7 +52,7 @@ enum Command {
         /// Write the key to this new file, readable only by the current user
         file: Option<std::path::PathBuf>,
     },
-    /// Print a template for the settings file
+    /// Print a template for an agent's settings file
     Init,
     /// Print the alerting rules for Prometheus
     Rules,

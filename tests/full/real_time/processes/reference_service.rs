@@ -2,6 +2,7 @@
 
 mod on_call;
 mod one_replica;
+mod operations;
 mod replicas;
 mod runtimes;
 mod short;
@@ -213,6 +214,7 @@ fn wrong_environment_ends_the_process_with_the_name_of_the_variable() {
         ("MEMBERLIST_KEY", short_key),
         ("MEMBERLIST_NAME", "web "),
         ("MEMBERLIST_DRAIN_DELAY", "6"),
+        ("MEMBERLIST_DEAD_RETENTION", "3600"),
         ("MEMBERLIST_SHUTDOWN_DEADLINE", KEY),
         ("MEMBERLIST_BIND", "127.0.0.1:70000"),
         ("MEMBERLIST_JOIN", "127.0.0.1:port"),

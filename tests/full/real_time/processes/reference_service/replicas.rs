@@ -237,7 +237,7 @@ impl Replica {
         self.wait_for_exit(signalled);
     }
 
-    fn wait_for_exit(mut self, signalled: Instant) {
+    pub fn wait_for_exit(mut self, signalled: Instant) {
         wait_until("the exit", || self.process.try_wait().unwrap().is_some());
         assert!(self.process.wait().unwrap().success());
         eprintln!("web-{} exited {:?} after the signal", self.identity, signalled.elapsed());
