@@ -110,3 +110,17 @@ fn drain_whose_tag_does_not_fit_is_reported_and_has_no_later_effect() {
         assert!(!is_drained(&node));
     });
 }
+
+#[test]
+fn tags_command_undoes_no_concurrent_change() {
+    with_cluster(1, Config::lan(), 1, async |world| {
+        let node = &world.nodes[0];
+        let admin = Admin::new(node).unwrap();
+
+        let command = post(&admin, "/v1/tags", json!({ "set": { "role": "web" } }));
+        let (changed, (_, answer)) = tokio::join!(node.set_tag("load", "3"), command);
+
+        changed.unwrap();
+        assert_eq!(answer["tags"], json!({ "load": "3", "role": "web" }));
+    });
+}

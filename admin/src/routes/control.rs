@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io;
 
 use actix_memberlist::JoinState;
-use actix_memberlist::internal::{DRAIN_TAG, save_drain, set_drain};
+use actix_memberlist::internal::{DRAIN_TAG, change_tags, save_drain, set_drain};
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, block};
 use serde::Deserialize;
@@ -122,7 +122,7 @@ pub(super) async fn tags(admin: Data<AdminState>, asked: Json<TagChanges>) -> An
     let commands = [("tags set ", format_tags(&set)), ("tags delete ", delete.join(" "))];
     let commands = commands.iter().filter(|(_, tags)| !tags.is_empty());
     let command = commands.map(|(what, tags)| format!("{what}{tags}")).collect::<Vec<_>>().join(", ");
-    let mut tags = own_tags(&admin);
+    let tags = own_tags(&admin);
     if let Some(name) = delete.iter().find(|name| !tags.contains_key(*name)) {
         return logged(
             command,
@@ -131,27 +131,24 @@ pub(super) async fn tags(admin: Data<AdminState>, asked: Json<TagChanges>) -> An
     }
 
     let names_drain = set.keys().chain(&delete).any(|name| name == DRAIN_TAG);
-    tags.retain(|name, _| !delete.contains(name));
-    tags.extend(set);
-    let saved = logged(command, set_tags(&admin, tags.clone(), names_drain).await)?;
-    answer(&admin, json!({ "tags": tags, "saved": saved }))
+    let drain = names_drain.then(|| set.contains_key(DRAIN_TAG));
+    let deleted = delete.into_iter().map(|name| (name, None));
+    let changes = deleted.chain(set.into_iter().map(|(name, value)| (name, Some(value))));
+
+    let saved = logged(command, change_and_save(&admin, changes.collect(), drain).await)?;
+    answer(&admin, json!({ "tags": own_tags(&admin), "saved": saved }))
 }
 
-/// Sets the node's tags, and then saves them. Returns `false` if the application does not save tags.
+/// Changes the node's tags, and then saves them. Returns `false` if the application does not save tags.
 ///
 /// A command that names the tag of a drain also acts like `drain` or `drain --off`.
-async fn set_tags(
+async fn change_and_save(
     admin: &AdminState,
-    tags: BTreeMap<String, String>,
-    names_drain: bool,
+    changes: Vec<(String, Option<String>)>,
+    drain: Option<bool>,
 ) -> Result<bool, Refused> {
-    let in_file = if names_drain {
-        set_drain(&admin.node, tags.contains_key(DRAIN_TAG), Some(tags)).await?;
-        save_drain(&admin.node).await
-    } else {
-        admin.node.set_tags(tags).await?;
-        Ok(false)
-    };
+    change_tags(&admin.node, changes, drain).await?;
+    let in_file = if drain.is_some() { save_drain(&admin.node).await } else { Ok(false) };
     in_file.and(save_tags(admin).await).map_err(unsaved("the tags are changed"))
 }
 
