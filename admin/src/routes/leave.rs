@@ -6,9 +6,8 @@ use std::time::Duration;
 use actix_memberlist::LeaveReport;
 use actix_memberlist::internal::request_shutdown;
 use actix_web::http::ConnectionType;
-use actix_web::web::{Data, Query};
+use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse, ResponseError};
-use serde::Deserialize;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -23,15 +22,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for an application's shutdown. After 60 s, the CLI would report an unreachable node.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(55);
 
-#[derive(Deserialize)]
-pub(super) struct Options {
-    /// Whether the client understands status 202. Up to version 0.1.4, the CLI prints "left" after any success.
-    #[serde(default)]
-    accept_pending: bool,
-}
-
 /// Responds with status 200 only if the node has left.
-pub(super) async fn leave(admin: Data<AdminState>, options: Query<Options>, request: HttpRequest) -> Answer {
+pub(super) async fn leave(admin: Data<AdminState>, request: HttpRequest) -> Answer {
     let Some(mut shutdown) = request_shutdown(&admin.node) else {
         let report = logged("leave", admin.node.leave(LEAVE_TIMEOUT).await.map_err(Refused::conflict))?;
         admin.left.notify_one();
@@ -42,7 +34,8 @@ pub(super) async fn leave(admin: Data<AdminState>, options: Query<Options>, requ
 
     // The node leaves after the application's server has stopped, and that server waits for its requests.
     let Some(ExitGuard(guard)) = request.conn_data() else {
-        return pending(&admin, &options);
+        let object = json!({ "announced": false, "pending": true });
+        return Ok(HttpResponse::Accepted().json(with_time_and_node(&admin, object)));
     };
     let report = wait_for(shutdown.report()).await;
     guard.set(Some(shutdown));
@@ -74,18 +67,6 @@ fn completed(admin: &Data<AdminState>, report: &LeaveReport) -> Answer {
         "requests_abandoned": report.requests_abandoned,
     });
     answer(admin, object)
-}
-
-fn pending(admin: &AdminState, options: &Options) -> Answer {
-    if !options.accept_pending {
-        return Err(Refused::conflict(
-            "the application is shutting down, but the node leaves only after this server has stopped; \
-             wait for the process to exit",
-        ));
-    }
-
-    let object = json!({ "announced": false, "pending": true });
-    Ok(HttpResponse::Accepted().json(with_time_and_node(admin, object)))
 }
 
 #[cfg(test)]

@@ -50,13 +50,13 @@ async fn leave_does_not_hold_up_the_server_that_it_stops() {
 }
 
 #[actix::test]
-async fn earlier_client_gets_no_success_before_the_node_has_left() {
+async fn route_on_the_server_that_it_stops_reports_a_pending_leave() {
     let post = |addr| {
         let token = format!("authorization: Bearer {TOKEN}\r\n");
         try_http(addr, "POST", "/cluster/v1/leave", &token, "{}").unwrap()
     };
     let response = shut_down_by(post).await;
-    assert!(response.status == 409 && response.body.contains("is shutting down"), "{response:?}");
+    assert!(response.status == 202 && response.body.contains("pending"), "{response:?}");
 }
 
 #[test]

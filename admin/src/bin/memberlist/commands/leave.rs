@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::output::{Failure, names, print_object};
 
 pub(super) async fn leave(node: &Client, json: bool) -> Result<(), Failure> {
-    let answer = node.post("/v1/leave?accept_pending=true", &json!({})).await?;
+    let answer = node.post("/v1/leave", &json!({})).await?;
     print_object(&answer, json, describe)
 }
 
