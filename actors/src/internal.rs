@@ -10,7 +10,6 @@ use std::time::Duration;
 pub use memberlist_protocol::internal::{
     Backoff, LogLimiter, SortedMap, SortedSet, ignore_poison, lock, panic_error, panic_message,
 };
-use memberlist_protocol::membership::Tags;
 pub use memberlist_protocol::sync::lww_map::Write;
 pub use memberlist_protocol::sync::lww_map::eviction::{Policy, Rank};
 
@@ -73,14 +72,6 @@ pub fn accepts_unreadable_states(node: &Cluster) -> bool {
 /// Returns whether the application's code has chosen the node's key and label, without variables or a settings file.
 pub fn is_configured_in_code(node: &Cluster) -> bool {
     !node.node().credentials.are_from_settings
-}
-
-/// Begins or ends an operator's drain, which [`Cluster::set_tags`] does not undo. `tags` replaces the other tags.
-///
-/// # Errors
-/// Returns the errors of [`Cluster::set_tags`].
-pub async fn set_drain(node: &Cluster, is_on: bool, tags: Option<Tags>) -> Result<(), UpdateError> {
-    node.node().set_drain(is_on, tags).await
 }
 
 /// Sets the tags that have a value and removes those without, in one step. `drain` also begins or ends a drain.

@@ -85,12 +85,6 @@ impl HandleNode {
         self.request_update(|reply| ToState::Update { update, reply }).await
     }
 
-    /// Begins or ends an operator's drain. `tags` replaces the node's other tags in the same update.
-    pub(crate) async fn set_drain(&self, is_on: bool, tags: Option<Tags>) -> Result<(), UpdateError> {
-        let update = Box::new(OwnUpdate { tags, drain: Some(is_on), ..OwnUpdate::default() });
-        self.request_update(|reply| ToState::Update { update, reply }).await
-    }
-
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
         if self.view().get(&name).is_none() {
             // This node has not seen the member since startup, but peers may list it as dead.

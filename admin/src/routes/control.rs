@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io;
 
 use actix_memberlist::JoinState;
-use actix_memberlist::internal::{DRAIN_TAG, change_tags, save_drain, set_drain};
+use actix_memberlist::internal::{DRAIN_TAG, change_tags, save_drain};
 use actix_web::http::StatusCode;
 use actix_web::web::{Data, Json, block};
 use serde::Deserialize;
@@ -97,7 +97,7 @@ pub(super) async fn drain(admin: Data<AdminState>, asked: Json<Drained>) -> Answ
         false => ("drain --off", "the node is no longer drained"),
     };
     let change = async {
-        set_drain(&admin.node, asked.on, None).await?;
+        change_tags(&admin.node, Vec::new(), Some(asked.on)).await?;
         let in_file = save_drain(&admin.node).await;
         let with_tags = save_tags(&admin).await.map_err(unsaved(effect))?;
         Ok(in_file.map_err(unsaved(effect))? || with_tags)

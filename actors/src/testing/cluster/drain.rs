@@ -9,7 +9,7 @@ impl TestCluster {
     /// # Panics
     /// Panics if the node cannot change its tags.
     pub async fn drain(&self, number: usize) {
-        let result = self.node(number).node().set_drain(true, None).await;
+        let result = self.node(number).node().change_tags(Vec::new(), Some(true)).await;
         result.unwrap_or_else(|error| panic!("cannot drain replica {number}: {error}"));
     }
 
@@ -18,7 +18,7 @@ impl TestCluster {
     /// # Panics
     /// Panics if the node cannot change its tags.
     pub async fn undrain(&self, number: usize) {
-        let result = self.node(number).node().set_drain(false, None).await;
+        let result = self.node(number).node().change_tags(Vec::new(), Some(false)).await;
         result.unwrap_or_else(|error| panic!("cannot end the drain of replica {number}: {error}"));
     }
 }
