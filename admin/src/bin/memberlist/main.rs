@@ -99,8 +99,8 @@ fn command_line() -> clap::Command {
 }
 
 fn main() -> ExitCode {
-    let read = Cli::from_arg_matches(&command_line().get_matches());
-    let Cli { target, json, command } = read.unwrap_or_else(|error| error.exit());
+    let read = command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+    let Cli { target, json, command } = read.unwrap_or_else(|error| exit_without_secrets(&error));
     let misplaced = match &command {
         Command::Node(_) => Ok(()),
         command => target.check_unused(matches!(command, Command::Agent(_))),
@@ -127,6 +127,17 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(json),
     }
+}
+
+/// clap quotes an invalid value, which may be a key that was put into the wrong option or variable.
+fn exit_without_secrets(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let redacted = actix_memberlist::without_secrets(&text);
+    if !error.use_stderr() || redacted == text {
+        error.exit();
+    }
+
+    clap::Error::raw(error.kind(), redacted.trim_start_matches("error: ")).exit()
 }
 
 #[cfg(test)]

@@ -82,3 +82,18 @@ fn settings_and_key_files_may_be_in_utf16() {
     let id = key.parse::<actix_memberlist::Key>().unwrap().id();
     assert!(String::from_utf8_lossy(&output.stdout).contains(&format!("use the key {id}")), "{output:?}");
 }
+
+#[test]
+fn key_in_a_wrong_variable_is_not_quoted() {
+    let key = "0123456789abcdef".repeat(4);
+    let dir = TestDir::new("misplaced-key");
+    for (variable, option) in
+        [("MEMBERLIST_PRESET", "--preset"), ("MEMBERLIST_DEAD_RETENTION", "--dead-retention")]
+    {
+        let output = dir.program().arg("agent").env(variable, &key).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+
+        assert_eq!(output.status.code(), Some(2));
+        assert!(error.contains(option) && !error.contains(&key[..16]), "{error}");
+    }
+}
