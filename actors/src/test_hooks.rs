@@ -3,5 +3,6 @@
 
 pub(crate) mod fail_points;
 pub(crate) mod process;
+pub(crate) mod replica_scope;
 #[cfg(feature = "testing")]
 pub mod trace;

@@ -16,6 +16,8 @@ mod missed_gossip;
 mod moves;
 mod outages;
 mod readiness;
+mod readiness_option;
+mod replica_tasks;
 mod schedule_ledger;
 mod service;
 mod shop;

@@ -22,6 +22,8 @@ use tracing::{Instrument, Span};
 use crate::handlers::{Deadline, without_arbiter};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::now;
+use crate::runtime::tasks::SendTask;
+use crate::test_hooks::replica_scope;
 
 /// The time after which a [`handler_fn`] lets other tasks run, although more messages are waiting.
 const TIME_SLICE: Duration = Duration::from_millis(1);
@@ -40,12 +42,21 @@ pub(super) const CAPACITY: usize = 16;
 /// ```
 /// # use actix_memberlist::{Cluster, PeerMessage, Stopped, handler_fn};
 /// # use serde::{Deserialize, Serialize};
+/// # use std::sync::{Arc, Mutex};
 /// #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
 /// #[rtype(result = "u64")]
-/// struct Add(u64, u64);
+/// struct Add(u64);
 ///
 /// # fn example(node: &Cluster) -> Result<(), Stopped> {
-/// node.serve(handler_fn(async |Add(a, b)| a + b))?.detach();
+/// let total = Arc::new(Mutex::new(0));
+///
+/// // Write `async move |..|` to capture a variable. The form `move |..| async move` does not compile here.
+/// let add = handler_fn(async move |Add(amount)| {
+///     let mut total = total.lock().unwrap();
+///     *total += amount;
+///     *total
+/// });
+/// node.serve(add)?.detach();
 /// # Ok(())
 /// # }
 /// ```
@@ -68,8 +79,7 @@ where
     Fut: Future<Output = M::Result> + Send,
 {
     let (recipient, mut receiver) = channel();
-    #[expect(clippy::disallowed_methods, reason = "the task catches each panic, and the node logs it")]
-    tokio::spawn(async move {
+    spawn_handler(Box::pin(async move {
         let mut yielded = now();
         while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
             let _ = AssertUnwindSafe(pending.handle(handler.clone())).catch_unwind().await;
@@ -80,7 +90,7 @@ where
             }
             consume_budget().await;
         }
-    });
+    }));
     recipient
 }
 
@@ -99,23 +109,34 @@ where
     Fut: Future<Output = M::Result> + Send,
 {
     let (recipient, mut receiver) = channel();
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "each call runs in its own task, and the node logs its panic"
-    )]
-    tokio::spawn(async move {
+    spawn_handler(Box::pin(async move {
         let mut calls = JoinSet::new();
         while let Some(pending) = poll_fn(|cx| poll_message(&mut receiver.0, cx)).await {
             let handler = handler.clone();
-            calls.spawn(async move { pending.handle(handler).await });
+            let call = async move { pending.handle(handler).await };
+            if replica_scope::is_entered() {
+                calls.spawn_local(call);
+            } else {
+                calls.spawn(call);
+            }
+
             while calls.try_join_next().is_some() {}
             while calls.len() >= limit.max(1) {
                 calls.join_next().await;
             }
         }
         calls.detach_all();
-    });
+    }));
     recipient
+}
+
+#[expect(clippy::disallowed_methods, reason = "the task survives the panic of a call, and the node logs it")]
+fn spawn_handler(task: SendTask) {
+    if replica_scope::is_entered() {
+        tokio::task::spawn_local(task);
+    } else {
+        tokio::spawn(task);
+    }
 }
 
 /// Creates a channel whose sending end is a [`Recipient`], for [`serve`](crate::Cluster::serve),

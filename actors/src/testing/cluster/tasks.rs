@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, LocalSet};
 
 use crate::runtime::tasks::LocalTask;
+use crate::test_hooks::replica_scope;
 
 /// A set of tasks that a test can pause and kill together. If a task in the set spawns further tasks or
 /// actors, they also belong to the set.
@@ -40,11 +41,11 @@ impl TaskSet {
         let driver_gate = gate.clone();
         let driver = actix_rt::spawn(async move {
             let set = LocalSet::new();
-            let mut run = pin!(set.run_until(async {
+            let mut run = pin!(replica_scope::enter(set.run_until(async {
                 while let Some(task) = receiver.recv().await {
                     actix_rt::spawn(task);
                 }
-            }));
+            })));
             poll_fn(|cx| {
                 driver_gate.waker.borrow_mut().clone_from(cx.waker());
                 if driver_gate.is_paused.get() { Poll::Pending } else { run.as_mut().poll(cx) }
