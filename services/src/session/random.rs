@@ -16,6 +16,10 @@ impl Random {
         Self(simulation_rng(node).map(Mutex::new))
     }
 
+    pub(super) fn is_simulated(&self) -> bool {
+        self.0.is_some()
+    }
+
     pub(super) fn bytes<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         match &self.0 {

@@ -33,13 +33,11 @@ mod complete_layer;
 mod ids;
 mod layer;
 
+/// Sorts the fields, because their order in the record is random, and a `State` may preserve it.
 fn state_of(record: &Record) -> State {
-    record.data.iter().map(|(field, value)| (field.clone(), value.clone())).collect()
-}
-
-/// `tower-sessions` reads the system clock, whereas the node may have a simulated clock.
-fn ttl_of(record: &Record) -> Duration {
-    (record.expiry_date - OffsetDateTime::now_utc()).try_into().unwrap_or_default()
+    let mut state: State = record.data.iter().map(|(field, value)| (field.clone(), value.clone())).collect();
+    state.sort_keys();
+    state
 }
 
 /// Returns the ID of the empty record that stands in for a missing session, or the reverse. `cycle_id` deletes the
@@ -69,6 +67,17 @@ impl<'s> Adapter<'s> {
         Error::Backend(self.0.report(error).to_string())
     }
 
+    /// `tower-sessions` reads the system clock, whereas the node may have a simulated clock.
+    fn ttl_of(&self, record: &Record) -> Duration {
+        let ttl: Duration = (record.expiry_date - OffsetDateTime::now_utc()).try_into().unwrap_or_default();
+        if !self.0.sessions.random.is_simulated() {
+            return ttl;
+        }
+
+        // Real time has passed since the date was computed, which would make each run of a test different.
+        Duration::from_secs_f64(ttl.as_secs_f64().ceil())
+    }
+
     /// Returns the ID under which the store has the session that the framework calls `id`.
     fn resolve(&self, id: SessionId) -> SessionId {
         match self.0.request(|request| request.cookie.substitution).flatten() {
@@ -93,7 +102,7 @@ impl<'s> Adapter<'s> {
     /// Stores a record under a new ID, because the record's ID may come from the client.
     async fn create(&self, plan: Plan, record: &Record) -> Result<SessionId, SessionError> {
         let state = state_of(record);
-        let ttl = ttl_of(record);
+        let ttl = self.ttl_of(record);
         self.0.create(plan, state, ttl, |parent| ids::issue(self.0.sessions, parent, ttl)).await
     }
 
@@ -123,9 +132,9 @@ impl<'s> Adapter<'s> {
         let base = self.0.base(session.key);
         let is_first_save = self.0.request(|request| request.record_save(session)) == Some(true);
         if state == old.state || is_first_save && base.as_ref().is_some_and(|base| base.state == state) {
-            sessions.extend(&session, old, ttl_of(record)).await
+            sessions.extend(&session, old, self.ttl_of(record)).await
         } else {
-            sessions.update(&session, old, base, state, ttl_of(record)).await
+            sessions.update(&session, old, base, state, self.ttl_of(record)).await
         }
     }
 

@@ -38,6 +38,7 @@ mod revocations;
 mod rules;
 mod secrets;
 mod seeds;
+mod setup;
 mod tower;
 
 /// Enough time for all nodes to notice a partition, or to merge their copies after it has healed.

@@ -118,7 +118,9 @@ fn routes(store: &ClusterSessionStore) -> Router {
 }
 
 fn router(store: ClusterSessionStore) -> Router {
-    routes(&store).layer(ClusterSessionLayer::new(&store).cookie_name("sid"))
+    let layer =
+        store.layer().with_name("sid").map(|sessions| AuthManagerLayerBuilder::new(Users, sessions).build());
+    Router::new().route("/{action}", get(handle)).with_state(store).layer(layer)
 }
 
 #[derive(Debug)]
