@@ -1,14 +1,18 @@
-//! A web service on plain tokio, with axum: sessions, a keyed actor, a shared set, a scheduled job and a graceful
-//! shutdown. One replica needs no variables. This starts two:
+//! A web service on plain tokio, with axum: sessions, a rate limit, a keyed actor, a shared set, a scheduled job and a
+//! graceful shutdown. One replica needs no variables. This starts two:
 //!
 //! ```text
 //! export MEMBERLIST_JOIN=127.0.0.1:7001,127.0.0.1:7002
-//! MEMBERLIST_NAME=a MEMBERLIST_BIND=127.0.0.1:7001 HTTP_ADDR=127.0.0.1:8001 cargo run --example axum --features web
-//! MEMBERLIST_NAME=b MEMBERLIST_BIND=127.0.0.1:7002 HTTP_ADDR=127.0.0.1:8002 cargo run --example axum --features web
+//! MEMBERLIST_NAME=a MEMBERLIST_BIND=127.0.0.1:7001 HTTP_ADDR=127.0.0.1:8001 cargo run --example axum --features axum
+//! MEMBERLIST_NAME=b MEMBERLIST_BIND=127.0.0.1:7002 HTTP_ADDR=127.0.0.1:8002 cargo run --example axum --features axum
 //! curl -c target/cookies -X POST localhost:8001/login/ann; curl -b target/cookies localhost:8002/me
 //! curl -X POST localhost:8001/carts/ann/tea; curl localhost:8002/carts/ann
 //! curl -X PUT localhost:8001/words/blue; curl localhost:8002/words; curl localhost:8002/members
 //! ```
+
+#[cfg(all(test, feature = "axum-tests"))]
+#[path = "axum/tests.rs"]
+mod tests;
 
 use std::env;
 use std::error::Error;
@@ -18,19 +22,18 @@ use std::time::{Duration, SystemTimeError, UNIX_EPOCH};
 use actix::{Actor, Context, Handler, Message, MessageResult};
 use actix_memberlist::prelude::*;
 use actix_memberlist_services::prelude::*;
-use actix_memberlist_services::session::tower_sessions_0_15::ClusterSessionLayer;
 use axum::extract::{Path, State};
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::map_response_with_state;
-use axum::response::Response;
+use axum::http::StatusCode;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpListener;
-use tower_sessions::{Session, SessionManagerLayer};
+use tower_sessions::Session;
 
 /// Long enough for a request to wait until a crashed replica is declared dead and its keys have moved.
 const ASK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The limit for each client address, summed over all replicas.
+const REQUESTS_PER_SECOND: u32 = 500;
 
 const JOB_PERIOD: Duration = Duration::from_secs(10);
 const CART_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -54,11 +57,12 @@ impl Actor for Cart {
     type Context = Context<Self>;
 }
 
-/// A request to a cart. The result is all of its items.
+/// A request to a cart. The result is all of its items. With `json`, a later release can add fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<String>")]
+#[peer_message(json)]
 enum CartRequest {
-    Add(String),
+    Add { item: String },
     List,
 }
 
@@ -66,7 +70,7 @@ impl Handler<CartRequest> for Cart {
     type Result = MessageResult<CartRequest>;
 
     fn handle(&mut self, request: CartRequest, _: &mut Context<Self>) -> Self::Result {
-        if let CartRequest::Add(item) = request {
+        if let CartRequest::Add { item } = request {
             self.items.push(item);
         }
         MessageResult(self.items.clone())
@@ -97,7 +101,7 @@ async fn add_item(
     State(app): State<App>,
     Path((user, item)): Path<(String, String)>,
 ) -> HttpResult<Json<Vec<String>>> {
-    app.carts.at(&user).ask(&CartRequest::Add(item), ASK_TIMEOUT).await.map(Json).map_err(unavailable)
+    app.carts.at(&user).ask(&CartRequest::Add { item }, ASK_TIMEOUT).await.map(Json).map_err(unavailable)
 }
 
 async fn list_items(State(app): State<App>, Path(user): Path<String>) -> HttpResult<Json<Vec<String>>> {
@@ -108,65 +112,54 @@ async fn add_word(State(app): State<App>, Path(word): Path<String>) -> HttpResul
     app.words.insert(word).map(|()| StatusCode::NO_CONTENT).map_err(unavailable)
 }
 
-async fn readiness(State(app): State<App>) -> StatusCode {
-    if app.node.readiness().is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
-}
-
-/// Moves clients with keep-alive connections to other replicas before the server stops.
-async fn drain_connection(State(shutdown): State<GracefulShutdown>, mut response: Response) -> Response {
-    if shutdown.has_begun() {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    }
-    response
-}
-
 /// Runs once in each period, on one of the replicas.
 async fn report(run: Run) -> Result<(), SystemTimeError> {
     println!("job finished {}", run.scheduled_for().duration_since(UNIX_EPOCH)?.as_secs());
     Ok(())
 }
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let node = ClusterBuilder::from_env()?.start().await?;
-    let shutdown = GracefulShutdown::on_signal(&node)?;
+/// Starts the application on a node. Both `main` and the tests call this function.
+async fn start(node: &Cluster) -> Result<Router, Box<dyn Error>> {
+    let sessions = ClusterSessionStore::open_with(node, SessionOptions::new().with_readiness_check()).await?;
+    let words = node.shared_set_with("words", MapOptions::new().with_readiness_check()).await?;
 
-    let sessions = ClusterSessionStore::open(&node).await?;
-    node.add_readiness_check(&sessions);
-    let words = node.shared_set_with("words", MapOptions::new()).await?;
-    node.add_readiness_check(&words);
-
-    let services = Services::start(&node).await?;
+    let services = Services::start(node).await?;
+    let limiter = services.rate_limiter("api", REQUESTS_PER_SECOND, Duration::from_secs(1)).start()?;
     let carts = services.keyed_on_threads(1, |services| {
         services
             .keyed("cart", async |_user| Ok(Cart::default()))
             .handles::<CartRequest>()
             .keep_state()
             .keep_for(CART_LIFETIME)
+            .with_readiness_check()
     })?;
-    node.add_readiness_check(&carts);
     services.schedule("report", Schedule::every(JOB_PERIOD)).start_on_thread(report).await?.detach();
 
+    // Each layer applies to the routes above it.
     let router = Router::new()
         .route("/login/{user}", post(log_in))
         .route("/logout", post(log_out))
         .route("/me", get(current_user))
         // This example is served over plain HTTP. Behind HTTPS, keep the default, which is a secure cookie.
-        .layer(SessionManagerLayer::new(sessions.clone()).with_secure(false))
-        .layer(ClusterSessionLayer::new(&sessions))
+        .layer(sessions.layer().with_secure(false))
         .route("/carts/{user}", get(list_items))
         .route("/carts/{user}/{item}", post(add_item))
+        // Behind a proxy, use `ClientAddress::behind`, or all clients share one limit.
+        .layer(limiter.layer_by_address(ClientAddress::direct()))
         .route("/words", get(async |State(app): State<App>| Json(app.words.to_vec())))
         .route("/words/{word}", put(add_word))
-        .route("/members", get(async |State(app): State<App>| Json(app.node.view())))
-        .route("/readyz", get(readiness))
-        .layer(map_response_with_state(shutdown.clone(), drain_connection))
-        .with_state(App { node, carts, words });
-    let listener = TcpListener::bind(env::var("HTTP_ADDR").as_deref().unwrap_or("127.0.0.1:8080")).await?;
-    println!("serving http://{}", listener.local_addr()?);
+        .route("/members", get(async |State(app): State<App>| Json(app.node.view())));
+    Ok(router.with_state(App { node: node.clone(), carts, words }))
+}
 
-    let server = axum::serve(listener, router).with_graceful_shutdown(shutdown.stop_serving());
-    shutdown.run(server).await?;
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let addr = env::var("HTTP_ADDR").unwrap_or_else(|_| "127.0.0.1:8080".to_owned());
+
+    let node = ClusterBuilder::from_env()?.start().await?;
+    let shutdown = GracefulShutdown::on_signal(&node)?;
+    let router = shutdown.startup(start(&node)).await?;
+    shutdown.serve_axum(addr, router).await?;
     Ok(())
 }

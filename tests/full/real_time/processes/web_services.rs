@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    io::{BufRead, BufReader},
     path::Path,
     process::{Command, Stdio},
     thread,
@@ -47,11 +48,13 @@ impl Service {
             .env("MEMBERLIST_KEY", "000102030405060708090a0b0c0d0e0f")
             .env("MEMBERLIST_DRAIN_DELAY", "0.5s")
             .env("HTTP_ADDR", "127.0.0.1:0")
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null());
+            .env("NO_COLOR", "1")
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
         let mut process = Process::spawn(&mut command);
-        let mut lines = process.lines();
-        let http = lines.find_map(|line| Some(line.strip_prefix("serving http://")?.to_owned()));
+        let mut lines = BufReader::new(process.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let serving = lines.find(|line| line.contains("serving HTTP")).unwrap_or_default();
+        let http = serving.split(' ').find_map(|field| field.strip_prefix("addr=")).map(str::to_owned);
         let http = http.unwrap_or_else(|| panic!("{name} ends before it serves"));
         // Drain the output, so that the process does not block.
         thread::spawn(move || lines.for_each(drop));
