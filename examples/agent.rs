@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{Broadcast, Cluster, ClusterBuilder, Replay, Seed};
+use actix_memberlist::prelude::*;
 use clap::Parser;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -139,9 +139,7 @@ async fn handle_line(node: &Cluster, line: Vec<u8>, out: Output) {
 /// Sets one tag, given as `NAME=VALUE`, and keeps the other tags.
 async fn set_tag(node: &Cluster, tag: &[u8]) -> Result<(), Error> {
     let (name, value) = common::tag(str::from_utf8(tag)?.trim())?;
-    let mut tags = node.view().local().tags().clone();
-    tags.insert(name, value);
-    Ok(node.set_tags(tags).await?)
+    Ok(node.set_tag(name, value).await?)
 }
 
 fn broadcast(node: &Cluster, line: Vec<u8>, out: Output) {

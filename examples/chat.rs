@@ -16,9 +16,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::{
-    BroadcastSent, Cluster, FromPeer, MemberEvent, MemberState, PeerMessage, Replay, Sent,
-};
+use actix_memberlist::prelude::*;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

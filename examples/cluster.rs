@@ -24,9 +24,8 @@ use std::{
 };
 
 use actix::prelude::*;
-use actix_memberlist::{
-    AccusationOutcome, Cluster, Config, JoinError, MemberEvent, MemberState, Replay, Subscription, View,
-};
+use actix_memberlist::Subscription;
+use actix_memberlist::prelude::*;
 use lexopt::prelude::*;
 use memberlist_protocol::membership::suspicion::Bounds;
 use serde_json::{Value, json};

@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use actix::clock::sleep;
 use actix::prelude::*;
-use actix_memberlist::{Cluster, MemberState, NodeId};
-use actix_memberlist_services::{ServiceEvent, Services, ServicesError};
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
 use lexopt::prelude::*;
 
 use common::options::Options;

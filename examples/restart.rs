@@ -6,9 +6,8 @@
 use std::error::Error;
 use std::time::Duration;
 
+use actix_memberlist::channel;
 use actix_memberlist::prelude::*;
-use actix_memberlist::testing::Strikes;
-use actix_memberlist::{NodeEvent, Until, channel};
 use futures_util::{FutureExt, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;

@@ -14,8 +14,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::PeerMessage;
-use actix_memberlist_services::{Registration, ServiceEvent, Services, Topic, TopicEvent, Watch};
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use common::options::Options;

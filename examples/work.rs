@@ -15,8 +15,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use actix::prelude::*;
-use actix_memberlist::PeerMessage;
-use actix_memberlist_services::{Choice, Services};
+use actix_memberlist::prelude::*;
+use actix_memberlist_services::prelude::*;
 use futures_util::{StreamExt, stream};
 use lexopt::prelude::*;
 use serde::{Deserialize, Serialize};

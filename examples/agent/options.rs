@@ -2,9 +2,7 @@
 
 use std::path::PathBuf;
 
-use actix_memberlist::config::Preset;
-use actix_memberlist::discover::{FromDns, FromFile};
-use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, Seed, Wire};
+use actix_memberlist::prelude::*;
 use clap::Parser;
 
 /// Run a cluster node until it receives SIGTERM or SIGINT

@@ -3,7 +3,8 @@
 use std::io::Write;
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, MemberEvent, NodeEvent, Sender, UserBytes};
+use actix_memberlist::Sender;
+use actix_memberlist::prelude::*;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 

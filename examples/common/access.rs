@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 
-use actix_memberlist::{ClusterBuilder, Key};
+use actix_memberlist::Key;
+use actix_memberlist::prelude::*;
 
 /// The access and persistence options. All nodes of a cluster must have the same key and label.
 #[derive(Default)]

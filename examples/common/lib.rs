@@ -11,8 +11,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::process::ExitCode;
 
-use actix_memberlist::Config;
-use actix_memberlist::config::Preset;
+use actix_memberlist::prelude::*;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt;
 use tracing_subscriber::prelude::*;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, Config, DEFAULT_PORT, Seed};
+use actix_memberlist::prelude::*;
 use lexopt::prelude::*;
 
 use super::access::Access;
@@ -85,7 +85,7 @@ impl Options {
     }
 
     /// Joins the cluster through the seeds, if there are any.
-    pub async fn join(&self, node: &Cluster) -> Result<(), actix_memberlist::JoinError> {
+    pub async fn join(&self, node: &Cluster) -> Result<(), JoinError> {
         if self.seeds.is_empty() {
             return Ok(());
         }

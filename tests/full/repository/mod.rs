@@ -3,3 +3,4 @@
 mod architecture;
 mod documentation;
 mod operations;
+mod preludes;

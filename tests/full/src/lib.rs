@@ -6,6 +6,7 @@ pub mod balancer;
 pub mod certificates;
 pub mod dns;
 pub mod faulty_proxy;
+pub mod preludes;
 pub mod programs;
 pub mod sources;
 
