@@ -17,6 +17,7 @@ mod protocol;
 mod reachability;
 mod socket_errors;
 mod start_and_shutdown;
+mod tags;
 
 /// Timeout for events that are expected promptly.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,6 +13,7 @@ use actix_web::test::{TestRequest, call_service, init_service};
 use actix_web::{App, web};
 use axum::Router;
 use axum::body::Body;
+use axum::extract::connect_info::MockConnectInfo;
 use axum::extract::{ConnectInfo, Request};
 use memberlist_tests::secs;
 use tower::ServiceExt;
@@ -87,5 +88,28 @@ fn axum_responds_with_429_and_believes_only_trusted_proxies() {
                 "{peer} {forwarded}"
             );
         }
+    });
+}
+
+#[test]
+fn layer_by_address_finds_the_client_and_prefers_a_real_address_to_a_mock() {
+    with_limiter(async |limiter, clients| {
+        let mock = MockConnectInfo(SocketAddr::from(([192, 0, 2, 1], 1)));
+        let app = Router::new()
+            .fallback(async || "ok")
+            .layer(limiter.layer_by_address(clients.clone()))
+            .layer(mock);
+        for (path, peer, forwarded, expected) in REQUESTS.into_iter().filter(|request| request.0 == "/") {
+            let request = Request::get(path).extension(ConnectInfo(peer.parse::<SocketAddr>().unwrap()));
+            let request = request.header("x-forwarded-for", forwarded).body(Body::empty()).unwrap();
+            assert_eq!(
+                app.clone().oneshot(request).await.unwrap().status(),
+                status(expected),
+                "{peer} {forwarded}"
+            );
+        }
+
+        let (parts, ()) = Request::get("/").extension(mock).body(()).unwrap().into_parts();
+        assert_eq!(clients.of_axum_parts(&parts), "192.0.2.1");
     });
 }
