@@ -7,6 +7,9 @@ use std::collections::HashMap;
 
 use super::{Label, Scalar, Schema, Shape};
 
+/// The name of the first field in the shape of a JSON value.
+const JSON_MARKER: &str = "json_marker";
+
 /// A difference between the writer's and the reader's type.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -89,11 +92,50 @@ impl Schema {
     /// receiver rejects the affected messages individually. The result has no such exception, because a
     /// response fails to decode only after the handler has run.
     pub fn against(&self, served: &Self) -> Mismatch {
-        let Comparison { refused: message, mut harmless } = compare(&self.message, &served.message);
+        let Comparison { refused, mut harmless } = compare(&self.message, &served.message);
+        let message = json_difference(&self.message, &served.message)
+            .or_else(|| carried_json_difference(&self.message, &served.message))
+            .or(refused);
 
         // For the result, the handler is the writer.
         let result = level((&served.result, &self.result), &[], Rest::Follows, &mut harmless).err();
         Mismatch { message, result, harmless }
+    }
+}
+
+/// Returns a difference if only one of two messages is JSON as a whole. Comparing their encoded values is not enough,
+/// because a struct whose only field is JSON has the same values, but another text.
+fn json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
+    let written = format_of(written)?;
+    let read = format_of(read)?;
+    (written != read).then(|| Difference::Encoding {
+        name: name(&[], &[]),
+        written: written.into(),
+        read: read.into(),
+    })
+}
+
+/// Applies [`json_difference`] to the messages that two enums carry after a header, as a topic's publication does.
+fn carried_json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
+    fn carried(shape: &Shape) -> Option<&Shape> {
+        let Shape::Variants(variants) = shape else { return None };
+        let (variant, Shape::Fields(fields)) = variants.first()? else { return None };
+        let [_header, (name, message)] = &fields[..] else { return None };
+        (**variant == *"Message" && name.is_empty()).then_some(message)
+    }
+    json_difference(carried(written)?, carried(read)?)
+}
+
+/// Returns the name of a message's format, or `None` if the shape does not show it.
+fn format_of(shape: &Shape) -> Option<&'static str> {
+    match shape {
+        Shape::Unknown => None,
+        Shape::Fields(fields) => match &fields[..] {
+            [(name, _), _] if **name == *JSON_MARKER => Some("JSON"),
+            [(name, content)] if name.is_empty() => format_of(content),
+            _ => Some("bincode"),
+        },
+        _ => Some("bincode"),
     }
 }
 
