@@ -44,8 +44,9 @@ pub(crate) struct SentTypes {
     /// The type of the most recently sent message. It is cached because the next message usually has the same
     /// type.
     last: Option<Sent>,
-    /// Maps a message type and handler number to the index of the corresponding entry in `current`.
-    index_by_type: SortedMap<Sent, usize>,
+    /// Maps a message type and handler number to the index of the corresponding entry in `current`, and to the
+    /// type's ID.
+    index_by_type: SortedMap<Sent, (usize, TypeId)>,
     /// Maps a handler name to the index of the corresponding entry in `current`.
     names: SortedMap<HandlerName<'static>, usize>,
     /// The message type whose schema was most recently sent for each of the peer's handlers.
@@ -72,7 +73,7 @@ impl SentTypes {
         if self.last.replace(sent) == Some(sent) {
             return;
         }
-        if self.index_by_type.get(&sent).is_some_and(|at| self.current[*at] == sent) {
+        if self.index_by_type.get(&sent).is_some_and(|(at, _)| self.current[*at] == sent) {
             return;
         }
         let Some(of) = find().filter(|of| self.try_reserve(sent, of)) else { return };
@@ -81,7 +82,7 @@ impl SentTypes {
             self.current.push(sent);
         }
         self.current[at] = sent;
-        self.index_by_type.insert(sent, at);
+        self.index_by_type.insert(sent, (at, of.id()));
         describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.description()));
     }
 
@@ -105,18 +106,26 @@ impl SentTypes {
         self.types.iter().map(MessageType::kind).find(|known| *known == kind)
     }
 
-    /// Compares the message types sent under `kind` with `served`, the schema that the peer's handler
+    /// Returns the types that were sent to the handler `name`. The KIND alone does not identify them, because an
+    /// envelope has the KIND of its payload.
+    fn sent_to(&self, name: &str) -> impl Iterator<Item = &MessageType> {
+        let HandlerName { kind, number } = HandlerName::read(name);
+        let was_sent = move |of: &MessageType| {
+            self.index_by_type.iter().any(|((_, to), (_, id))| *to == number && *id == of.id())
+        };
+        self.types.iter().filter(move |of| of.kind() == kind && was_sent(of))
+    }
+
+    /// Compares the message types sent to `name` with `served`, the schema that the peer's handler
     /// expects. Returns the first incompatible type and a description of the mismatch.
-    pub(super) fn differing(&self, kind: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
-        let of_kind = self.types.iter().filter(|of| of.kind() == kind);
-        let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
+    pub(super) fn differing(&self, name: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
+        let compared = self.sent_to(name).map(|of| (of, of.compare(of.schema(), served)));
         compared.into_iter().find(|(_, found)| found.message.is_some() || found.result.is_some())
     }
 
-    /// Describes why a handler that expects `served` may refuse the messages that are sent under `kind`.
-    pub(super) fn why_messages_may_fail(&self, kind: &str, served: &Schema) -> Option<String> {
-        let mut of_kind = self.types.iter().filter(|of| of.kind() == kind);
-        of_kind.find_map(|of| of.why_messages_may_fail(of.schema(), served))
+    /// Describes why the handler `name`, which expects `served`, may refuse the messages that are sent to it.
+    pub(super) fn why_messages_may_fail(&self, name: &str, served: &Schema) -> Option<String> {
+        self.sent_to(name).find_map(|of| of.why_messages_may_fail(of.schema(), served))
     }
 }
 

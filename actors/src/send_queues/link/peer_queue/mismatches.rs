@@ -18,11 +18,11 @@ impl Link {
     pub(crate) fn differs(&self, core: &Core, types: &SentTypes, name: &str, served: &[u8]) {
         let Some(kind) = types.kind(name) else { return };
         let Ok(served) = Schema::read(served) else { return };
-        if let Some(why) = types.why_messages_may_fail(kind, &served) {
+        if let Some(why) = types.why_messages_may_fail(name, &served) {
             core.mismatches.note_difference(&self.peer, kind, Direction::Outgoing, &why);
         }
 
-        if let Some((sent, found)) = types.differing(kind, &served)
+        if let Some((sent, found)) = types.differing(name, &served)
             && self.lock().differing.insert(kind)
         {
             refused_by(core, &self.peer, sent, &served, &found);
