@@ -58,7 +58,7 @@ pub use self::gate::FlowGate;
 pub(crate) use self::queue::HandlerOwner;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
-pub(crate) use self::route::{Forward, read};
+pub(crate) use self::route::{Forward, read, report_unreadable};
 pub(crate) use self::table::HandlerTable;
 pub(crate) use self::uploads::StartedUpload;
 pub(crate) use self::window::without_arbiter;

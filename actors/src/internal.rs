@@ -246,6 +246,12 @@ pub fn report_undecodable<M: PeerMessage>(peer: &Peer) {
     type_mismatches::report_undecodable(&peer.node, peer.id(), M::KIND, std::any::type_name::<M>());
 }
 
+/// Counts and logs that the `bytes`, which `from` has sent in pieces, are not a valid `M`.
+pub fn report_unreadable<M: PeerMessage>(node: &Cluster, from: &crate::NodeId, bytes: &[u8]) {
+    let from = crate::Sender::Member(from.clone());
+    crate::handlers::report_unreadable::<M>(node.node(), &crate::MessageType::of::<M>(), &from, bytes);
+}
+
 /// Records that a request has failed because the keyed actors on `peer` do not handle its `kind`.
 pub fn report_unhandled(node: &Cluster, peer: &crate::NodeId, kind: &'static str) {
     let mismatches = &node.node().mismatches;

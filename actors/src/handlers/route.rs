@@ -194,6 +194,13 @@ pub(crate) fn read<M: PeerMessage, R>(
     if let Ok(Ok(done)) = catch(|| decode_unguarded(bytes).map(then)) {
         return Some(done);
     }
+    report_unreadable::<M>(core, of, from, bytes);
+    None
+}
+
+/// Counts a received message that is not a valid `M`, and logs the cause.
+#[cold]
+pub(crate) fn report_unreadable<M: PeerMessage>(core: &Core, of: &MessageType, from: &Sender, bytes: &[u8]) {
     core.counters.drop(DropReason::Undecodable);
     let (name, from) = name_of(from);
     let about = Subject::Messages(of.kind(), name);
@@ -207,7 +214,6 @@ pub(crate) fn read<M: PeerMessage, R>(
         why = why_undecodable::<M>(bytes),
         "cannot decode message as the served type"
     );
-    None
 }
 
 /// Returns two ways to identify a message's sender in the log: the sender's name, and a description for use

@@ -17,6 +17,9 @@ use crate::public_types::peer_message::{FromPeer, PeerMessage, Request, collect_
 use crate::public_types::{AskError, UserBytes, readable};
 use crate::supervisor::catch;
 
+/// Maximum length of a peer's reason for a missing result. The cause follows the full name of the result type.
+const MAX_REASON_BYTES: usize = 1024;
+
 /// The ID of a node, paired with a future that resolves to that node's answer.
 pub(crate) type PendingAnswer<'a, A> = (NodeId, Pin<Box<dyn Future<Output = A> + Send + 'a>>);
 
@@ -116,7 +119,7 @@ pub(crate) fn decode(how: AnswerKind, payload: Bytes) -> Result<Bytes, AskError>
         AnswerKind::Reply => Ok(payload),
         AnswerKind::HandlerGone => Err(AskError::HandlerGone),
         AnswerKind::Unfit => {
-            let why = String::from_utf8_lossy(&payload[..payload.len().min(200)]);
+            let why = String::from_utf8_lossy(&payload[..payload.len().min(MAX_REASON_BYTES)]);
             Err(AskError::Reply(why.chars().filter(|c| !c.is_control()).collect()))
         }
     }

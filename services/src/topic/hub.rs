@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use actix::Recipient;
-use actix_memberlist::internal::{SavedSpan, lock, now};
+use actix_memberlist::internal::{SavedSpan, lock, now, report_unreadable};
 use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -113,7 +113,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
             Publication::Piece { index, left, bytes: piece, .. } => {
                 let Some(whole) = received.add(at.number, index, left, &piece) else { return true };
                 bytes = whole.len();
-                from_bytes(&whole).ok()
+                self.decode_pieces(&from, &whole)
             }
         };
         let Some(missed) = received.note(at, first) else { return true };
@@ -124,6 +124,15 @@ impl<M: PeerMessage + Sync> Hub<M> {
         merge.hold(arrival.from.clone(), at, bytes, arrival);
         self.end_merge_if_complete(state);
         true
+    }
+
+    /// Decodes a message that has arrived in pieces. The link saw only bytes, so it cannot report a failure.
+    fn decode_pieces(&self, from: &NodeId, whole: &[u8]) -> Option<M> {
+        let message = from_bytes(whole).ok();
+        if message.is_none() {
+            report_unreadable::<M>(&self.services.upgrade()?.node.upgrade()?, from, whole);
+        }
+        message
     }
 
     fn deliver(

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
-use actix_memberlist::internal::{lock, now};
+use actix_memberlist::internal::{lock, now, why_undecodable};
 use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -27,6 +27,7 @@ use super::unloading::Unloading;
 use crate::keyed::clock;
 use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
+use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::{Outcome, Refusal, encode_result};
 use crate::keyed::routing::queue::Envelope;
 use crate::keyed::saved_state::HandedState;
@@ -70,7 +71,7 @@ where
     M: PeerMessage,
 {
     let Ok(msg) = from_bytes::<M>(body) else {
-        return Begun::Answered(Outcome::Refused(Refusal::Undecodable));
+        return refuse_undecodable::<M>(&pump.requests, body);
     };
     let (sender, mut result) = oneshot::channel();
     let in_span = span.as_deref().map(Span::enter);
@@ -116,6 +117,15 @@ where
         }
         result => Begun::Answered(outcome(result.ok())),
     }
+}
+
+/// Refuses a request, and lets the host log the cause, because the refusal has no field for it.
+#[cold]
+fn refuse_undecodable<M: PeerMessage>(requests: &Requests, body: &[u8]) -> Begun {
+    if let Some(why) = why_undecodable::<M>(body) {
+        requests.activation.host.notices.add(Notice::UnreadableRequest, &format!("{}: {why}", M::KIND));
+    }
+    Begun::Answered(Outcome::Refused(Refusal::Undecodable))
 }
 
 /// A handler's response that saves the actor if it stops the actor, because actix then polls no other future.

@@ -11,6 +11,7 @@ use super::reporter::Reporter;
 pub(crate) enum Notice {
     UnsavedStop,
     UnreadableState,
+    UnreadableRequest,
     ErasedFields,
     UnstableText,
 }
@@ -37,6 +38,7 @@ impl Notices {
                     stats.unreadable_states += count;
                     "this release cannot read some kept states"
                 }
+                Notice::UnreadableRequest => "cannot decode a request to a keyed actor",
                 Notice::ErasedFields => {
                     stats.erased_fields += count;
                     "a change has erased fields that this release does not know"
