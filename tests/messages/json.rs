@@ -1,5 +1,8 @@
 //! `Json<T>` between two releases of an application: as a message, a result and a value of a shared map.
 
+mod errors;
+mod paths;
+
 use actix::{Actor, Context, Handler, Message};
 use actix_memberlist::{AskError, Cause, Config, Json, NotSent, PeerMessage};
 use memberlist_tests::log::Log;
