@@ -1,5 +1,6 @@
 //! The example `web_service`, and services like it, as processes behind a load balancer.
 
+mod added_fields;
 mod on_call;
 mod one_replica;
 mod operations;

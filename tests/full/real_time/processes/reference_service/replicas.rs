@@ -29,12 +29,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Lines = Arc<Mutex<Vec<String>>>;
 
-/// The service that the replicas run. All have the same routes for carts and readiness.
+/// The service that the replicas run. All have the same route for readiness.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Program {
     Reference,
     Axum,
     CartsOnThreads,
+    Releases { framework: &'static str, release: &'static str },
 }
 
 impl Program {
@@ -43,6 +44,7 @@ impl Program {
             Self::Reference => programs::example("web_service"),
             Self::Axum => programs::example("axum"),
             Self::CartsOnThreads => programs::binary("carts"),
+            Self::Releases { .. } => programs::binary("releases"),
         }
     }
 }
@@ -112,6 +114,10 @@ impl Deployment {
             .env("JOB_WORK_SECS", "0.3")
             .env("NO_COLOR", "1")
             .stderr(Stdio::piped());
+        if let Program::Releases { framework, release } = self.program {
+            command.args([framework, release]);
+        }
+
         let (stdout, log) = (self.stdout.clone(), self.log.clone());
         let mut process = Process::reading(&mut command, move |line| append(&stdout, line));
         read_lines(process.stderr.take().unwrap(), move |line| {
@@ -212,7 +218,7 @@ impl Replica {
     /// Sends SIGTERM, and checks that the replica reports "not ready", keeps serving, and exits successfully.
     pub fn terminate(self) {
         let get = |path| try_http(&self.http_addr, "GET", path, "", "").map(|response| response.status).ok();
-        let has_sessions = self.program != Program::CartsOnThreads;
+        let has_sessions = matches!(self.program, Program::Reference | Program::Axum);
         assert!(!has_sessions || self.keeps_connections_alive());
         let signalled = Instant::now();
         self.process.signal(Signal::SIGTERM);
