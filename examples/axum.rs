@@ -10,7 +10,8 @@
 //! curl -X PUT localhost:8001/words/blue; curl localhost:8002/words; curl localhost:8002/members
 //! ```
 
-#[cfg(all(test, feature = "axum-tests"))]
+#[cfg(test)]
+#[cfg(feature = "axum-tests")]
 #[path = "axum/tests.rs"]
 mod tests;
 
