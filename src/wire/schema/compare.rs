@@ -103,8 +103,7 @@ impl Schema {
     }
 }
 
-/// Returns a difference if only one of two messages is JSON as a whole. Comparing their encoded values is not enough,
-/// because a struct whose only field is JSON has the same values, but another text.
+/// Returns a difference if only one of two messages is JSON as a whole. It is clearer than a difference of their fields.
 fn json_difference(written: &Shape, read: &Shape) -> Option<Difference> {
     let written = format_of(written)?;
     let read = format_of(read)?;
@@ -132,7 +131,8 @@ fn format_of(shape: &Shape) -> Option<&'static str> {
         Shape::Unknown => None,
         Shape::Fields(fields) => match &fields[..] {
             [(name, _), _] if **name == *JSON_MARKER => Some("JSON"),
-            [(name, content)] if name.is_empty() => format_of(content),
+            // A struct around one value has the same bytes, and may replace that value in a deploy.
+            [(_, content)] => format_of(content),
             _ => Some("bincode"),
         },
         _ => Some("bincode"),

@@ -155,11 +155,18 @@ fn attribute_without_a_new_version_is_refused_in_both_directions() {
 }
 
 #[test]
+fn struct_around_one_json_field_may_replace_a_wrapped_message() {
+    #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    #[rtype(result = "()")]
+    struct Wrapped(Wants);
+
+    assert_eq!(MessageType::of::<OneJsonField>().differs_from(&MessageType::of::<Json<Wrapped>>()), None);
+}
+
+#[test]
 fn plain_types_that_resemble_json_are_refused() {
     let json = MessageType::of::<Order>();
-    for plain in
-        [MessageType::of::<Empty>(), MessageType::of::<SameValues>(), MessageType::of::<OneJsonField>()]
-    {
+    for plain in [MessageType::of::<Empty>(), MessageType::of::<SameValues>()] {
         assert_eq!(json.differs_from(&plain).unwrap(), "`it` is written as JSON and read as bincode");
         assert_eq!(plain.differs_from(&json).unwrap(), "`it` is written as bincode and read as JSON");
     }
