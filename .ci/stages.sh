@@ -152,6 +152,8 @@ stage_fresh() {
 stage_nightly-lint() {
     step cargo clippy -p actix-memberlist --features tls --locked -- -D warnings
     step cargo clippy -p actix-memberlist-services --features kubernetes --locked -- -D warnings
+    step cargo clippy -p actix-memberlist-services --features actix-web --locked -- -D warnings
+    step cargo clippy -p memberlist-examples --example axum --features axum --locked -- -D warnings
     step env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
 
