@@ -8,6 +8,7 @@
 //!   modules of `std` and tokio have too.
 //! - [`Key`](crate::Key) and [`Subscription`](crate::Subscription), which are common in cookie libraries and in an
 //!   application's database entities.
+//! - [`Select`](crate::Select), which the prelude of SeaORM has too.
 
 #[cfg(feature = "testing")]
 #[doc(no_inline)]
