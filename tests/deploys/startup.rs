@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::error::Error;
 use std::future::pending;
+use std::panic::AssertUnwindSafe;
 
 use actix_memberlist::internal::{Eligibility, Probe, eligibility, request_shutdown};
 use actix_memberlist::testing::TestCluster;
@@ -71,6 +72,16 @@ async fn failed_startup_leaves_and_returns_its_own_error(cluster: TestCluster) {
     let result: Result<(), Box<dyn Error>> = shutdown.startup(async { Err("no database".into()) }).await;
 
     assert_eq!(result.unwrap_err().to_string(), "no database");
+    assert_first_has_left(&cluster).await;
+}
+
+#[cluster_test]
+async fn startup_that_panics_leaves_before_the_panic_continues(cluster: TestCluster) {
+    let shutdown = pair(&cluster).await;
+    let startup = shutdown.startup::<(), std::io::Error>(async { panic!("no database") });
+
+    let panic = AssertUnwindSafe(startup).catch_unwind().await.unwrap_err();
+    assert_eq!(panic.downcast_ref(), Some(&"no database"));
     assert_first_has_left(&cluster).await;
 }
 

@@ -20,6 +20,7 @@ use crate::runtime::{Latest, now};
 mod actix_web;
 #[cfg(feature = "axum")]
 mod axum;
+mod forced_exit;
 #[cfg(any(feature = "actix-web", feature = "axum"))]
 pub(crate) mod listener;
 pub(crate) mod requested;
@@ -93,7 +94,7 @@ pub struct GracefulShutdown {
     drain_delay: Option<Duration>,
     /// Keeps the signal-handling thread running. The thread stops when the last clone of this sender is
     /// dropped.
-    _signal_thread: Option<Arc<oneshot::Sender<()>>>,
+    signal_thread: Option<Arc<oneshot::Sender<()>>>,
 }
 
 /// The two public shutdowns divide their time differently, and give a second signal different meanings.
@@ -132,6 +133,12 @@ pub enum ShutdownError {
 }
 
 memberlist_protocol::debug_as_display!(ShutdownError);
+
+impl From<ShutdownError> for io::Error {
+    fn from(error: ShutdownError) -> Self {
+        Self::other(error)
+    }
+}
 
 impl fmt::Debug for GracefulShutdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -190,7 +197,7 @@ impl GracefulShutdown {
             controls: Arc::new(Latest::new(Controls::default())),
             deadline: DEFAULT_DEADLINE,
             drain_delay: None,
-            _signal_thread: None,
+            signal_thread: None,
         }
     }
 
@@ -271,6 +278,7 @@ impl GracefulShutdown {
         server: impl IntoFuture<Output = io::Result<()>>,
     ) -> Result<LeaveReport, ShutdownError> {
         readiness::begin_serving(&self.node);
+        self.finish_startup();
         let _running = self.enter(Run::InProgress);
         self.serve_and_leave(server.into_future()).await
     }

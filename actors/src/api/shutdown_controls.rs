@@ -8,7 +8,12 @@ use crate::runtime::Latest;
 
 #[derive(Default)]
 pub(crate) struct Controls {
-    pub(super) was_signalled: bool,
+    /// Whether a signal or an operator's command has arrived.
+    pub(super) was_asked_to_stop: bool,
+    /// Whether the user has pressed Ctrl-C on a standalone node.
+    pub(super) was_interrupted_alone: bool,
+    /// The shutdown's deadline, during a startup and after a startup that has not succeeded.
+    pub(super) unfinished_startup: Option<Duration>,
     /// Whether the user has pressed Ctrl-C during the shutdown.
     pub(super) is_hurried: bool,
     pub(super) run: Run,
@@ -22,9 +27,7 @@ pub(super) enum Run {
     /// No call would react to the beginning of the shutdown.
     #[default]
     Idle,
-    Starting {
-        deadline: Duration,
-    },
+    Starting,
     InProgress,
     Left(Option<LeaveReport>),
     Ended(Option<LeaveReport>),

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 
 use actix_http::{Request, Response};
@@ -95,9 +96,15 @@ impl GracefulShutdown {
     /// # use actix_memberlist::prelude::*;
     /// # use actix_web::App;
     /// # async fn example(shutdown: GracefulShutdown) -> Result<(), Box<dyn std::error::Error>> {
-    /// let public = shutdown.actix_server(App::new).bind("0.0.0.0:8080")?;
-    /// let internal = shutdown.actix_server(App::new).workers(1).bind("127.0.0.1:9090")?;
-    /// shutdown.serve_actix_servers([public.run(), internal.run()]).await?;
+    /// let bind = async {
+    ///     let public = shutdown.actix_server(App::new).bind("0.0.0.0:8080")?;
+    ///     let internal = shutdown.actix_server(App::new).workers(1).bind("127.0.0.1:9090")?;
+    ///     std::io::Result::Ok([public.run(), internal.run()])
+    /// };
+    ///
+    /// // If a port is in use, `startup` lets the node leave.
+    /// let servers = shutdown.startup(bind).await?;
+    /// shutdown.serve_actix_servers(servers).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -112,8 +119,35 @@ impl GracefulShutdown {
         &self,
         servers: impl IntoIterator<Item = Server>,
     ) -> Result<LeaveReport, ShutdownError> {
+        let servers = self.start_workers(servers).await.map_err(ShutdownError::Server)?;
         let servers = join_all(servers.into_iter().map(|server| self.run_actix_server(server)));
         self.run(servers.map(|results| results.into_iter().collect())).await
+    }
+
+    /// The first poll of a server blocks until its workers have built their applications. That is part of the startup,
+    /// because a factory can fail, or wait for a database.
+    async fn start_workers(&self, servers: impl IntoIterator<Item = Server>) -> io::Result<Vec<Server>> {
+        let _running = self.enter_startup();
+        let mut started = Vec::new();
+        for mut server in servers {
+            let error = match AssertUnwindSafe(&mut server).catch_unwind().now_or_never() {
+                None => {
+                    started.push(server);
+                    continue;
+                }
+                Some(Ok(result)) => {
+                    result.err().unwrap_or_else(|| io::Error::other("it was stopped before it started"))
+                }
+                Some(Err(_panic)) => io::Error::other("a worker panicked while it started"),
+            };
+
+            for server in started {
+                let _ = tokio::join!(server.handle().stop(false), server);
+            }
+            self.abandon_startup().await;
+            return Err(error);
+        }
+        Ok(started)
     }
 
     async fn run_actix_server(&self, mut server: Server) -> io::Result<()> {

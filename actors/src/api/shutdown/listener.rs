@@ -14,7 +14,7 @@ const BACKLOG: u32 = 1024;
 /// Where an HTTP server listens. Pass one of these values, which all convert to this type:
 ///
 /// - A string such as `0.0.0.0:8080` or `localhost:8080`. The server uses the first address of a name that it can bind.
-/// - A `SocketAddr`.
+/// - A `SocketAddr`, or a host and a port such as `("0.0.0.0", 8080)`.
 /// - A `TcpListener` of the standard library or of tokio, for example to learn which port the system has assigned.
 #[derive(Debug)]
 pub struct HttpListener(Source);
@@ -40,6 +40,15 @@ impl From<&String> for HttpListener {
 impl From<String> for HttpListener {
     fn from(address: String) -> Self {
         address.as_str().into()
+    }
+}
+
+impl From<(&str, u16)> for HttpListener {
+    fn from((host, port): (&str, u16)) -> Self {
+        match host.parse() {
+            Ok(ip) => SocketAddr::new(ip, port).into(),
+            Err(_) => format!("{host}:{port}").into(),
+        }
     }
 }
 

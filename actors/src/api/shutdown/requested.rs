@@ -22,7 +22,10 @@ pub fn request_shutdown(node: &Cluster) -> Option<RequestedShutdown> {
         return None;
     }
 
-    controls.modify(|controls| controls.waiting_commands += 1);
+    controls.modify(|controls| {
+        controls.waiting_commands += 1;
+        controls.was_asked_to_stop = true;
+    });
     begin(node);
     Some(RequestedShutdown(controls))
 }
@@ -31,7 +34,7 @@ impl RequestedShutdown {
     /// Waits until the node has left. Returns `None` if the node stopped first, or if the application cancelled its
     /// call.
     pub async fn report(&mut self) -> Option<LeaveReport> {
-        let is_over = |controls: &Controls| !matches!(controls.run, Run::Starting { .. } | Run::InProgress);
+        let is_over = |controls: &Controls| !matches!(controls.run, Run::Starting | Run::InProgress);
         let _ = self.0.follow().until(is_over).await;
 
         match &self.0.borrow().run {

@@ -1,25 +1,22 @@
 //! The thread that turns signals into a shutdown. It works while the application blocks, or has no runtime.
 
-use std::future::pending;
+use std::io;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
-use std::{io, process};
+use std::sync::{Arc, Mutex, mpsc};
 
+use memberlist_protocol::internal::lock;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
 
+use super::forced_exit::exit_after_unfinished_startup;
 use super::{GracefulShutdown, Kind, begin, is_standalone};
 use crate::api::cluster::{Cluster, WeakCluster};
-use crate::api::shutdown_controls::{Controls, Run};
+use crate::api::shutdown_controls::Controls;
 use crate::api::signals::{DUPLICATE_WINDOW, Signal, Signals};
 use crate::runtime::{Latest, now, thread};
 
-/// A startup that has not noticed a signal after this time blocks its thread.
-const BLOCKED_THRESHOLD: Duration = Duration::from_secs(1);
-
-/// The time that a process gets to exit by itself if the user is waiting. It covers a hurried leave.
-const HURRIED_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shutdown of a startup that has not succeeded, until another shutdown listens. Signal handlers cannot be removed,
+/// so without its thread, a process that hangs after `main` would ignore all signals.
+static ABANDONED: Mutex<Option<GracefulShutdown>> = Mutex::new(None);
 
 struct SignalThread {
     signals: Signals,
@@ -46,45 +43,51 @@ impl GracefulShutdown {
         })?;
         listening.recv().map_err(io::Error::other)??;
 
-        Ok(Self { _signal_thread: Some(Arc::new(keep_running)), ..self })
+        lock(&ABANDONED).take();
+        Ok(Self { signal_thread: Some(Arc::new(keep_running)), ..self })
+    }
+
+    /// Keeps following signals after the application has dropped this shutdown.
+    pub(super) fn keep_listening(&self) {
+        if self.signal_thread.is_some() {
+            lock(&ABANDONED).replace(self.clone());
+        }
     }
 }
 
 impl SignalThread {
     async fn run(mut self, dropped: oneshot::Receiver<()>) {
-        let cancelled_startup = tokio::select! {
-            _ = dropped => None,
-            cancelled_startup = self.follow_signals() => cancelled_startup,
-        };
-        if let Some((node, deadline)) = cancelled_startup {
-            self.end_process(&node, deadline).await;
+        tokio::select! {
+            _ = dropped => {}
+            () = exit_after_unfinished_startup(self.node.clone(), self.controls.clone()) => {}
+            () = self.follow_signals() => {}
         }
     }
 
-    /// Returns the node and the shutdown's deadline if a signal arrives during `GracefulShutdown::startup`.
-    async fn follow_signals(&mut self) -> Option<(Cluster, Duration)> {
+    async fn follow_signals(&mut self) {
         loop {
             let signal = self.signals.next().await;
-            let node = self.node.upgrade()?;
+            let Some(node) = self.node.upgrade() else { return };
 
-            let run = self.controls.borrow().run.clone();
-            if let Run::Starting { deadline } = run {
-                begin(&node);
-                return Some((node, deadline));
+            if !self.is_first_signal(&node) {
+                self.controls.modify(|controls| {
+                    controls.was_asked_to_stop = true;
+                    controls.is_hurried |= signal == Signal::Interrupt || self.kind == Kind::WithoutDrain;
+                });
+                continue;
             }
 
-            if self.is_first_signal(&node) {
-                // Any other node may be part of a deploy, because Fly.io and some process managers send SIGINT.
-                let stops_alone = signal == Signal::Interrupt && is_standalone(&node);
-                node.node().waits.stops_alone.store(stops_alone, Relaxed);
-                begin(&node);
-                drop(node);
+            // Any other node may be part of a deploy, because Fly.io and some process managers send SIGINT.
+            let stops_alone = signal == Signal::Interrupt && is_standalone(&node);
+            node.node().waits.stops_alone.fetch_or(stops_alone, Relaxed);
+            begin(&node);
+            drop(node);
 
-                self.controls.modify(|controls| controls.was_signalled = true);
-                self.signals.skip_duplicates().await;
-            } else if signal == Signal::Interrupt || self.kind == Kind::WithoutDrain {
-                self.controls.modify(|controls| controls.is_hurried = true);
-            }
+            self.controls.modify(|controls| {
+                controls.was_asked_to_stop = true;
+                controls.was_interrupted_alone = stops_alone;
+            });
+            self.signals.skip_duplicates().await;
         }
     }
 
@@ -94,39 +97,7 @@ impl SignalThread {
             Kind::WithDrain => {
                 node.node().life.borrow().shutdown.is_none_or(|start| now() < start.at + DUPLICATE_WINDOW)
             }
-            Kind::WithoutDrain => !self.controls.borrow().was_signalled,
+            Kind::WithoutDrain => !self.controls.borrow().was_asked_to_stop,
         }
-    }
-
-    /// Exits the process, unless it exits by itself in time. Other nodes in the process may need the whole deadline.
-    async fn end_process(&mut self, node: &Cluster, deadline: Duration) {
-        let Self { signals, controls, .. } = self;
-        let hurried = async {
-            if !is_standalone(node) {
-                signals.skip_duplicates().await;
-                while signals.next().await != Signal::Interrupt {}
-            }
-            controls.modify(|controls| controls.is_hurried = true);
-            sleep(HURRIED_EXIT_TIMEOUT).await;
-        };
-        let leave_if_blocked = async {
-            sleep(BLOCKED_THRESHOLD).await;
-            if matches!(controls.borrow().run, Run::Starting { .. }) {
-                let shutdown = GracefulShutdown::new(node, Kind::WithDrain).deadline(deadline);
-                node.node().log_wait("a startup that blocks its thread");
-                GracefulShutdown { controls: controls.clone(), ..shutdown }.abandon_startup().await;
-            }
-            pending::<()>().await;
-        };
-        tokio::select! {
-            _ = timeout(deadline.max(HURRIED_EXIT_TIMEOUT), leave_if_blocked) => {}
-            () = hurried => {}
-        }
-
-        tracing::error!(
-            node = node.view().local().name(),
-            "exiting, because the cancelled startup has not ended"
-        );
-        process::exit(1);
     }
 }

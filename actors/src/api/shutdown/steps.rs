@@ -48,13 +48,19 @@ impl GracefulShutdown {
         &self,
         requests_abandoned: bool,
     ) -> Result<LeaveReport, ShutdownError> {
+        if requests_abandoned {
+            tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
+        }
         self.node.node().client_streams.close_all();
         let report = self.leave().await.ok().map(|report| LeaveReport { requests_abandoned, ..report });
         warn_if_system_has_stopped(&self.node).await;
 
         self.controls.modify(|controls| controls.run = Run::Left(report.clone()));
-        let mut controls = self.controls.follow();
-        let _ = timeout(REPORT_TIMEOUT, controls.until(|controls| controls.waiting_commands == 0)).await;
+        // `shutdown_on_signal` has no commands, and its caller may have no timers.
+        if self.controls.borrow().waiting_commands > 0 {
+            let mut controls = self.controls.follow();
+            let _ = timeout(REPORT_TIMEOUT, controls.until(|controls| controls.waiting_commands == 0)).await;
+        }
 
         self.node.shutdown().await;
         report.ok_or(ShutdownError::Stopped)
@@ -92,11 +98,9 @@ impl GracefulShutdown {
         };
         tokio::select! {
             biased;
-            result = stopped => return Some(result),
-            () = self.requests_timeout(began) => {}
+            result = stopped => Some(result),
+            () = self.requests_timeout(began) => None,
         }
-        tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
-        None
     }
 
     /// Waits for the drain delay, and closes the application's streams.
@@ -122,7 +126,7 @@ impl GracefulShutdown {
     }
 
     /// Waits until the server has had its time to finish the open requests.
-    async fn requests_timeout(&self, began: Instant) {
+    pub(super) async fn requests_timeout(&self, began: Instant) {
         // If the signal arrived during startup, the drain delay may have ended long ago.
         let remaining = (began + self.deadline).saturating_duration_since(now());
         let limit = match self.kind {

@@ -3,14 +3,13 @@
 use std::io;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
-use super::{GracefulShutdown, Kind};
+use super::{GracefulShutdown, Kind, begin};
 use crate::api::cluster::Cluster;
 use crate::public_types::Stopped;
 use crate::public_types::leave_report::LeaveReport;
-use crate::runtime::thread;
+use crate::runtime::{now, thread};
 
 impl Cluster {
     /// Waits for SIGTERM or SIGINT (Ctrl-C), and then shuts the service down gracefully.
@@ -46,35 +45,34 @@ impl Cluster {
         within: Duration,
         stop_serving: impl FnOnce() -> F,
     ) -> io::Result<LeaveReport> {
-        let shutdown = GracefulShutdown::new(self, Kind::WithoutDrain);
-        let shutdown = shutdown.deadline(within).drain_delay(Duration::ZERO).listen()?;
+        let shutdown = GracefulShutdown::new(self, Kind::WithoutDrain).listen()?;
         let mut controls = shutdown.controls.follow();
         tokio::select! {
             biased;
-            _ = controls.until(|controls| controls.was_signalled) => {}
+            _ = controls.until(|controls| controls.was_asked_to_stop) => {}
             () = shutdown.node_stopped() => return Err(io::Error::other(Stopped)),
         }
 
-        // The steps need timers. The caller may not have a runtime, and the node's runtime ends with the node.
-        let must_stop = shutdown.stop_serving();
-        let (mut serving, server) = oneshot::channel::<()>();
-        let (mut reply, report) = oneshot::channel();
+        // The time counts from the signal, even if another shutdown began earlier.
+        let began = begin(self);
+        let shutdown = shutdown.deadline(within.saturating_add(now() - began));
+        self.node().client_streams.close_all();
+
+        // The caller may not have a runtime with timers, and the node's runtime ends with the node.
+        let (mut timer, expired) = oneshot::channel::<()>();
+        let timed = shutdown.clone();
         thread::start("shutdown", async move || {
             tokio::select! {
-                biased;
-                () = reply.closed() => {}
-                report = shutdown.serve_and_leave(server.map(|_stopped| Ok(()))) => drop(reply.send(report)),
+                () = timer.closed() => {}
+                () = timed.requests_timeout(began) => {}
             }
         })?;
-
-        must_stop.await;
-        tokio::select! {
+        let requests_abandoned = tokio::select! {
             biased;
-            _ = stop_serving() => {}
-            () = serving.closed() => {}
-        }
-        drop(serving);
+            _ = stop_serving() => false,
+            _ = expired => true,
+        };
 
-        report.await.ok().and_then(Result::ok).ok_or_else(|| io::Error::other(Stopped))
+        shutdown.leave_and_stop(requests_abandoned).await.map_err(|_| io::Error::other(Stopped))
     }
 }

@@ -97,3 +97,15 @@ fn graceful_shutdown_drains_until_a_later_sigint() {
         assert!(begin.elapsed() >= DUPLICATE_WINDOW, "{:?}", begin.elapsed());
     });
 }
+
+#[test]
+fn shutdown_on_signal_does_not_leave_while_its_closure_blocks_the_thread() {
+    under_repeated_signals(Signal::SIGTERM, async |node| {
+        let stop_serving = async || {
+            std::thread::sleep(Duration::from_secs(1));
+            assert!(node.is_running());
+        };
+        let report = node.shutdown_on_signal(Duration::from_millis(200), stop_serving).await.unwrap();
+        assert!(!report.requests_abandoned);
+    });
+}

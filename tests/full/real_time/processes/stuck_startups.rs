@@ -3,10 +3,15 @@
 use std::error::Error;
 use std::future::pending;
 use std::process::{self, Command, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use std::{env, thread};
 
-use actix_memberlist::{GracefulShutdown, MemberState, Until};
+use actix_memberlist::BeforeLeave;
+use actix_memberlist::internal::request_shutdown;
+use actix_memberlist::prelude::*;
+use actix_web::App;
 use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::process::{Process, Signal};
 use memberlist_tests::secs;
@@ -20,23 +25,24 @@ const NEVER: Duration = secs(3600);
 const MAIN_RETURNED: i32 = 7;
 const LIBRARY_EXITED: i32 = 1;
 
-/// The `main` of the guide.
+type Outcome = Result<(), Box<dyn Error>>;
+
+/// Starts a node as the guide does, and runs the rest of `main`, which must fail.
 async fn application(
     seed: &str,
     deadline: Duration,
-    startup: impl Future<Output = ()>,
-) -> Result<(), Box<dyn Error>> {
+    main: impl AsyncFnOnce(GracefulShutdown, Cluster) -> Outcome,
+) {
     let builder = if seed.is_empty() { local("stuck") } else { local("stuck").seeds(seed.to_owned()) };
-    let node = builder.start().await?;
-    let shutdown = GracefulShutdown::on_signal(&node)?.deadline(deadline);
+    let node = started(builder).await;
+    let shutdown = GracefulShutdown::on_signal(&node).unwrap().deadline(deadline);
+    assert!(node.ready(Until::Members(if seed.is_empty() { 1 } else { 2 }), WAIT_LIMIT).await.unwrap());
 
-    let start = async {
-        node.ready(Until::Members(if seed.is_empty() { 1 } else { 2 }), WAIT_LIMIT).await?;
-        println!("\nstarting");
-        startup.await;
-        Ok(())
-    };
-    shutdown.startup(start).await
+    main(shutdown, node).await.unwrap_err();
+}
+
+fn ask_for_signal() {
+    println!("\nstarting");
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -48,10 +54,24 @@ enum Scenario {
 
 /// Runs the application in a child process, signals it during `startup`, and returns its exit status.
 fn exit_status(scenario: Scenario, deadline: Duration, startup: impl Future<Output = ()>) -> i32 {
+    exit_status_of_main(scenario, deadline, async |shutdown, _| {
+        let start = async {
+            ask_for_signal();
+            startup.await;
+            Ok(())
+        };
+        shutdown.startup(start).await
+    })
+}
+
+fn exit_status_of_main(
+    scenario: Scenario,
+    deadline: Duration,
+    main: impl AsyncFnOnce(GracefulShutdown, Cluster) -> Outcome,
+) -> i32 {
     if let Ok(seed) = env::var(CHILD_SEED) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let error = runtime.block_on(application(&seed, deadline, startup)).unwrap_err();
-        assert!(error.to_string().contains("the startup was cancelled"), "{error}");
+        runtime.block_on(application(&seed, deadline, main));
         drop(runtime);
         process::exit(MAIN_RETURNED);
     }
@@ -92,6 +112,16 @@ fn block_forever() {
     }
 }
 
+/// Returns once the task runs, because tokio would otherwise discard it at the end of `main`.
+fn start_endless_task() {
+    let (report, has_started) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || {
+        report.send(()).unwrap();
+        block_forever();
+    });
+    has_started.recv().unwrap();
+}
+
 #[test]
 fn waiting_startup_leaves_and_returns_after_one_signal() {
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
@@ -118,20 +148,74 @@ fn startup_that_unblocks_before_the_deadline_returns_by_itself() {
         thread::sleep(secs(4));
         pending().await
     };
-    assert_eq!(exit_status(Scenario::WithPeer(Signal::SIGTERM), NEVER, startup), MAIN_RETURNED);
+    assert_eq!(exit_status(Scenario::Alone(Signal::SIGTERM), NEVER, startup), MAIN_RETURNED);
 }
 
 #[test]
-fn blocking_task_of_a_standalone_startup_does_not_keep_the_process_alive() {
-    // The startup waits for the task to begin, because tokio would otherwise discard the task.
+fn blocking_task_of_a_cancelled_startup_does_not_keep_the_process_alive() {
     let startup = async {
-        let (report, has_started) = std::sync::mpsc::channel();
-        let task = tokio::task::spawn_blocking(move || {
-            report.send(()).unwrap();
-            block_forever();
-        });
-        has_started.recv().unwrap();
-        task.await.unwrap();
+        start_endless_task();
+        pending().await
     };
     assert_eq!(exit_status(Scenario::Alone(Signal::SIGINT), NEVER, startup), LIBRARY_EXITED);
+}
+
+#[test]
+fn blocking_task_of_a_failed_startup_does_not_outlive_a_signal() {
+    let status = exit_status_of_main(Scenario::Alone(Signal::SIGINT), NEVER, async |shutdown, _| {
+        start_endless_task();
+        let result = shutdown.startup(async { Err("no database".into()) }).await;
+        drop(shutdown);
+        ask_for_signal();
+        result
+    });
+    assert_eq!(status, LIBRARY_EXITED);
+}
+
+#[test]
+fn waiting_application_factory_of_actix_web_does_not_outlive_a_signal() {
+    let status = exit_status_of_main(Scenario::WithPeer(Signal::SIGTERM), secs(4), async |shutdown, _| {
+        let app = || {
+            ask_for_signal();
+            App::new().data_factory(pending::<Result<(), ()>>)
+        };
+        shutdown.serve_actix("127.0.0.1:0", app).await?;
+        Ok(())
+    });
+    assert_eq!(status, LIBRARY_EXITED);
+}
+
+#[test]
+fn command_of_an_operator_ends_a_blocked_startup() {
+    // SIGCONT has no effect on a running process.
+    let status = exit_status_of_main(Scenario::WithPeer(Signal::SIGCONT), secs(4), async |shutdown, node| {
+        let start = async {
+            ask_for_signal();
+            request_shutdown(&node).unwrap();
+            block_forever();
+            Ok(())
+        };
+        shutdown.startup(start).await
+    });
+    assert_eq!(status, LIBRARY_EXITED);
+}
+
+#[test]
+fn first_ctrl_c_lets_the_work_of_a_standalone_startup_finish() {
+    static HAS_FINISHED: AtomicBool = AtomicBool::new(false);
+    let status = exit_status_of_main(Scenario::Alone(Signal::SIGINT), NEVER, async |shutdown, node| {
+        node.before_leave(handler_fn(async |_: BeforeLeave| {
+            tokio::time::sleep(secs(4)).await;
+            HAS_FINISHED.store(true, SeqCst);
+        }));
+        let start = async {
+            ask_for_signal();
+            pending().await
+        };
+
+        let result = shutdown.startup(start).await;
+        assert!(HAS_FINISHED.load(SeqCst));
+        result
+    });
+    assert_eq!(status, MAIN_RETURNED);
 }

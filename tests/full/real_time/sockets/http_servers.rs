@@ -7,10 +7,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use actix::Arbiter;
-use actix_memberlist::internal::{Eligibility, eligibility};
 use actix_memberlist::{
-    BeforeLeave, Cluster, GracefulShutdown, HttpListener, LeaveReport, ReadinessCheck, ShutdownError,
-    handler_fn,
+    BeforeLeave, Cluster, GracefulShutdown, HttpListener, LeaveReport, MemberState, ReadinessCheck,
+    ShutdownError, handler_fn,
 };
 use actix_web::dev::{Server, Service};
 use actix_web::error::ErrorForbidden;
@@ -175,7 +174,7 @@ fn request_that_is_open_when_the_server_stops_finishes() {
 }
 
 #[test]
-fn unusable_address_is_named_and_ends_the_replica_before_it_is_eligible() {
+fn unusable_address_is_named_and_the_node_leaves() {
     let (_taken, addr) = listen();
     let in_use = format!("cannot listen on {addr}: ");
     let malformed = "cannot listen on \"8080\": expected a host and a port";
@@ -187,7 +186,24 @@ fn unusable_address_is_named_and_ends_the_replica_before_it_is_eligible() {
 
             assert!(error.contains(expected), "{error}");
             assert!(!node.is_running());
-            assert!(matches!(eligibility(&node), Eligibility::Starting | Eligibility::Joining));
+            assert_eq!(node.view().local().state, MemberState::Left);
+        });
+    }
+}
+
+#[test]
+fn node_leaves_if_an_application_factory_fails_or_panics() {
+    for panics in [false, true] {
+        real(async {
+            let node = started(local("node")).await;
+            let app = move || {
+                assert!(!panics, "no database");
+                App::new().data_factory(async || Err::<(), _>("no database"))
+            };
+            let result = GracefulShutdown::manual(&node).serve_actix(("127.0.0.1", 0), app).await;
+
+            assert!(matches!(result, Err(ShutdownError::Server(_))), "{result:?}");
+            assert_eq!(node.view().local().state, MemberState::Left);
         });
     }
 }
