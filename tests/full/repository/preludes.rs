@@ -5,8 +5,8 @@ use std::fs::read_to_string;
 use memberlist_full_tests::sources::{root, rust_files};
 
 /// The documentation of the node's prelude gives the reason for each of these.
-const LEFT_OUT: [&str; 8] =
-    ["Condition", "Key", "Receiver", "Request", "SendError", "Sender", "Subscription", "channel"];
+const LEFT_OUT: [&str; 9] =
+    ["Condition", "Key", "Receiver", "Request", "Select", "SendError", "Sender", "Subscription", "channel"];
 
 fn is_in_path(c: char) -> bool {
     c.is_alphanumeric() || "_:".contains(c)
