@@ -11,8 +11,6 @@ use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
 use serde::ser::{self, SerializeStruct};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::public_types::peer_message::{Lane, PeerMessage};
-
 pub(crate) mod errors;
 pub(crate) mod fields;
 mod position;
@@ -29,9 +27,9 @@ mod tests;
 /// `tag`, `untagged`, `skip_serializing_if` and `serde_json::Value` all work.
 ///
 /// `Json<T>` can be a field of a message, a result, or a value of a [`SharedMap`](crate::SharedMap) or a
-/// [`SharedCell`](crate::SharedCell). If `T` is a [`PeerMessage`](trait@PeerMessage), then `Json<T>` is a
+/// [`SharedCell`](crate::SharedCell). If `T` is a [`PeerMessage`](trait@crate::PeerMessage), then `Json<T>` is a
 /// message with the same `KIND`, lane and result. The wrapper does not change the encoding of that result. To
-/// encode both as JSON without wrappers, use [`#[peer_message(json)]`](PeerMessage::IS_JSON).
+/// encode both as JSON without wrappers, use [`#[peer_message(json)]`](crate::PeerMessage::IS_JSON).
 ///
 /// ```
 /// use actix::Message;
@@ -117,12 +115,6 @@ impl<T> DerefMut for Json<T> {
 
 impl<T: Message> Message for Json<T> {
     type Result = T::Result;
-}
-
-impl<T: PeerMessage> PeerMessage for Json<T> {
-    const KIND: &'static str = T::KIND;
-    const LANE: Lane = T::LANE;
-    const IS_JSON: bool = T::IS_JSON;
 }
 
 impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for Json<T> {

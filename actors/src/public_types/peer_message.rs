@@ -84,6 +84,12 @@ pub trait PeerMessage:
     const IS_ENVELOPE: bool = false;
 }
 
+impl<T: PeerMessage> PeerMessage for Json<T> {
+    const KIND: &'static str = T::KIND;
+    const LANE: Lane = T::LANE;
+    const IS_JSON: bool = T::IS_JSON;
+}
+
 /// A message together with its sender, for handlers that were registered with
 /// [`Cluster::serve_from`](crate::Cluster::serve_from).
 #[derive(Clone, Debug, PartialEq, Eq)]
