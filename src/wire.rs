@@ -201,6 +201,7 @@ impl Wire {
 }
 
 /// Splits off the first `len` bytes of `rest`.
+#[inline]
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], WireError> {
     rest.split_off(..len).ok_or(WireError::Truncated)
 }

@@ -56,15 +56,28 @@ impl<'a> HandlerName<'a> {
         if self.number == 0 {
             return self.kind;
         }
+        std::str::from_utf8(self.write_numbered(room)).unwrap_or_default()
+    }
+
+    /// Encodes the handler name like [`write`](Self::write), but saves the conversion to text.
+    #[inline]
+    pub fn write_bytes<'r>(self, room: &'r mut NameRoom) -> &'r [u8]
+    where
+        'a: 'r,
+    {
+        if self.number == 0 { self.kind.as_bytes() } else { self.write_numbered(room) }
+    }
+
+    fn write_numbered(self, room: &mut NameRoom) -> &[u8] {
         // This runs for every message, and `write!` would take several times as long.
-        let digits = self.number.ilog(16) as usize + 1;
+        let digits = self.number.ilog2() as usize / 4 + 1;
         for (place, digit) in room[1..=digits].iter_mut().rev().enumerate() {
             *digit = b"0123456789abcdef"[(self.number >> (4 * place)) as usize % 16];
         }
         (room[0], room[digits + 1]) = (DELIMITER as u8, DELIMITER as u8);
         let (start, len) = (digits + 2, MAX_KIND.min(digits + 2 + self.kind.len()));
         room[start..len].copy_from_slice(&self.kind.as_bytes()[..len - start]);
-        std::str::from_utf8(&room[..len]).unwrap_or_default()
+        &room[..len]
     }
 }
 

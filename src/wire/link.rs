@@ -28,12 +28,14 @@ use super::{WireError, take};
 
 mod clock;
 mod handshake;
+mod message_frame;
 mod trace;
 
 pub use self::clock::ClockFrame;
 pub use self::handshake::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };
+pub use self::message_frame::{DeliveryMode, MessageFrame};
 pub use self::trace::TraceFrame;
 
 old_names!(wire::link);
@@ -129,19 +131,13 @@ pub fn begin(frame: &Frame<'_>, payload: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0; LENGTH]);
     match *frame {
         Frame::Message { lane, number, what, .. } => {
-            let kind = match what {
-                MessageKind::Tell(_) => 1,
-                MessageKind::Ask(..) => 2,
-                MessageKind::Broadcast => 3,
+            let (mode, name) = match what {
+                MessageKind::Tell(name) => (DeliveryMode::OneWay, name),
+                MessageKind::Ask(name, within) => (DeliveryMode::RequestWithin(within), name),
+                MessageKind::Broadcast => (DeliveryMode::Broadcast, ""),
             };
-            out.extend_from_slice(&[kind, lane.byte()]);
-            out.extend_from_slice(&number.to_le_bytes());
-            if let MessageKind::Tell(kind) | MessageKind::Ask(kind, _) = what {
-                named(kind, out);
-            }
-            if let MessageKind::Ask(_, within) = what {
-                out.extend_from_slice(&within.to_le_bytes());
-            }
+            out.truncate(at);
+            MessageFrame { lane, number, mode, name: name.as_bytes(), payload: &[] }.begin(payload, out);
         }
         Frame::Answered(number) => numbered(4, number, out),
         Frame::Ping(token) => numbered(5, token, out),
@@ -311,17 +307,14 @@ pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
     let rest = &mut rest;
     let frame = match kind {
         1..=3 => {
-            let (lane, number) = (lane(rest)?, number(rest)?);
-            let what = match kind {
-                1 => MessageKind::Tell(name(rest)?),
-                2 => {
-                    let name = name(rest)?;
-                    let within = take(rest, 4)?.first_chunk().ok_or(WireError::Truncated)?;
-                    MessageKind::Ask(name, u32::from_le_bytes(*within))
-                }
-                _ => MessageKind::Broadcast,
+            let frame = MessageFrame::read_fields(kind, std::mem::take(rest))?;
+            let what = match frame.mode {
+                DeliveryMode::OneWay => MessageKind::Tell(frame.name_text()?),
+                DeliveryMode::RequestWithin(within) => MessageKind::Ask(frame.name_text()?, within),
+                DeliveryMode::Broadcast => MessageKind::Broadcast,
+                DeliveryMode::RequestUntil(_) => return Err(WireError::Kind),
             };
-            Frame::Message { lane, number, what, payload: std::mem::take(rest) }
+            Frame::Message { lane: frame.lane, number: frame.number, what, payload: frame.payload }
         }
         4 => Frame::Answered(number(rest)?),
         5 => Frame::Ping(number(rest)?),
@@ -340,21 +333,29 @@ pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
 
 /// Reads a length-prefixed message kind.
 fn name<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
+    std::str::from_utf8(name_bytes(rest)?).map_err(|_| WireError::Name)
+}
+
+#[inline]
+fn name_bytes<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
     let len = usize::from(byte(rest)?);
     if len > MAX_KIND {
         return Err(WireError::Kind);
     }
-    std::str::from_utf8(take(rest, len)?).map_err(|_| WireError::Name)
+    take(rest, len)
 }
 
+#[inline]
 fn byte(rest: &mut &[u8]) -> Result<u8, WireError> {
     take(rest, 1).map(|bytes| bytes[0])
 }
 
+#[inline]
 fn number(rest: &mut &[u8]) -> Result<u64, WireError> {
     take(rest, 8)?.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)).ok_or(WireError::Truncated)
 }
 
+#[inline]
 fn lane(rest: &mut &[u8]) -> Result<Lane, WireError> {
     Lane::of(byte(rest)?).ok_or(WireError::Kind)
 }

@@ -1,7 +1,7 @@
 //! Frames for request deadlines. The receiver reports its clock to the sender, and the sender expresses
 //! deadlines in terms of that clock.
 
-use super::{LENGTH, Lane, end, lane, name, named, number};
+use super::{DeliveryMode, LENGTH, Lane, MessageFrame, end, number, numbered};
 use crate::wire::WireError;
 
 /// A frame that contains a time on the receiver's clock. That clock counts milliseconds from an arbitrary
@@ -33,21 +33,18 @@ impl<'a> ClockFrame<'a> {
     /// Appends the frame without its payload. `payload` is the payload's length in bytes, and the caller must
     /// append the payload next.
     pub fn begin(&self, payload: usize, out: &mut Vec<u8>) {
-        let at = out.len();
-        out.extend_from_slice(&[0; LENGTH]);
         match *self {
             Self::Request { lane, number, kind, until, .. } => {
-                out.extend_from_slice(&[Self::REQUEST, lane.byte()]);
-                out.extend_from_slice(&number.to_le_bytes());
-                named(kind, out);
-                out.extend_from_slice(&until.to_le_bytes());
+                let mode = DeliveryMode::RequestUntil(until);
+                MessageFrame { lane, number, mode, name: kind.as_bytes(), payload: &[] }.begin(payload, out);
             }
             Self::Now(now) => {
-                out.push(Self::NOW);
-                out.extend_from_slice(&now.to_le_bytes());
+                let at = out.len();
+                out.extend_from_slice(&[0; LENGTH]);
+                numbered(Self::NOW, now, out);
+                end(at, payload, out);
             }
         }
-        end(at, payload, out);
     }
 
     /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
@@ -55,7 +52,7 @@ impl<'a> ClockFrame<'a> {
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
         let (&byte, mut rest) = bytes.split_first()?;
         match byte {
-            Self::REQUEST => Some(Self::request(&mut rest)),
+            Self::REQUEST => Some(Self::request(rest)),
             Self::NOW => Some(match number(&mut rest) {
                 Ok(_) if !rest.is_empty() => Err(WireError::Trailing),
                 now => now.map(Self::Now),
@@ -64,9 +61,13 @@ impl<'a> ClockFrame<'a> {
         }
     }
 
-    fn request(rest: &mut &'a [u8]) -> Result<Self, WireError> {
-        let (lane, number, kind, until) = (lane(rest)?, number(rest)?, name(rest)?, self::number(rest)?);
-        Ok(Self::Request { lane, number, kind, until, payload: rest })
+    fn request(fields: &'a [u8]) -> Result<Self, WireError> {
+        let frame = MessageFrame::read_fields(Self::REQUEST, fields)?;
+        let MessageFrame { lane, number, mode: DeliveryMode::RequestUntil(until), payload, .. } = frame
+        else {
+            return Err(WireError::Kind);
+        };
+        Ok(Self::Request { lane, number, kind: frame.name_text()?, until, payload })
     }
 }
 

@@ -31,11 +31,13 @@ impl Lane {
     }
 
     /// Encodes the lane as a byte.
+    #[inline]
     pub fn byte(self) -> u8 {
         self as u8
     }
 
     /// Decodes a lane from its byte.
+    #[inline]
     pub fn of(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
     }

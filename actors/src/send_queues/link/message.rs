@@ -7,8 +7,7 @@ use memberlist_protocol::config::Config;
 use memberlist_protocol::link::{DeliveryOutcome, Hello, Lane, Limits, ReceivedRange, Welcome};
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
-use memberlist_protocol::wire::link as frames;
-use memberlist_protocol::wire::link::{ClockFrame, Frame};
+use memberlist_protocol::wire::link::{DeliveryMode, MessageFrame};
 use memberlist_protocol::wire::message::Receipt;
 
 use super::peer_clock::PeerClock;
@@ -44,6 +43,7 @@ impl MessageKind {
     ///
     /// The header of a request includes the request's deadline. If the peer's clock is known, the deadline is
     /// a time on that clock. Otherwise, it is a relative timeout.
+    #[inline]
     pub(crate) fn begin_frame(
         self,
         (lane, number): (Lane, u64),
@@ -53,19 +53,20 @@ impl MessageKind {
         room: &mut NameRoom,
         out: &mut Vec<u8>,
     ) {
-        let what = match (self, clock) {
-            (Self::Tell(name), _) => frames::MessageKind::Tell(name.write(room)),
-            (Self::Ask(name, until), Some(clock)) => {
-                let (kind, until) = (name.write(room), clock.at(until));
-                return ClockFrame::Request { lane, number, kind, until, payload: &[] }.begin(len, out);
-            }
-            (Self::Ask(name, until), None) => {
+        let mode = match (self, clock) {
+            (Self::Tell(_), _) => DeliveryMode::OneWay,
+            (Self::Ask(_, until), Some(clock)) => DeliveryMode::RequestUntil(clock.at(until)),
+            (Self::Ask(_, until), None) => {
                 let within = until.saturating_duration_since(at).as_millis();
-                frames::MessageKind::Ask(name.write(room), u32::try_from(within).unwrap_or(u32::MAX))
+                DeliveryMode::RequestWithin(u32::try_from(within).unwrap_or(u32::MAX))
             }
-            (Self::Broadcast, _) => frames::MessageKind::Broadcast,
+            (Self::Broadcast, _) => DeliveryMode::Broadcast,
         };
-        frames::begin(&Frame::Message { lane, number, what, payload: &[] }, len, out);
+        let name = match self {
+            Self::Tell(name) | Self::Ask(name, _) => name.write_bytes(room),
+            Self::Broadcast => &[],
+        };
+        MessageFrame { lane, number, mode, name, payload: &[] }.begin(len, out);
     }
 }
 
