@@ -59,7 +59,7 @@ pub(crate) use self::queue::HandlerOwner;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
 pub(crate) use self::route::{Forward, read, report_unreadable};
-pub(crate) use self::table::HandlerTable;
+pub(crate) use self::table::{FoundHandler, HandlerTable};
 pub(crate) use self::uploads::StartedUpload;
 pub(crate) use self::window::without_arbiter;
 

@@ -47,6 +47,7 @@ mod loopback;
 mod outbound;
 mod receiving;
 mod sending;
+mod series;
 mod serving;
 mod stall_watch;
 

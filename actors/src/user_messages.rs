@@ -3,7 +3,7 @@
 //! [handlers](crate::handlers).
 
 pub(crate) mod broadcasts;
-mod dispatch;
+pub(crate) mod dispatch;
 pub(crate) mod established;
 pub(crate) mod fingerprints;
 pub(crate) mod own_broadcasts;

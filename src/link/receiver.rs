@@ -163,6 +163,7 @@ impl LinkReceiver {
 
     /// Records whether the next message on `lane` was accepted or rejected, and advances the expected
     /// sequence number.
+    #[inline]
     pub fn settle(&mut self, lane: Lane, receipt: Receipt) {
         let track = &mut self.tracks[lane as usize];
         if receipt != Receipt::Taken {

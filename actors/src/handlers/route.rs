@@ -55,8 +55,8 @@ pub(super) struct Recipients {
     pub(super) gate: Option<Arc<FlowGate>>,
 }
 
-/// Decodes a message and passes it to the handler.
-type Deliver = dyn Fn(&Route, &Core, IncomingMessage<'_>) -> Receipt + Send + Sync;
+/// Decodes a message and passes it to the handler, together with the handle for its response.
+type Deliver = dyn Fn(&Route, &Core, &mut IncomingMessage<'_>) -> Receipt + Send + Sync;
 
 impl Route {
     /// Returns whether the handler appears to be running.
@@ -99,10 +99,10 @@ where
         // Check the capacity first, to avoid decoding a message that will be refused.
         if !queue.has_room(len, arrived.paused.is_some()) {
             busy(core);
-            return refused(arrived.answer, Receipt::Busy);
+            return refused(arrived.answer.take(), Receipt::Busy);
         }
         let Some(Accepted { arrival, nested }) = queue.accept(arrived.from, arrived.answer.is_some()) else {
-            return refused(arrived.answer, Receipt::Busy);
+            return refused(arrived.answer.take(), Receipt::Busy);
         };
 
         let wrap = |msg| {
@@ -111,11 +111,11 @@ where
         };
         let Some((msg, span)) = read(core, &route.of, arrived.from, &arrived.bytes, wrap) else {
             queue.finish(1);
-            return refused(arrived.answer, Receipt::Undecodable);
+            return refused(arrived.answer.take(), Receipt::Undecodable);
         };
 
-        let item =
-            HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span, arrival, nested };
+        let answer = arrived.answer.take();
+        let item = HandlerItem { msg, len, answer, until: arrived.until, span, arrival, nested };
         match queue.push(item) {
             Ok(is_full) => {
                 pause_if(is_full, arrived.paused, route.name);
@@ -141,7 +141,7 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
         let Some(from) = arrived.from.id().cloned() else { return unserved(core, arrived) };
         if arrived.until.is_some_and(|until| is_late(until, now())) {
             core.counters.drop(DropReason::Expired);
-            return refused(arrived.answer, Receipt::Taken);
+            return refused(arrived.answer.take(), Receipt::Taken);
         }
         // This cannot deadlock, because `call` never delivers another message re-entrantly.
         let call = |msg| {
@@ -151,10 +151,10 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
             recipients.are_behind.store(!keep_up, Relaxed);
         };
         if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
-            return refused(arrived.answer, Receipt::Undecodable);
+            return refused(arrived.answer.take(), Receipt::Undecodable);
         }
         pause_if(route.gate().is_some_and(FlowGate::is_closed), arrived.paused, route.name);
-        if let Some(answer) = arrived.answer {
+        if let Some(answer) = arrived.answer.take() {
             answer.send(HandlerResult::of::<M>((), core.config.max_message_size));
         }
         Receipt::Taken
@@ -171,12 +171,12 @@ pub(super) fn to_responder<M: PeerMessage>(
         }
         if arrived.until.is_some_and(|until| is_late(until, now())) {
             core.counters.drop(DropReason::Expired);
-            return refused(arrived.answer, Receipt::Taken);
+            return refused(arrived.answer.take(), Receipt::Taken);
         }
         let Some(result) = read(core, &route.of, arrived.from, &arrived.bytes, &respond) else {
-            return refused(arrived.answer, Receipt::Undecodable);
+            return refused(arrived.answer.take(), Receipt::Undecodable);
         };
-        if let Some(answer) = arrived.answer {
+        if let Some(answer) = arrived.answer.take() {
             answer.send(HandlerResult::of::<M>(result, core.config.max_message_size));
         }
         Receipt::Taken
@@ -243,6 +243,7 @@ pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &Mes
 
 /// Asks the sending peer to pause messages for the handler `name` if the handler's queue is full. Does
 /// nothing if the peer does not support flow control.
+#[inline]
 pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: HandlerName<'static>) {
     if let Some(paused) = paused.filter(|_| is_full) {
         paused.add(name);
@@ -250,9 +251,9 @@ pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: Handle
 }
 
 /// Rejects a message for which no handler is registered, and counts the rejection in the metrics.
-pub(crate) fn unserved(core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
+pub(crate) fn unserved(core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
     core.counters.drop(DropReason::NoHandler);
-    refused(arrived.answer, Receipt::NoHandler)
+    refused(arrived.answer.take(), Receipt::NoHandler)
 }
 
 /// Counts and logs a message that was refused because its handler's queue is full.

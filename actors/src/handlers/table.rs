@@ -3,7 +3,9 @@
 
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::Waker;
+use std::thread::ThreadId;
 
+use actix_rt::ArbiterHandle;
 use memberlist_protocol::internal::{SortedMap, ignore_poison};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
@@ -73,7 +75,7 @@ impl Routes {
     }
 
     /// Queues an untyped message for every running handler of untyped messages.
-    fn deliver_bytes(&self, core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
+    fn deliver_bytes(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
         // Requests must be typed.
         if arrived.answer.is_some() {
             return unserved(core, arrived);
@@ -100,6 +102,48 @@ impl Routes {
             }
         }
         receipt
+    }
+}
+
+/// The result of a lookup in the table, which serves a series of messages for the same name.
+pub(crate) struct FoundHandler<'a> {
+    routes: &'a Routes,
+    mismatches: &'a LoggedMismatches,
+    route: Option<&'a Route>,
+    thread: Option<&'a (ThreadId, ArbiterHandle)>,
+}
+
+impl FoundHandler<'_> {
+    /// Queues a message for the handler. Returns `None` if no running handler is registered.
+    #[inline]
+    pub(crate) fn deliver(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Option<Receipt> {
+        let routes = self.routes;
+        let Some(route) = self.route.filter(|route| route.is_open()) else {
+            let is_untyped = arrived.name.kind.is_empty();
+            let is_served = is_untyped && routes.bytes.iter().any(|(_, queue)| queue.is_open());
+            return is_served.then(|| routes.deliver_bytes(core, arrived));
+        };
+
+        let message = (arrived.from, arrived.name);
+        let is_request = arrived.answer.is_some();
+        let fits = arrived.types.is_none_or(|types| {
+            types.fit(core, self.mismatches, routes.registrations, message, &route.of, is_request)
+        });
+        if !fits {
+            core.counters.drop(DropReason::Undecodable);
+            return Some(refused(arrived.answer.take(), Receipt::Undecodable));
+        }
+        Some((route.deliver)(route, core, arrived))
+    }
+
+    /// Records in `user` that the handler's thread gets a message of `len` bytes.
+    #[inline]
+    pub(crate) fn note_use(&self, user: &mut MainUser, len: usize) {
+        if self.route.is_some_and(Route::is_behind) {
+            user.note_backlog();
+        } else {
+            user.note(self.thread.map(|(id, _)| *id), len, || Some(self.thread?.1.clone()));
+        }
     }
 }
 
@@ -147,42 +191,19 @@ impl HandlerTable {
         routes.bytes.push((number, queue));
     }
 
-    /// Queues a message for its handler, and records the handler's thread in `user`. If no running handler is
-    /// registered for the message, returns the message as the error.
+    /// Looks up the named handler, and calls `deliver` with it.
     ///
-    /// The table stays locked until the message is queued, so that a handler that is being replaced still
-    /// receives the message.
-    #[expect(clippy::result_large_err, reason = "the caller decides how to reject the message")]
-    pub(crate) fn try_deliver<'a>(
+    /// The table stays locked during that call, so that a handler that is being replaced still receives the messages.
+    #[inline]
+    pub(crate) fn with_handler<R>(
         &self,
-        core: &Core,
-        arrived: IncomingMessage<'a>,
-        user: Option<&mut MainUser>,
-    ) -> Result<Receipt, IncomingMessage<'a>> {
+        name: HandlerName<'_>,
+        deliver: impl FnOnce(&FoundHandler<'_>) -> R,
+    ) -> R {
         let routes = self.read();
-        let route = routes.find(arrived.name).filter(|route| route.is_open());
-        match user {
-            Some(user) if route.is_some_and(|route| route.is_behind()) => user.note_backlog(),
-            Some(user) => {
-                let thread = route.and_then(|route| route.thread());
-                user.note(thread.map(|(id, _)| *id), arrived.bytes.len(), || Some(thread?.1.clone()));
-            }
-            None => {}
-        }
-        let Some(route) = route else {
-            let is_untyped = arrived.name.kind.is_empty();
-            let is_served = is_untyped && routes.bytes.iter().any(|(_, queue)| queue.is_open());
-            return if is_served { Ok(routes.deliver_bytes(core, arrived)) } else { Err(arrived) };
-        };
-        let (message, is_request) = ((arrived.from, arrived.name), arrived.answer.is_some());
-        let fits = arrived.types.is_none_or(|types| {
-            types.fit(core, &self.mismatches, routes.registrations, message, &route.of, is_request)
-        });
-        if !fits {
-            core.counters.drop(DropReason::Undecodable);
-            return Ok(refused(arrived.answer, Receipt::Undecodable));
-        }
-        Ok((route.deliver)(route, core, arrived))
+        let route = routes.find(name).map(Arc::as_ref);
+        let thread = route.and_then(Route::thread);
+        deliver(&FoundHandler { routes: &routes, mismatches: &self.mismatches, route, thread })
     }
 
     /// Removes the named handler if it has stopped.

@@ -27,8 +27,9 @@ impl LaneCounters {
         self.queued_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    pub(crate) fn received(&self, bytes: usize, receipt: Receipt) {
-        up(&self.received);
+    /// Counts messages with a total of `bytes`. `receipt` belongs to the last message, and all others were accepted.
+    pub(crate) fn received(&self, count: u64, bytes: usize, receipt: Receipt) {
+        self.received.fetch_add(count, Relaxed);
         self.received_bytes.fetch_add(bytes as u64, Relaxed);
         if receipt != Receipt::Taken {
             up(&self.refused);

@@ -127,6 +127,33 @@ impl WriteBuffer {
     }
 }
 
+/// A cursor over the complete frames in a [`ReadBuffer`].
+pub(super) struct BufferedFrames<'a> {
+    bytes: &'a [u8],
+    max_len: usize,
+    /// The number of frames that may still be consumed.
+    count: usize,
+}
+
+impl<'a> BufferedFrames<'a> {
+    /// Returns the next frame. The cursor stops before a frame that is too long, which the buffer then rejects.
+    #[inline]
+    pub(super) fn peek(&self) -> Option<&'a [u8]> {
+        let (len, rest) = self.bytes.split_first_chunk()?;
+        let len = u32::from_le_bytes(*len) as usize;
+        rest.get(..len).filter(|_| len <= self.max_len && self.count > 0)
+    }
+
+    /// Consumes the frame that [`peek`](Self::peek) returns.
+    #[inline]
+    pub(super) fn advance(&mut self) {
+        if let Some(frame) = self.peek() {
+            self.bytes = &self.bytes[LENGTH + frame.len()..];
+            self.count -= 1;
+        }
+    }
+}
+
 /// Received bytes that have not been handled yet.
 pub(super) struct ReadBuffer {
     buffer: Vec<u8>,
@@ -190,10 +217,17 @@ impl ReadBuffer {
         }
     }
 
-    /// Returns the next frame if it has been received completely. The frame stays in the buffer until
-    /// [`skip`](Self::skip) is called.
-    pub(super) fn peek(&self) -> Result<Option<&[u8]>, WireError> {
-        Ok(self.frame()?.map(|(at, to)| &self.buffer[at..to]))
+    /// Calls `handle` with up to `count` complete frames, and removes the frames that it has consumed. Returns whether
+    /// there were any.
+    pub(super) fn consume(
+        &mut self,
+        count: usize,
+        handle: impl FnOnce(&mut BufferedFrames<'_>) -> Result<(), StreamError>,
+    ) -> Result<bool, StreamError> {
+        let mut frames = BufferedFrames { bytes: &self.buffer[self.from..self.to], max_len: self.max, count };
+        handle(&mut frames)?;
+        self.from = self.to - frames.bytes.len();
+        Ok(frames.count < count)
     }
 
     /// Returns the length of the next frame if its length prefix has been received.

@@ -7,11 +7,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TraceFrame, TypeFrame, read};
+use memberlist_protocol::wire::link::{
+    ClockFrame, FlowControl, Frame, MessageFrame, TraceFrame, TypeFrame, read,
+};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::buffers::{ReadBuffer, WriteBuffer};
+use super::buffers::{BufferedFrames, ReadBuffer, WriteBuffer};
 use crate::metrics::Counters;
 use crate::network::channel::Channel;
 use crate::runtime::main_user::MainUser;
@@ -37,6 +39,16 @@ pub(super) trait LinkEnd {
     /// Handles a frame.
     fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError>;
 
+    /// Handles `first`, which is the next of `frames`, and may handle the messages that follow it. Consumes the frames
+    /// that it has handled. Only the receiving end receives messages.
+    fn messages<'a>(
+        &mut self,
+        _first: MessageFrame<'a>,
+        _frames: &mut BufferedFrames<'a>,
+    ) -> Result<(), StreamError> {
+        Err(WireError::Kind.into())
+    }
+
     /// Handles a flow control frame. Only the sending end receives these frames.
     fn flow_control(&mut self, _: FlowControl<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
@@ -52,9 +64,10 @@ pub(super) trait LinkEnd {
         Err(WireError::Kind.into())
     }
 
-    /// Handles a frame that carries a time on the receiving node's clock, such as a clock reading or a
-    /// request's deadline.
-    fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError>;
+    /// Handles a reading of the peer's clock. Only the sending end receives these frames.
+    fn clock(&mut self, _: ClockFrame<'_>) -> Result<(), StreamError> {
+        Err(WireError::Kind.into())
+    }
 
     /// Returns whether to read the rest of a long, partially received frame. If this returns false,
     /// [`Self::frame`] receives only the start of the frame, and the rest is discarded.
@@ -216,28 +229,31 @@ impl<E: LinkEnd> Connection<E> {
 
 /// Passes buffered frames to `end` for as long as it accepts them. Returns whether any frame was handled.
 fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, StreamError> {
-    let mut handled = 0;
-    while handled < FRAMES_PER_TURN
-        && !end.must_acknowledge()
-        && let Some(bytes) = input.peek()?
-    {
-        match read(bytes) {
-            Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
-            frame => end.frame(frame?)?,
+    let has_handled = input.consume(FRAMES_PER_TURN, |frames| {
+        while !end.must_acknowledge()
+            && !end.needs_node()
+            && let Some(bytes) = frames.peek()
+        {
+            if let Some(first) = MessageFrame::read(bytes) {
+                end.messages(first?, frames)?;
+                continue;
+            }
+            match read(bytes) {
+                Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
+                frame => end.frame(frame?)?,
+            }
+            frames.advance();
         }
-        if end.needs_node() {
-            return Ok(handled > 0);
-        }
-        input.skip()?;
-        handled += 1;
-    }
+        Ok(())
+    })?;
+
     if let Some((frame, len)) = input.partial_frame()?
         && !end.accepts_long_frame(&frame, len)?
     {
         end.frame(frame)?;
         input.skip()?;
     }
-    Ok(handled > 0)
+    Ok(has_handled)
 }
 
 /// Handles a frame type that was added after version 1 of the wire protocol.
@@ -297,10 +313,6 @@ mod tests {
             assert!(self.unacknowledged < 3);
             (self.handled, self.unacknowledged) = (self.handled + 1, self.unacknowledged + 1);
             Ok(())
-        }
-
-        fn clock(&mut self, _: ClockFrame<'_>) -> Result<(), StreamError> {
-            panic!("unexpected clock frame")
         }
 
         fn fill(&mut self, out: &mut WriteBuffer, _: &mut Context<'_>) -> Result<(), StreamError> {

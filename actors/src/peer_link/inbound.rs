@@ -16,7 +16,7 @@ use memberlist_protocol::link::{
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{AnswerKind, ClockFrame, Frame, TraceFrame};
+use memberlist_protocol::wire::link::{AnswerKind, DeliveryMode, Frame, MessageFrame, TraceFrame};
 use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::sync::Notify;
 
@@ -92,18 +92,6 @@ impl InboundConnection {
     /// message, even a duplicate.
     pub(super) fn clear_trace(&self) {
         self.trace.set(None);
-    }
-}
-
-/// Converts a request's absolute deadline into a relative timeout, and returns the resulting request frame.
-/// The deadline is a time on this node's clock.
-pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Result<Frame<'a>, WireError> {
-    match frame {
-        ClockFrame::Request { lane, number, kind, until, payload } => {
-            let what = frames::MessageKind::Ask(kind, core.clock.left(until));
-            Ok(Frame::Message { lane, number, what, payload })
-        }
-        _ => Err(WireError::Kind),
     }
 }
 
@@ -213,26 +201,34 @@ impl InboundState {
 
     /// Prepares a message for [`Handlers::deliver`](crate::handlers::Handlers::deliver). Returns `None` for a
     /// broadcast, which goes to Delegates instead.
+    #[inline]
     pub(super) fn message<'a>(
         &'a self,
+        core: &Core,
         conn: &'a InboundConnection,
-        (lane, number): (Lane, u64),
-        what: frames::MessageKind<'a>,
+        frame: &MessageFrame<'_>,
+        name: HandlerName<'a>,
         bytes: Payload<'a>,
     ) -> Option<IncomingMessage<'a>> {
-        let (name, answer, until) = match what {
-            frames::MessageKind::Tell(name) => (name, None, None),
-            frames::MessageKind::Ask(name, within) => {
-                let question = number << 2 | u64::from(lane.byte());
-                let answer = Answer::new(self.answers.clone(), question);
-                (name, Some(answer), now().checked_add(Duration::from_millis(within.into())))
-            }
-            frames::MessageKind::Broadcast => return None,
+        let until = match frame.mode {
+            DeliveryMode::OneWay => None,
+            DeliveryMode::RequestUntil(reading) => Some(core.clock.instant_of(reading)),
+            DeliveryMode::RequestWithin(within) => Some(now() + Duration::from_millis(within.into())),
+            DeliveryMode::Broadcast => return None,
         };
-        let paused = conn.can_pause.then_some(&self.paused);
-        let (from, name) = (&conn.from, HandlerName::read(name));
-        let (types, trace) = (Some(&conn.types), conn.trace.get());
-        Some(IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace })
+        let question = frame.number << 2 | u64::from(frame.lane.byte());
+
+        Some(IncomingMessage {
+            from: &conn.from,
+            name,
+            bytes,
+            reliable: true,
+            answer: until.map(|_| Answer::new(self.answers.clone(), question)),
+            until,
+            paused: conn.can_pause.then_some(&self.paused),
+            types: Some(&conn.types),
+            trace: conn.trace.get(),
+        })
     }
 }
 

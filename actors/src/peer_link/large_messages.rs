@@ -12,8 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use memberlist_protocol::link::{Carrier, Lane, Received};
 use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::{
-    ClockFrame, FlowControl, Frame, LENGTH, MAX_AROUND, TraceFrame, TypeFrame,
+    FlowControl, Frame, LENGTH, MAX_AROUND, MessageFrame, TraceFrame, TypeFrame,
 };
 use memberlist_protocol::wire::message::{MAX_KIND, PayloadAddress, Receipt, UserBroadcast};
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
@@ -21,7 +22,7 @@ use memberlist_protocol::wire::{WireError, link as frames, native as codec};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::inbound::{Inbound, InboundConnection, to_relative_deadline};
+use super::inbound::{Inbound, InboundConnection};
 use crate::actor_messages::ToDelegates;
 use crate::handlers::Payload;
 use crate::metrics::DropReason;
@@ -140,13 +141,9 @@ pub(super) async fn serve(
             place.set_trace(node, frame);
             continue;
         }
-        let frame = match ClockFrame::read(&bytes).transpose()? {
-            Some(frame) => to_relative_deadline(node, frame)?,
-            None => frames::read(&bytes)?,
-        };
-        let Frame::Message { lane, number, what, payload } = frame else {
-            return Err(WireError::Kind.into());
-        };
+        let frame = MessageFrame::read(&bytes).ok_or(WireError::Kind)??;
+        let name = HandlerName::read(frame.name_text()?);
+        let MessageFrame { lane, number, payload, .. } = frame;
         if payload.len() > node.config.max_message_size {
             return Err(WireError::TooLong.into());
         }
@@ -156,14 +153,14 @@ pub(super) async fn serve(
             let (len, bytes) = (payload.len(), Payload::Own(payload.clone()));
             let delivered = {
                 let state = inbound.lock();
-                let message = state.message(place, (lane, number), what, bytes);
+                let message = state.message(node, place, &frame, name, bytes);
                 message.map(|message| node.handlers.deliver(node, message))
             };
             let receipt = match delivered {
                 Some(receipt) => receipt,
                 None => broadcast(node, payload).await?,
             };
-            node.counters.lanes[lane as usize].received(len, receipt);
+            node.counters.lanes[lane as usize].received(1, len, receipt);
             // A newer connection may have replaced this connection in the meantime. The peer then resends the
             // message there, and a duplicate broadcast is recognized by its ID.
             let mut state = inbound.lock();

@@ -165,7 +165,7 @@ impl Loopback<'_> {
         let arrived =
             IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };
         let receipt = self.node.handlers.deliver(self.node, arrived);
-        self.node.counters.lanes[lane as usize].received(len, receipt);
+        self.node.counters.lanes[lane as usize].received(1, len, receipt);
         receipt
     }
 }

@@ -1,23 +1,23 @@
 //! The receiving end of a link's main connection. It delivers the peer's messages to handlers, and acknowledges them.
 
 use memberlist_protocol::internal::lock;
-use memberlist_protocol::link::{Carrier, Lane, Received};
-use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageKind, TraceFrame, TypeFrame};
+use memberlist_protocol::link::{Carrier, Received};
+use memberlist_protocol::wire::handler_name::HandlerName;
+use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageFrame, TraceFrame, TypeFrame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
 use std::sync::Arc;
 use std::task::Context;
 use tokio::time::Instant;
 
-use super::inbound::{Inbound, InboundConnection, InboundState, to_relative_deadline};
-use crate::handlers::{HandlerTable, Payload};
-use crate::metrics::DropReason;
-use crate::peer_link::buffers::WriteBuffer;
+use super::inbound::{Inbound, InboundConnection, InboundState};
+use super::series::Series;
+use crate::handlers::HandlerTable;
+use crate::peer_link::buffers::{BufferedFrames, WriteBuffer};
 use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::peer_link::{LinkCapacity, LinkNode};
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
-use crate::send_queues::answers::Answer;
 use crate::streams::StreamError;
 
 /// The progress of a message for which no handler was found. The application may have registered a handler
@@ -55,7 +55,6 @@ pub(super) struct ReceivingEnd {
 impl LinkEnd for ReceivingEnd {
     fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
         match frame {
-            Frame::Message { lane, number, what, payload } => self.message((lane, number), what, payload),
             Frame::Answered(next) => {
                 let state = self.inbound.lock();
                 // The answer queue may belong to a newer link.
@@ -85,8 +84,42 @@ impl LinkEnd for ReceivingEnd {
         Ok(())
     }
 
-    fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
-        self.frame(to_relative_deadline(&self.node, frame)?)
+    /// Delivers a series of messages to one handler, and schedules their acknowledgement.
+    fn messages<'a>(
+        &mut self,
+        first: MessageFrame<'a>,
+        frames: &mut BufferedFrames<'a>,
+    ) -> Result<(), StreamError> {
+        let Self { node, handlers, place, user, .. } = self;
+        let name = HandlerName::read(first.name_text()?);
+        let is_checked =
+            std::mem::replace(&mut self.missing_handler, MissingHandler::None) == MissingHandler::Checked;
+
+        let mut state = self.inbound.lock();
+        if state.receive(place, first.lane, first.number)? == Received::Again {
+            // This is a replay rather than a retry, because the welcome told the peer which messages had arrived.
+            node.counters.drop(WireError::Replayed);
+            place.clear_trace();
+            frames.advance();
+            self.ack_now = true;
+            return Ok(());
+        }
+
+        let series = Series { node, place, state: &mut state, user, name, is_checked };
+        let delivered = handlers.with_handler(name, |handler| series.deliver(handler, first, frames));
+        match delivered.last {
+            None => self.missing_handler = MissingHandler::Unchecked(name.number),
+            Some(Receipt::NoHandler) => handlers.remove_if_stopped(name),
+            Some(_) => {}
+        }
+
+        self.is_sated = is_sated(&state);
+        if delivered.is_ack_awaited {
+            self.ack_now = true;
+        } else if delivered.count > 0 {
+            self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
+        }
+        Ok(())
     }
 
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError> {
@@ -182,53 +215,6 @@ impl ReceivingEnd {
             node.handlers.register_pending(node, at);
         }
         self.missing_handler = MissingHandler::Checked;
-    }
-
-    /// Delivers a message to its handler, and schedules the acknowledgement.
-    fn message(
-        &mut self,
-        (lane, number): (Lane, u64),
-        what: MessageKind<'_>,
-        payload: &[u8],
-    ) -> Result<(), StreamError> {
-        let Self { node, handlers, place, user, .. } = self;
-        let mut state = self.inbound.lock();
-        let mut can_wait = false;
-        let missing_handler = std::mem::replace(&mut self.missing_handler, MissingHandler::None);
-        if state.receive(place, lane, number)? == Received::New {
-            let arrived = state.message(place, (lane, number), what, Payload::Read(payload));
-            #[expect(clippy::result_large_err, reason = "the error is the message itself")]
-            let receipt = match arrived.map(|arrived| handlers.try_deliver(node, arrived, Some(user))) {
-                Some(Ok(receipt)) => receipt,
-                Some(Err(arrived)) if missing_handler == MissingHandler::Checked => {
-                    handlers.without_handler(node, arrived)
-                }
-                Some(Err(arrived)) => {
-                    arrived.answer.into_iter().for_each(Answer::discard);
-                    self.missing_handler = MissingHandler::Unchecked(arrived.name.number);
-                    return Ok(());
-                }
-                None => {
-                    node.counters.drop(DropReason::Undecodable);
-                    Receipt::Undecodable
-                }
-            };
-            node.counters.lanes[lane as usize].received(payload.len(), receipt);
-            state.incoming.settle(lane, receipt);
-            self.is_sated = is_sated(&state);
-            can_wait = receipt == Receipt::Taken && matches!(what, MessageKind::Ask(..));
-        } else {
-            // This is a replay rather than a retry, because the welcome told the peer which messages had
-            // arrived.
-            node.counters.drop(WireError::Replayed);
-        }
-        place.clear_trace();
-        if can_wait {
-            self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
-        } else {
-            self.ack_now = true;
-        }
-        Ok(())
     }
 }
 

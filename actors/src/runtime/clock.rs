@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+/// The limit for durations that are added to an instant, which avoids an overflow.
+const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+
 /// Returns the current time of tokio's clock, which a test may have paused.
 #[inline]
 pub fn now() -> Instant {
@@ -20,9 +23,8 @@ pub(crate) fn is_paused() -> bool {
     now() == before
 }
 
-/// Returns the instant that is `time` from now. The duration is capped at 30 years to avoid overflow.
+/// Returns the instant that is `time` from now. The duration is capped at 30 years.
 pub(crate) fn after(time: Duration) -> Instant {
-    const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
     now() + time.min(FAR)
 }
 
@@ -39,9 +41,9 @@ impl NodeClock {
         now().saturating_duration_since(self.0).as_millis() as u64
     }
 
-    /// Returns the whole milliseconds that remain until the clock reads `until`.
-    pub(crate) fn left(&self, until: u64) -> u32 {
-        let left = Duration::from_millis(until).saturating_sub(now().saturating_duration_since(self.0));
-        u32::try_from(left.as_millis()).unwrap_or(u32::MAX)
+    /// Returns the instant at which the clock shows `reading`.
+    #[inline]
+    pub(crate) fn instant_of(&self, reading: u64) -> Instant {
+        self.0 + Duration::from_millis(reading).min(FAR)
     }
 }

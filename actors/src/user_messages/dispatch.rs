@@ -14,7 +14,7 @@ use super::established::{self, IsEstablished};
 use super::fingerprints::{DESCRIBE, describe};
 use crate::actor_messages::ToDelegates;
 use crate::handlers::route::{Route, unserved};
-use crate::handlers::{HandlerRegistration, HandlerTable, Handlers, IncomingMessage, StartedUpload};
+use crate::handlers::{HandlerRegistration, Handlers, IncomingMessage, StartedUpload};
 use crate::node_context::NodeLocal;
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::Body;
@@ -32,18 +32,13 @@ impl HandlerRegistration {
     }
 }
 
-impl HandlerTable {
-    /// Handles a message for which the application has no handler. Call this only after the pending
-    /// registrations have been applied.
-    pub(crate) fn without_handler(&self, core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
-        if arrived.name.kind == DESCRIBE {
-            return describe(arrived);
-        }
-        if arrived.name.kind == IsEstablished::KIND {
-            return established::respond(core, arrived);
-        }
-        self.remove_if_stopped(arrived.name);
-        unserved(core, arrived)
+/// Handles a message for which the application has no handler. Call this only after the pending
+/// registrations have been applied.
+pub(crate) fn without_handler(core: &Core, arrived: &mut IncomingMessage<'_>) -> Receipt {
+    match arrived.name.kind {
+        DESCRIBE => describe(arrived),
+        IsEstablished::KIND => established::respond(core, arrived),
+        _ => unserved(core, arrived),
     }
 }
 
@@ -52,13 +47,18 @@ impl Handlers {
     ///
     /// An accepted request is answered later, never before this method returns. The sender of a refused
     /// request receives only the receipt.
-    pub(crate) fn deliver(&self, node: &NodeLocal, arrived: IncomingMessage<'_>) -> Receipt {
-        #[expect(clippy::result_large_err, reason = "the error is the message itself")]
-        let delivered = self.table.try_deliver(node, arrived, None).or_else(|arrived| {
-            self.register_pending(node, arrived.name.number);
-            self.table.try_deliver(node, arrived, None)
+    pub(crate) fn deliver(&self, node: &NodeLocal, mut arrived: IncomingMessage<'_>) -> Receipt {
+        let name = arrived.name;
+        let mut deliver = || self.table.with_handler(name, |handler| handler.deliver(node, &mut arrived));
+        let delivered = deliver().or_else(|| {
+            self.register_pending(node, name.number);
+            deliver()
         });
-        delivered.unwrap_or_else(|arrived| self.table.without_handler(node, arrived))
+
+        delivered.unwrap_or_else(|| {
+            self.table.remove_if_stopped(name);
+            without_handler(node, &mut arrived)
+        })
     }
 
     /// Passes a new upload to its handler. `head` holds the encoded message and its schema, if the sender

@@ -21,8 +21,8 @@ impl PeerMessage for IsEstablished {
     const KIND: &'static str = "memberlist.established/1";
 }
 
-pub(super) fn respond(core: &Core, request: IncomingMessage<'_>) -> Receipt {
-    if let Some(answer) = request.answer {
+pub(super) fn respond(core: &Core, request: &mut IncomingMessage<'_>) -> Receipt {
+    if let Some(answer) = request.answer.take() {
         answer.send(HandlerResult::encode(core.is_established.load(Relaxed), core.config.max_message_size));
     }
     Receipt::Taken

@@ -62,9 +62,10 @@ impl Handlers {
             }
         }
         let UnlinkedMessage { bytes, reliable, reply } = message;
-        let arrived = IncomingMessage { reliable, ..IncomingMessage::new(from, kind, Payload::Own(bytes)) };
+        let mut arrived =
+            IncomingMessage { reliable, ..IncomingMessage::new(from, kind, Payload::Own(bytes)) };
         let receipt = match route {
-            Some(route) => (route.deliver)(&route, node, arrived),
+            Some(route) => (route.deliver)(&route, node, &mut arrived),
             None => self.deliver(node, arrived),
         };
         report(reply, receipt);
@@ -129,11 +130,11 @@ async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result
 
 /// Answers a peer's request for the schema of a local message type. The request identifies the type by its
 /// fingerprint.
-pub(super) fn describe(request: IncomingMessage<'_>) -> Receipt {
+pub(super) fn describe(request: &mut IncomingMessage<'_>) -> Receipt {
     let Some(of) = MessageType::with_tagged_kind(&request.bytes) else {
-        return refused(request.answer, Receipt::NoHandler);
+        return refused(request.answer.take(), Receipt::NoHandler);
     };
-    if let Some(answer) = request.answer {
+    if let Some(answer) = request.answer.take() {
         answer.send(HandlerResult::Reply(Bytes::copy_from_slice(of.description())));
     }
     Receipt::Taken

@@ -217,6 +217,7 @@ impl ReceivedTypes {
 
     /// Returns whether a handler for the type `served` can accept the peer's message. `registrations` is the
     /// node's handler registration count, which is used to invalidate cached results.
+    #[inline]
     pub(crate) fn fit(
         &self,
         core: &Core,
@@ -230,10 +231,19 @@ impl ReceivedTypes {
             // The served types may have changed.
             self.clear_cache();
         }
+        self.last.get() == Some((served.id(), name.number))
+            || self.fit_another_handler(core, logged, (from, name), served, is_request)
+    }
+
+    fn fit_another_handler(
+        &self,
+        core: &Core,
+        logged: &LoggedMismatches,
+        (from, name): (&Sender, HandlerName<'_>),
+        served: &MessageType,
+        is_request: bool,
+    ) -> bool {
         let handler = (served.id(), name.number);
-        if self.last.get() == Some(handler) {
-            return true;
-        }
         let mut compatible = self.compatible.borrow_mut();
         let compatibility = if compatible.contains(&handler) {
             Compatibility::All
