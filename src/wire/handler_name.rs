@@ -14,9 +14,12 @@ use super::message::MAX_KIND;
 /// The delimiter around a handler number. No application `KIND` starts with this character.
 const DELIMITER: char = '\x1f';
 
+/// The number of hexadecimal digits in the highest handler number.
+const MAX_DIGITS: usize = 16;
+
 /// Maximum length of a `KIND` that is combined with a handler number, in bytes. This leaves space in the name
 /// for the number's 16 digits and two delimiters.
-pub const MAX_NUMBERED_KIND: usize = MAX_KIND - 18;
+pub const MAX_NUMBERED_KIND: usize = MAX_KIND - MAX_DIGITS - 2;
 
 /// A buffer for an encoded handler name.
 pub type NameRoom = [u8; MAX_KIND];
@@ -38,13 +41,20 @@ impl<'a> HandlerName<'a> {
 
     /// Parses an encoded name. An invalid number prefix is treated as part of the `KIND`.
     pub fn read(text: &'a str) -> Self {
-        let numbered = |rest: &'a str| {
-            let (digits, kind) = rest.split_once(DELIMITER)?;
-            let canonical = digits.bytes().all(|digit| digit.is_ascii_hexdigit()) && !digits.starts_with('0');
-            let number = u64::from_str_radix(digits, 16).ok().filter(|_| canonical)?;
-            Some(Self { kind, number })
-        };
-        text.strip_prefix(DELIMITER).and_then(numbered).unwrap_or(Self::of(text))
+        text.strip_prefix(DELIMITER).and_then(Self::read_numbered).unwrap_or(Self::of(text))
+    }
+
+    fn read_numbered(text: &'a str) -> Option<Self> {
+        let mut number = 0;
+        let mut digits = 0;
+        for digit in text.bytes().take(MAX_DIGITS).map_while(|byte| char::from(byte).to_digit(16)) {
+            number = number << 4 | u64::from(digit);
+            digits += 1;
+        }
+
+        let kind = text[digits..].strip_prefix(DELIMITER)?;
+        let is_canonical = digits > 0 && !text.starts_with('0');
+        is_canonical.then_some(Self { kind, number })
     }
 
     /// Encodes the handler name, using `room` as the buffer. If the name includes a handler number, the
