@@ -48,6 +48,7 @@ impl ExcessBytes {
     }
 
     /// Updates the total of excess bytes after one queue's size has changed from `before` to `after` bytes.
+    #[inline]
     fn note(&self, before: usize, after: usize) {
         let (before, after) = (before.saturating_sub(PAUSE_BYTES), after.saturating_sub(PAUSE_BYTES));
         if after != before {
@@ -159,6 +160,8 @@ pub(super) struct HandlerQueue<T: Handled> {
     waiting: Mutex<HandlerQueueState<T>>,
     /// Changes only while `waiting` is locked.
     is_closed: AtomicBool,
+    /// The bytes that fit before peers must pause. Changes only while `waiting` is locked.
+    free_bytes: AtomicUsize,
     pub(super) feed: FeedWaker,
     owner: HandlerOwner,
     core: Arc<Core>,
@@ -180,7 +183,16 @@ impl<T: Handled> HandlerQueue<T> {
             capacity_wakers: Vec::new(),
             no_wait: 0,
         });
-        Arc::new(Self { to, waiting, is_closed: AtomicBool::new(false), feed, owner, core, excess })
+        Arc::new(Self {
+            to,
+            waiting,
+            is_closed: AtomicBool::new(false),
+            free_bytes: PAUSE_BYTES.into(),
+            feed,
+            owner,
+            core,
+            excess,
+        })
     }
 
     /// Accepts a new message, unless the node refuses the message because it is leaving.
@@ -207,14 +219,29 @@ impl<T: Handled> HandlerQueue<T> {
     /// Returns whether the queue can accept a message of `len` bytes. `can_pause` is true if the sender
     /// supports flow control. Such a sender may still have messages in flight when it is asked to pause, so a
     /// higher limit applies to it.
+    #[inline]
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
+        if len < self.free_bytes.load(Relaxed) {
+            return true;
+        }
+
         let items = &lock(&self.waiting).items;
         let has_more = || items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len);
         items.has_room(len) || can_pause && has_more()
     }
 
+    /// Must be called after each change of the queue, which had `before` bytes.
+    #[inline]
+    fn note_size(&self, before: usize, items: &BoundedQueue<HandlerItem<T>>) {
+        self.excess.note(before, items.bytes());
+        let free_bytes =
+            if items.len() < PAUSE_DEPTH { PAUSE_BYTES.saturating_sub(items.bytes()) } else { 0 };
+        self.free_bytes.store(free_bytes, Relaxed);
+    }
+
     /// Queues a message, and returns whether the queue is now full, in which case peers must be asked to
     /// pause sending. If the feed has ended, returns the message as the error.
+    #[inline]
     pub(super) fn push(&self, item: HandlerItem<T>) -> Result<bool, HandlerItem<T>> {
         let mut guard = lock(&self.waiting);
         let waiting = &mut *guard;
@@ -224,7 +251,7 @@ impl<T: Handled> HandlerQueue<T> {
         }
         let (len, before) = (item.len, waiting.items.bytes());
         waiting.items.push_over(item, len);
-        self.excess.note(before, before + len);
+        self.note_size(before, &waiting.items);
         let is_full = !waiting.items.has_room(1);
 
         // Mark the feed under the lock, so that the mark is set when a concurrent call for another sender returns.
@@ -264,7 +291,7 @@ impl<T: Handled> HandlerQueue<T> {
             return Err(NotTaken::AtLimit(first));
         }
 
-        self.excess.note(before, waiting.items.bytes());
+        self.note_size(before, &waiting.items);
         waiting.no_wait = waiting.no_wait.saturating_sub(taken.len());
         if !waiting.capacity_wakers.is_empty() && waiting.is_half_free() {
             let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
@@ -327,8 +354,9 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
 
     fn cancel(&self) {
         let mut waiting = lock(&self.waiting);
-        self.excess.note(waiting.items.bytes(), 0);
+        let before = waiting.items.bytes();
         let items = waiting.items.take_all();
+        self.note_size(before, &waiting.items);
         drop(waiting);
         self.close();
 
