@@ -1,12 +1,12 @@
 //! A feed moves messages from one handler's queue into the actor's mailbox, and sends the results back.
 
-use std::collections::VecDeque;
 use std::mem::needs_drop;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Instant;
 
 use actix::MailboxError;
+use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use tokio::task::JoinSet;
 
 use super::blocked;
@@ -68,7 +68,7 @@ pub(super) struct HandlerFeed<T: Handled> {
     core: Arc<Core>,
     waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
-    taken: VecDeque<HandlerItem<T>>,
+    taken: BoundedQueue<HandlerItem<T>>,
     window: RequestWindow<T, InFlight>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
@@ -148,7 +148,7 @@ impl<T: Handled> HandlerFeed<T> {
             about,
             queue,
             core,
-            taken: VecDeque::new(),
+            taken: HandlerItem::empty_list(),
             window: RequestWindow::new(waker.clone()),
             waker,
             bytes: 0,
@@ -166,10 +166,10 @@ impl<T: Handled> HandlerFeed<T> {
         // Release this lock before application code runs, so that the application cannot block the expiry task.
         let mut slots = None;
         let not_taken = loop {
-            if let Some(item) = self.taken.front().filter(|item| item.arrival > up_to) {
+            if let Some((item, _)) = self.taken.front().filter(|(item, _)| item.arrival > up_to) {
                 return FeedStatus::Later(item.arrival);
             }
-            let Some(item) = self.taken.pop_front() else {
+            let Some(item) = self.taken.pop() else {
                 match self.queue.take(&mut self.taken, self.window.free(), self.bytes) {
                     Ok(bytes) => self.bytes = bytes,
                     Err(not_taken) => break not_taken,
@@ -241,8 +241,8 @@ impl<T: Handled> HandlerFeed<T> {
     /// Drops the queued messages. Senders of requests get an error.
     fn abandon(&mut self) {
         self.queue.cancel();
-        self.bytes -= self.taken.iter().map(|item| item.len).sum::<usize>();
-        let lost = drop_all(self.taken.drain(..));
+        self.bytes -= self.taken.bytes();
+        let lost = drop_all(self.taken.take_all());
         self.core.counters.drop_many(DropReason::HandlerGone, lost);
     }
 }

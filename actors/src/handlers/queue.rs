@@ -1,7 +1,6 @@
 //! The per-handler message queue, with backpressure. The thread that reads a message fills the queue, and the
 //! handler's thread drains it.
 
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
@@ -110,6 +109,13 @@ pub(super) struct HandlerItem<T> {
     pub(super) nested: Option<NestedRequest>,
 }
 
+impl<T> HandlerItem<T> {
+    /// Creates the list of a queue or of its feed. Both need the same limits, because they are swapped.
+    pub(super) fn empty_list() -> BoundedQueue<Self> {
+        BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES)
+    }
+}
+
 /// The reason why no message can be taken from a queue.
 pub(super) enum NotTaken {
     /// The next message, which has this arrival number, would exceed the limit of requests or bytes in flight.
@@ -177,7 +183,7 @@ impl<T: Handled> HandlerQueue<T> {
         excess: Arc<ExcessBytes>,
     ) -> Arc<Self> {
         let waiting = Mutex::new(HandlerQueueState {
-            items: BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES),
+            items: HandlerItem::empty_list(),
             has_feed_ended: false,
             is_feed_waiting: false,
             capacity_wakers: Vec::new(),
@@ -268,7 +274,7 @@ impl<T: Handled> HandlerQueue<T> {
     /// `bytes` is the number of bytes already in flight. Returns the updated number of bytes in flight.
     pub(super) fn take(
         &self,
-        taken: &mut VecDeque<HandlerItem<T>>,
+        taken: &mut BoundedQueue<HandlerItem<T>>,
         max: usize,
         mut bytes: usize,
     ) -> Result<usize, NotTaken> {
@@ -279,13 +285,17 @@ impl<T: Handled> HandlerQueue<T> {
         };
 
         let before = waiting.items.bytes();
+        if waiting.items.len() <= max && bytes + before <= PAUSE_BYTES {
+            std::mem::swap(taken, &mut waiting.items);
+            bytes += before;
+        }
         while taken.len() < max
             && let Some((_, len)) = waiting.items.front()
             && (bytes == 0 || bytes + len <= PAUSE_BYTES)
             && let Some(item) = waiting.items.pop()
         {
             bytes += len;
-            taken.push_back(item);
+            taken.push_over(item, len);
         }
         if taken.is_empty() {
             return Err(NotTaken::AtLimit(first));
