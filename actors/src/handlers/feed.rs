@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::blocked;
 use super::label::HandlerLabel;
 use super::queue::{HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
-use super::window::{ActorThread, RequestWindow, is_late};
+use super::window::{ActorThread, RequestWindow, is_late, last_late_deadline};
 use crate::metrics::DropReason;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::runtime::intake::NestedRequest;
@@ -165,6 +165,8 @@ impl<T: Handled> HandlerFeed<T> {
         let shared = self.window.shared();
         // Release this lock before application code runs, so that the application cannot block the expiry task.
         let mut slots = None;
+        // The clock is read again only after application code has run.
+        let mut late_until = None;
         let not_taken = loop {
             if let Some((item, _)) = self.taken.front().filter(|(item, _)| item.arrival > up_to) {
                 return FeedStatus::Later(item.arrival);
@@ -177,8 +179,12 @@ impl<T: Handled> HandlerFeed<T> {
                 self.unreported += self.taken.len();
                 continue;
             };
-            if item.until.is_some_and(|until| is_late(until, now())) {
+            if item
+                .until
+                .is_some_and(|until| until <= *late_until.get_or_insert_with(|| last_late_deadline(now())))
+            {
                 slots = None;
+                late_until = None;
                 self.drop_expired(item);
                 continue;
             }
@@ -193,6 +199,7 @@ impl<T: Handled> HandlerFeed<T> {
 
             if let Some((request, result)) = ended {
                 slots = None;
+                late_until = None;
                 self.bytes -= request.len;
                 self.has_failed |= result.is_err();
                 end::<T>(&self.core, request, result);

@@ -279,7 +279,12 @@ impl<T: Handled, C> WindowShared<T, C> {
 
 /// Returns whether it is too late to start a request with the deadline `until`.
 pub(super) fn is_late(until: Instant, at: Instant) -> bool {
-    until <= at + TIMER_RESOLUTION
+    until <= last_late_deadline(at)
+}
+
+/// Returns the latest deadline for which a request must not start at the time `at`.
+pub(super) fn last_late_deadline(at: Instant) -> Instant {
+    at + TIMER_RESOLUTION
 }
 
 /// The requests that are in flight to one actor. Each request is stored with a context of type `C`, which is
