@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::actor_messages::{OutboundUpload, ToTransport};
 use crate::api::handle::HandleNode;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
@@ -192,7 +193,7 @@ impl Peer {
     ///   capacity instead.
     /// - [`SendError::Stopped`] if the node has stopped.
     pub fn send<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
-        self.queue::<M>(peer_message::encode(msg)?)
+        self.queue_typed::<M>(peer_message::encode_message(msg)?, WhenFull::Fail)
     }
 
     /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
@@ -203,7 +204,7 @@ impl Peer {
     /// # Errors
     /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
     pub async fn send_wait<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
-        let bytes = peer_message::encode(msg)?;
+        let bytes = peer_message::encode_message(msg)?;
         let queue = || self.queue_typed::<M>(bytes.clone(), WhenFull::Wait);
         self.node.queue_in_turn(&self.id, self.handler(M::KIND), queue).await
     }
@@ -232,7 +233,16 @@ impl Peer {
     /// - [`AskError::Reply`] if the response could not be encoded or decoded.
     #[doc(alias = "request", alias = "rpc")]
     pub async fn ask<M: PeerMessage>(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
-        self.request::<M>(peer_message::encode(msg), within).await
+        let until = Instant::from_std(after(within));
+        let response = self.begin_ask(msg, until)?;
+        self.node.response::<M>(response, until).await
+    }
+
+    /// Encodes and queues a request.
+    #[inline]
+    pub(crate) fn begin_ask<M: PeerMessage>(&self, msg: &M, until: Instant) -> Result<Response, AskError> {
+        let bytes = peer_message::encode_message(msg).map_err(AskError::Send)?;
+        self.queue_request::<M>(bytes, until, WhenFull::Fail).map_err(AskError::Send)
     }
 
     /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
@@ -249,7 +259,7 @@ impl Peer {
         msg: &M,
         within: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
-        let bytes = peer_message::encode(msg)?;
+        let bytes = peer_message::encode_message(msg)?;
         let until = Instant::from_std(after(within));
 
         let queue = || {
@@ -276,14 +286,14 @@ impl Peer {
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, AskError>> + Send + use<M> {
         let until = Instant::from_std(after(within));
-        let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes, until, WhenFull::Fail));
+        let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes.into(), until, WhenFull::Fail));
         let node = self.node.clone();
         async move { node.response::<M>(asked.map_err(AskError::Send)?, until).await }
     }
 
     fn queue_request<M: PeerMessage>(
         &self,
-        bytes: Bytes,
+        bytes: MessageBytes,
         until: Instant,
         when_full: WhenFull,
     ) -> Result<Response, SendError> {
@@ -380,7 +390,7 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(alias = "SendReliable")]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_reported("", Lane::Ordered, None, bytes, WhenFull::Fail)
+        self.queue_reported("", Lane::Ordered, None, bytes.into(), WhenFull::Fail)
     }
 
     /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
@@ -396,10 +406,14 @@ impl Peer {
 
     /// Queues an encoded message of type `M`.
     pub(super) fn queue<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        self.queue_typed::<M>(bytes, WhenFull::Fail)
+        self.queue_typed::<M>(bytes.into(), WhenFull::Fail)
     }
 
-    fn queue_typed<M: PeerMessage>(&self, bytes: Bytes, when_full: WhenFull) -> Result<Sent, SendError> {
+    fn queue_typed<M: PeerMessage>(
+        &self,
+        bytes: MessageBytes,
+        when_full: WhenFull,
+    ) -> Result<Sent, SendError> {
         self.queue_reported(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes, when_full)
     }
 
@@ -408,7 +422,7 @@ impl Peer {
         kind: &'static str,
         lane: Lane,
         of: Option<FindType>,
-        bytes: Bytes,
+        bytes: MessageBytes,
         when_full: WhenFull,
     ) -> Result<Sent, SendError> {
         let (reply, report) = oneshot::channel();
@@ -424,7 +438,7 @@ impl Peer {
     /// delivery is logged instead.
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         let what = MessageKind::Tell(self.handler(M::KIND));
-        let message = OutboundMessage::new(what, peer_message::encode(msg)?, DeliveryReport::Log);
+        let message = OutboundMessage::new(what, peer_message::encode_message(msg)?, DeliveryReport::Log);
         let message = message.of(Some(MessageType::find::<M>)).traced(self.trace_context());
         self.node.queue_outbound(&self.id, M::LANE, message)
     }

@@ -68,7 +68,7 @@ impl BroadcastQueue {
         let bytes = addressed(&message);
         for member in others {
             let (bytes, report) = (bytes.clone(), DeliveryReport::Part(fanout.part()));
-            let outbound = OutboundMessage::new(MessageKind::Broadcast, bytes, report);
+            let outbound = OutboundMessage::new(MessageKind::Broadcast, bytes.into(), report);
             let sent = match node.link_to(&member.id) {
                 Ok(link) => link.send(node, Lane::Bulk, outbound),
                 Err(error) => Err((error, outbound.report)),

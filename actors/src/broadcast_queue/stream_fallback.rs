@@ -36,7 +36,8 @@ fn send_missing(node: &QueueNode) {
             return;
         }
         // A failure is only logged. The application is told the outcome of gossip, not of this fallback.
-        let outbound = OutboundMessage::new(MessageKind::Broadcast, addressed(message), DeliveryReport::Log);
+        let outbound =
+            OutboundMessage::new(MessageKind::Broadcast, addressed(message).into(), DeliveryReport::Log);
         let link = node.link_to(to);
         let sent = link.and_then(|link| link.send(node, Lane::Bulk, outbound).map_err(|(error, _)| error));
         if let Err(error) = sent {

@@ -91,7 +91,7 @@ impl RecordedAnswers {
 }
 
 fn reply(value: impl Serialize) -> HandlerResult {
-    HandlerResult::Reply(encoded(&value))
+    HandlerResult::Reply(encoded(&value).into())
 }
 
 fn encoded(value: &impl Serialize) -> Bytes {

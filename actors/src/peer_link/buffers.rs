@@ -13,6 +13,7 @@ use memberlist_protocol::wire::link::{Frame, LENGTH, read};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::network::channel::Channel;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::streams::StreamError;
 
 /// Maximum number of bytes per read.
@@ -45,12 +46,13 @@ pub(super) struct WriteBuffer {
 
 impl WriteBuffer {
     /// Appends a frame. `begin` writes the frame's header.
-    pub(super) fn push(&mut self, payload: &Bytes, begin: impl FnOnce(&mut Vec<u8>)) {
+    #[inline]
+    pub(super) fn push(&mut self, payload: &MessageBytes, begin: impl FnOnce(&mut Vec<u8>)) {
         begin(&mut self.small);
         if payload.len() <= MAX_COPIED_PAYLOAD {
             self.small.extend_from_slice(payload);
         } else {
-            self.large.push_back((self.small.len(), payload.clone()));
+            self.large.push_back((self.small.len(), payload.to_bytes()));
             self.large_bytes += payload.len();
         }
     }

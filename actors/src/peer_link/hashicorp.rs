@@ -69,7 +69,7 @@ fn take(link: &Link, carrier: Carrier) -> Option<(Lane, u64, Bytes)> {
             MessageKind::Broadcast => codec::decode_address(bytes).map_or(0, |(_, used)| used),
             MessageKind::Tell(_) | MessageKind::Ask(..) => 0,
         };
-        next = Some((lane, number, bytes.slice(around..)));
+        next = Some((lane, number, bytes.to_bytes().slice(around..)));
         false
     });
     next

@@ -26,6 +26,7 @@ use crate::handlers::PausedKinds;
 use crate::handlers::{IncomingMessage, Payload};
 use crate::metrics::DropReason;
 use crate::public_types::Sender;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::runtime::inbox::keep_waker;
 use crate::runtime::rewritten_sources::UnverifiedConnection;
 use crate::runtime::{Core, LogLine, log, logs, now};
@@ -247,7 +248,7 @@ struct QueuedAnswer {
     lane: Lane,
     question: u64,
     how: AnswerKind,
-    bytes: Bytes,
+    bytes: MessageBytes,
 }
 
 impl AnswerBox {
@@ -326,7 +327,7 @@ impl AnswerSink for AnswerBox {
             // The queue is full, because the peer sends requests without reading the answers. Reply with a
             // short error instead, if the queue still has room for that.
             self.1.counters.drop(DropReason::AnswerUnfit);
-            let why = Bytes::from_static(b"reply dropped: too many unread answers are queued");
+            let why = Bytes::from_static(b"reply dropped: too many unread answers are queued").into();
             let _ =
                 now.out.push(Lane::Ordered, QueuedAnswer { how: AnswerKind::Unfit, bytes: why, ..given }, 0);
         }
@@ -338,7 +339,7 @@ impl AnswerSink for AnswerBox {
 
 /// Returns the error response that replaces an oversized response. A response is oversized if it exceeds the
 /// peer's size limit.
-fn oversized_answer(bytes: &Bytes, max: usize) -> (AnswerKind, Bytes) {
+fn oversized_answer(bytes: &MessageBytes, max: usize) -> (AnswerKind, MessageBytes) {
     let why = format!("reply too large for the requester: {} bytes (max {max})", bytes.len());
-    (AnswerKind::Unfit, Bytes::from(why))
+    (AnswerKind::Unfit, why.into_bytes().into())
 }

@@ -116,7 +116,7 @@ fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<NextMessage> 
     link.next(Carrier::Bulk, waker, |_, number, message| {
         let mut described = None;
         types.before(message, |of| of.write(described.get_or_insert_default()));
-        found = Some((number, message.what, message.bytes.clone(), described, message.trace()));
+        found = Some((number, message.what, message.bytes.to_bytes(), described, message.trace()));
         false
     });
     found.map_or(Poll::Pending, Poll::Ready)

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Instant;
 
-use bytes::Bytes;
 use memberlist_protocol::link::{Carrier, Lane};
 use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::link::{FlowControl, TypeFrame};
@@ -19,6 +18,7 @@ use super::inbound::Inbound;
 use crate::handlers::{IncomingMessage, Payload};
 use crate::peer_link::LinkNode;
 use crate::public_types::Sender;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::runtime::{Core, now};
 use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
 use crate::send_queues::link::message::{MessageKind, assumed_welcome};
@@ -93,7 +93,7 @@ impl Loopback<'_> {
     /// if the link has ended. Otherwise, `waker` is woken when a message is queued.
     fn turn(&self, waker: &Waker) -> bool {
         // Collect the messages first, because handler code must not run while the link is locked.
-        let mut taken: Vec<(Lane, u64, MessageKind, Bytes, Option<TraceContext>)> = Vec::new();
+        let mut taken: Vec<(Lane, u64, MessageKind, MessageBytes, Option<TraceContext>)> = Vec::new();
         self.link.next(self.carrier, waker, |lane, number, message| {
             self.sent.borrow_mut().before(message, |of| {
                 if let TypeFrame::Sent(name, schema) = of {
@@ -146,7 +146,7 @@ impl Loopback<'_> {
         lane: Lane,
         number: u64,
         what: MessageKind,
-        bytes: &Bytes,
+        bytes: &MessageBytes,
         trace: Option<TraceContext>,
     ) -> Receipt {
         let (name, answer, until) = match what {
@@ -158,7 +158,11 @@ impl Loopback<'_> {
             // Broadcasts are sent to other nodes only.
             MessageKind::Broadcast => return Receipt::Undecodable,
         };
-        let (from, len, bytes) = (&self.from, bytes.len(), Payload::Own(bytes.clone()));
+        let from = &self.from;
+        let len = bytes.len();
+        // Only the handlers of untyped messages keep the bytes.
+        let bytes = if name.kind.is_empty() { Payload::Own(bytes.to_bytes()) } else { Payload::Read(bytes) };
+
         let inbound = self.inbound.lock();
         let paused = Some(&inbound.paused);
         let types = Some(&self.types);

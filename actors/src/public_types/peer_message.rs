@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::json::Json;
 use crate::public_types::json::fields::decode_value;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{AskError, SendError, readable};
 use crate::supervisor::catch;
@@ -183,17 +184,31 @@ pub(crate) const fn check_numbered<M: PeerMessage>() {
 /// Returns [`SendError::Encode`] if the message cannot be encoded.
 pub fn encode<M: PeerMessage>(msg: &M) -> Result<Bytes, SendError> {
     check::<M>();
-    collect_bytes(|bytes| write(msg, bytes))
+    collect_bytes(|bytes| write(msg, bytes), Bytes::copy_from_slice)
 }
 
-/// Returns the bytes that `write` produces. A short result takes one allocation, of its exact length.
-pub(crate) fn collect_bytes<E>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Result<Bytes, E> {
+/// Encodes a message for a single recipient. A short message usually needs no allocation.
+///
+/// # Errors
+/// Returns [`SendError::Encode`] if the message cannot be encoded.
+#[inline]
+pub fn encode_message<M: PeerMessage>(msg: &M) -> Result<MessageBytes, SendError> {
+    check::<M>();
+    collect_bytes(|bytes| write(msg, bytes), |bytes| bytes.into())
+}
+
+/// Returns the bytes that `write` produces. A short result is passed to `copy`, so that its buffer can be reused.
+#[inline]
+pub(crate) fn collect_bytes<B: From<Vec<u8>>, E>(
+    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+    copy: impl FnOnce(&[u8]) -> B,
+) -> Result<B, E> {
     let mut bytes = take_buffer();
     write(&mut bytes)?;
     if bytes.len() > MAX_RETAINED_BUFFER_BYTES {
         return Ok(bytes.into());
     }
-    let short = Bytes::copy_from_slice(&bytes);
+    let short = copy(&bytes);
     keep_buffer(bytes);
     Ok(short)
 }
@@ -256,12 +271,14 @@ thread_local! {
 
 /// Takes this thread's reusable encoding buffer. Returns a new buffer if that buffer is already in use. This
 /// happens if a `Serialize` implementation itself sends a message.
+#[inline]
 fn take_buffer() -> Vec<u8> {
     let mut bytes = BUFFER.try_with(Cell::take).unwrap_or_default();
     bytes.clear();
     bytes
 }
 
+#[inline]
 fn keep_buffer(bytes: Vec<u8>) {
     if bytes.capacity() <= MAX_RETAINED_BUFFER_BYTES {
         let _ = BUFFER.try_with(|buffer| buffer.set(bytes));

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::public_types::json::Json;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::peer_message::{FromPeer, PeerMessage, Request, collect_bytes};
 use crate::public_types::{AskError, UserBytes, readable};
 use crate::supervisor::catch;
@@ -40,7 +41,7 @@ pub(crate) fn poll_first<A>(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HandlerResult {
     /// The handler's encoded result.
-    Reply(Bytes),
+    Reply(MessageBytes),
     /// The handler has stopped or panicked.
     HandlerGone,
     /// The result cannot be encoded or is too large. The string gives the reason.
@@ -90,9 +91,10 @@ impl HandlerResult {
         let encoded = catch(|| {
             // `R` may also be a message type, and a message type is described to peers only after its first
             // check. So check the tuple `(R,)` instead of `R` itself.
-            let encoded = collect_bytes(|out| {
+            let write = |out: &mut Vec<u8>| {
                 codec::encode_payload(&result, out).and_then(|()| readable::check::<(R,)>(out).map(drop))
-            });
+            };
+            let encoded = collect_bytes(write, |bytes| MessageBytes::from(bytes));
             drop(result);
             encoded
         });
@@ -104,17 +106,19 @@ impl HandlerResult {
     }
 
     /// Returns the answer's kind and payload for the wire.
-    pub(crate) fn split(self) -> (AnswerKind, Bytes) {
+    #[inline]
+    pub(crate) fn split(self) -> (AnswerKind, MessageBytes) {
         match self {
             Self::Reply(bytes) => (AnswerKind::Reply, bytes),
-            Self::HandlerGone => (AnswerKind::HandlerGone, Bytes::new()),
-            Self::Unfit(why) => (AnswerKind::Unfit, Bytes::from(why)),
+            Self::HandlerGone => (AnswerKind::HandlerGone, Bytes::new().into()),
+            Self::Unfit(why) => (AnswerKind::Unfit, why.into_bytes().into()),
         }
     }
 }
 
 /// Converts a received answer into the result that the requester gets.
-pub(crate) fn decode(how: AnswerKind, payload: Bytes) -> Result<Bytes, AskError> {
+#[inline]
+pub(crate) fn decode(how: AnswerKind, payload: MessageBytes) -> Result<MessageBytes, AskError> {
     match how {
         AnswerKind::Reply => Ok(payload),
         AnswerKind::HandlerGone => Err(AskError::HandlerGone),
@@ -142,6 +146,7 @@ impl Answer {
         Self { to: Some(to), question }
     }
 
+    #[inline]
     pub(crate) fn send(mut self, answered: HandlerResult) {
         if let Some(to) = self.to.take() {
             to.answer(self.question, answered);

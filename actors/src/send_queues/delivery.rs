@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use bytes::Bytes;
 use memberlist_protocol::gossip::Ticket;
 use memberlist_protocol::gossip::queue::BroadcastOutcome;
 use memberlist_protocol::internal::{ignore_poison, lock};
 
 use crate::metrics::Counters;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Reply, now};
 
@@ -20,7 +20,7 @@ pub(crate) enum DeliveryReport {
     One(Reply<Result<(), NotSent>>),
     /// The message is a request. A delivery failure is reported to the caller through this reply channel.
     /// When the link assigns a sequence number to the request, it takes the channel out of this variant.
-    Ask(Option<Reply<Result<Bytes, AskError>>>),
+    Ask(Option<Reply<Result<MessageBytes, AskError>>>),
     /// The outcome contributes to the combined result of a broadcast that is sent to many peers.
     Part(FanoutPart),
     /// The outcome is not reported to a caller. If the message is lost, the loss is logged.

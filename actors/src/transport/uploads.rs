@@ -114,7 +114,7 @@ async fn transfer(
     }
     let answer = send_body(node, &mut stream, pieces).await?;
     let how = AnswerKind::of(answer[0]).ok_or(WireError::Kind)?;
-    Ok(answers::decode(how, answer.slice(1..)))
+    Ok(answers::decode(how, answer.slice(1..).into()).map(|bytes| bytes.to_bytes()))
 }
 
 /// Sends an upload's body piece by piece until the handler's response arrives. The response may arrive before

@@ -8,7 +8,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use memberlist_protocol::link::Lane;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -22,6 +21,7 @@ use crate::handlers::{Handlers, IncomingMessage, Payload, UnlinkedMessage};
 use crate::metrics::DropReason;
 use crate::node_context::NodeLocal;
 use crate::public_types::Sender;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::type_mismatches::Direction;
@@ -115,13 +115,13 @@ impl Handlers {
     }
 }
 
-async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result<Bytes, String> {
+async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result<MessageBytes, String> {
     let what = MessageKind::Ask(HandlerName::of(DESCRIBE), after(LOOKUP_TIMEOUT));
     // A broadcast can arrive before the update that announces its origin.
     let mut views = node.view.follow();
     while node.present(peer).is_none() && views.changed().await.is_ok() {}
     let (reply, answer) = oneshot::channel();
-    let payload = Bytes::copy_from_slice(tagged.as_bytes());
+    let payload = tagged.as_bytes().into();
     let request = OutboundMessage::new(what, payload, DeliveryReport::Ask(Some(reply)));
     let link = node.link_to(peer).map_err(|error| error.to_string())?;
     link.send(node, Lane::Urgent, request).map_err(|(error, _)| error.to_string())?;
@@ -135,7 +135,7 @@ pub(super) fn describe(request: &mut IncomingMessage<'_>) -> Receipt {
         return refused(request.answer.take(), Receipt::NoHandler);
     };
     if let Some(answer) = request.answer.take() {
-        answer.send(HandlerResult::Reply(Bytes::copy_from_slice(of.description())));
+        answer.send(HandlerResult::Reply(of.description().into()));
     }
     Receipt::Taken
 }

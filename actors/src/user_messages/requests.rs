@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::node_context::NodeShared;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::peer_message::{self, PeerMessage};
 use crate::public_types::{AskError, Cause, NotSent, SendError};
@@ -26,7 +27,7 @@ use crate::send_queues::link::waiters::RETRY_INTERVAL;
 use crate::send_queues::link::{MessageKind, OutboundMessage, WhenFull};
 
 /// The pending response to a request.
-pub(crate) type Response = oneshot::Receiver<Result<Bytes, AskError>>;
+pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
 
 impl NodeShared {
     /// Sends a request to a peer's default handler, and waits for the response.
@@ -49,7 +50,7 @@ impl NodeShared {
     ) -> Result<M::Result, AskError> {
         let (handler, until) = (HandlerName { kind: M::KIND, number: 0 }, after(within).into());
         let response = self
-            .queue_request::<M>(peer, handler, request, (until, WhenFull::Fail), None)
+            .queue_request::<M>(peer, handler, request.into(), (until, WhenFull::Fail), None)
             .map_err(AskError::Send)?;
         self.response::<M>(response, until).await
     }
@@ -58,7 +59,7 @@ impl NodeShared {
         &self,
         peer: &NodeId,
         handler: HandlerName<'static>,
-        bytes: Bytes,
+        bytes: MessageBytes,
         (until, when_full): (Instant, WhenFull),
         trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::link::{DeliveryOutcome, Hello, Lane, Limits, ReceivedRange, Welcome};
 use memberlist_protocol::trace_context::TraceContext;
@@ -12,6 +11,7 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::peer_clock::PeerClock;
 use super::shares::WhenFull;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::message_type::FindType;
 use crate::public_types::{Cause, NotSent};
 use crate::send_queues::delivery::DeliveryReport;
@@ -75,7 +75,7 @@ pub(crate) struct OutboundMessage {
     pub(crate) what: MessageKind,
     /// The message's type. `None` for untyped messages.
     pub(super) of: Option<FindType>,
-    pub(crate) bytes: Bytes,
+    pub(crate) bytes: MessageBytes,
     pub(crate) report: DeliveryReport,
     /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
     pub(super) trace: Option<Box<TraceContext>>,
@@ -86,7 +86,7 @@ pub(crate) struct OutboundMessage {
 }
 
 impl OutboundMessage {
-    pub(crate) fn new(what: MessageKind, bytes: Bytes, report: DeliveryReport) -> Self {
+    pub(crate) fn new(what: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
         Self { what, of: None, bytes, report, trace: None, paused: None, when_full: WhenFull::Fail }
     }
 

@@ -504,7 +504,8 @@ mod tests {
             let own = node.view.borrow().local().id.clone();
             let link = node.link_to(&own).unwrap();
             let request = MessageKind::Ask(HandlerName::of("number/1"), now());
-            let outbound = OutboundMessage::new(request, Bytes::from_static(b"1"), DeliveryReport::Log);
+            let outbound =
+                OutboundMessage::new(request, Bytes::from_static(b"1").into(), DeliveryReport::Log);
             assert!(link.send(&node, Lane::Ordered, outbound).is_ok());
             link.purge(&node, now());
             assert_eq!((link.status().queued, link.status().dropped), (0, 1));

@@ -1,6 +1,5 @@
 //! Requests that have been sent over a link and are waiting for answers.
 
-use bytes::Bytes;
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
 use memberlist_protocol::wire::handler_name::HandlerName;
@@ -8,6 +7,7 @@ use memberlist_protocol::wire::link::AnswerKind;
 
 use super::Link;
 use crate::metrics::DropReason;
+use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Core, Reply};
 use crate::send_queues::answers;
@@ -19,7 +19,7 @@ pub(super) type PendingRequests = SortedMap<(Lane, u64), PendingRequest>;
 
 pub(super) struct PendingRequest {
     pub(super) handler: HandlerName<'static>,
-    pub(super) reply: Reply<Result<Bytes, AskError>>,
+    pub(super) reply: Reply<Result<MessageBytes, AskError>>,
 }
 
 impl Link {
@@ -44,17 +44,17 @@ impl Link {
         state.answers += 1;
         let (next, request) = (state.answers, state.requests.remove(&request));
         drop(state);
-        self.complete(core, request, how, Bytes::copy_from_slice(payload));
+        self.complete(core, request, how, payload.into());
         Ok(next)
     }
 
     /// Passes an answer to the requester, if the requester is still waiting.
-    pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: Bytes) {
+    pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: MessageBytes) {
         let request = self.lock().requests.remove(&request);
         self.complete(core, request, how, payload);
     }
 
-    fn complete(&self, core: &Core, request: Option<PendingRequest>, how: AnswerKind, payload: Bytes) {
+    fn complete(&self, core: &Core, request: Option<PendingRequest>, how: AnswerKind, payload: MessageBytes) {
         match request {
             Some(PendingRequest { reply, .. }) => {
                 let _ = reply.send(answers::decode(how, payload));
