@@ -133,6 +133,7 @@ impl<T> LinkSender<T> {
     ///
     /// # Errors
     /// Returns [`SendBufferFull`] and the message if the buffer is full.
+    #[inline]
     pub fn push(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
         if !self.has_room(bytes) {
             return Err((SendBufferFull, message));
@@ -181,6 +182,7 @@ impl<T> LinkSender<T> {
 
     /// Marks the next message for the current connection as sent. Returns the message with its lane and
     /// sequence number.
+    #[inline]
     pub fn next(&mut self, carrier: Carrier) -> Option<(Lane, u64, &mut T)> {
         let lane = self.next_lane(carrier)?;
         let track = &mut self.lanes[lane as usize];
@@ -334,6 +336,7 @@ impl<T> LinkSender<T> {
     }
 
     /// Removes the first message of a lane, and returns it with its sequence number.
+    #[inline]
     fn pop(&mut self, lane: Lane) -> Option<(T, u64)> {
         let track = &mut self.lanes[lane as usize];
         let (message, bytes) = track.waiting.pop_front()?;

@@ -34,6 +34,7 @@ impl Deadline {
 }
 
 /// Makes a deadline available to [`Deadline::take`] until the returned guard is dropped.
+#[inline]
 pub(super) fn announce(until: Option<Instant>) -> DeadlineGuard {
     SENDING.set(until.map(Deadline));
     DeadlineGuard
@@ -44,6 +45,7 @@ pub(super) fn announce(until: Option<Instant>) -> DeadlineGuard {
 pub(super) struct DeadlineGuard;
 
 impl Drop for DeadlineGuard {
+    #[inline]
     fn drop(&mut self) {
         SENDING.set(None);
     }

@@ -28,6 +28,7 @@ pub(crate) enum DeliveryReport {
 }
 
 impl DeliveryReport {
+    #[inline]
     pub(crate) fn end(self, outcome: Result<(), NotSent>) {
         match self {
             Self::One(reply) => drop(reply.send(outcome)),

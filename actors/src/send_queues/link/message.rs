@@ -86,19 +86,23 @@ pub(crate) struct OutboundMessage {
 }
 
 impl OutboundMessage {
+    #[inline]
     pub(crate) fn new(what: MessageKind, bytes: MessageBytes, report: DeliveryReport) -> Self {
         Self { what, of: None, bytes, report, trace: None, paused: None, when_full: WhenFull::Fail }
     }
 
+    #[inline]
     pub(crate) fn when_full(self, when_full: WhenFull) -> Self {
         Self { when_full, ..self }
     }
 
     /// Sets the message's type.
+    #[inline]
     pub(crate) fn of(self, of: Option<FindType>) -> Self {
         Self { of, ..self }
     }
 
+    #[inline]
     pub(crate) fn traced(self, trace: Option<TraceContext>) -> Self {
         Self { trace: trace.map(Box::new), ..self }
     }
@@ -107,6 +111,7 @@ impl OutboundMessage {
         self.trace.as_deref().copied()
     }
 
+    #[inline]
     pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
         let Self { what, of, bytes, report, when_full, .. } = self;
         let outcome = outcome.map_err(|why| Box::new(LostMessage { what, of, why }));
@@ -135,6 +140,7 @@ pub(super) struct LostMessage {
 pub(super) type EndedMessages = Vec<EndedMessage>;
 
 /// Converts a delivery outcome into the result that the sender receives.
+#[inline]
 pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
     let never = |cause| Err(NotSent::Never(cause));
     match settled {

@@ -40,6 +40,7 @@ impl WhenFull {
     }
 
     /// Returns whether a queue may grow by `more`. An empty queue accepts a message of any size.
+    #[inline]
     pub(super) fn fits(self, limit: usize, usage: Usage, more: usize) -> bool {
         let common = self.common_part(limit);
         if usage.total == 0 || usage.total.saturating_add(more) <= common {
@@ -59,6 +60,7 @@ pub(super) struct Shares {
 }
 
 impl Shares {
+    #[inline]
     pub(super) fn add(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
         for held in self.of(handler) {
             (held.count, held.bytes) = (held.count + 1, held.bytes + bytes);
@@ -66,6 +68,7 @@ impl Shares {
         }
     }
 
+    #[inline]
     pub(super) fn subtract(&mut self, handler: HandlerName<'static>, bytes: usize, when_full: WhenFull) {
         for held in self.of(handler) {
             (held.count, held.bytes) = (held.count - 1, held.bytes - bytes);
@@ -74,11 +77,13 @@ impl Shares {
     }
 
     /// Returns whether the queue has a message for `handler` from a sender that waits.
+    #[inline]
     pub(super) fn has_waiting_sender(&mut self, handler: HandlerName<'static>) -> bool {
         self.of(handler)[0].waiting > 0
     }
 
     /// Returns the usage in messages and in bytes, for a queue with the given totals.
+    #[inline]
     pub(super) fn usage(
         &mut self,
         handler: HandlerName<'static>,
@@ -91,16 +96,24 @@ impl Shares {
         ]
     }
 
-    fn of(&mut self, HandlerName { kind, number }: HandlerName<'static>) -> [&mut Held; 2] {
+    #[inline]
+    fn of(&mut self, handler: HandlerName<'static>) -> [&mut Held; 2] {
         // Comparing addresses is faster than comparing texts, and nearly always gives the answer.
-        let is_last = |last: &'static str| std::ptr::eq(last, kind) || last == kind;
-        if self.by_handler.key.0 != number || !is_last(self.by_handler.key.1) {
-            self.by_handler.select((number, kind));
-            if !is_last(self.by_kind.key) {
-                self.by_kind.select(kind);
-            }
+        let (number, kind) = self.by_handler.key;
+        if number != handler.number || !std::ptr::eq(kind, handler.kind) {
+            self.select(handler);
         }
         [&mut self.by_handler.held, &mut self.by_kind.held]
+    }
+
+    #[inline(never)]
+    fn select(&mut self, HandlerName { kind, number }: HandlerName<'static>) {
+        if self.by_handler.key != (number, kind) {
+            self.by_handler.select((number, kind));
+        }
+        if self.by_kind.key != kind {
+            self.by_kind.select(kind);
+        }
     }
 }
 
