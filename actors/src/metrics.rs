@@ -94,6 +94,14 @@ impl Counters {
         up(&self.received[message.kind()]);
     }
 
+    /// Counts the messages that a peer has accepted, by lane.
+    pub(crate) fn delivered(&self, counts: [u64; 3]) {
+        for (lane, count) in self.lanes.iter().zip(counts).filter(|(_, count)| *count > 0) {
+            lane.delivered.fetch_add(count, Relaxed);
+            self.user_messages_sent.fetch_add(count, Relaxed);
+        }
+    }
+
     /// Counts a broadcast that arrived in a relay message.
     pub(crate) fn received_relay(&self) {
         up(&self.received[Message::USER]);

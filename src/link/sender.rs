@@ -193,6 +193,12 @@ impl<T> LinkSender<T> {
         Some((lane, number, message))
     }
 
+    /// Returns the number of unacknowledged messages on `lane` that were sent with a sequence number below `next`.
+    pub fn in_flight(&self, lane: Lane, next: u64) -> usize {
+        let track = &self.lanes[lane as usize];
+        next.saturating_sub(track.first).min(track.sent as u64) as usize
+    }
+
     /// Handles an acknowledgement of all messages on `lane` with sequence numbers below `next`.
     ///
     /// `refused` lists the messages that the receiver rejected, in ascending order. Each acknowledged message

@@ -353,6 +353,7 @@ impl Link {
     ) -> Result<bool, InvalidAck> {
         self.update(core, |state, ended| {
             let LinkState { out, requests, .. } = state;
+            ended.reserve(out.in_flight(lane, next));
             out.acked(lane, next, refused, |outbound, at, settled| {
                 end_message(ended, requests, outbound, at, settled);
             })?;
@@ -429,38 +430,40 @@ impl Link {
         let requests = state.requests.len();
         let result = change(&mut state, &mut ended);
         let has_room = !ended.is_empty() || state.requests.len() < requests || state.ended.is_some();
+
+        let mut delivered = [0; Lane::ALL.len()];
+        let mut released = 0;
         for message in &ended {
             state.shares.subtract(message.handler, message.bytes, message.when_full);
             state.unsent_requests -= usize::from(message.report.is_unsent_request());
+            delivered[message.lane as usize] += u64::from(message.outcome.is_ok());
+            released += message.report.queue_bytes(message.bytes);
         }
-        let sent = ended.iter().filter(|message| message.outcome.is_ok()).count() as u64;
+        let sent: u64 = delivered.iter().sum();
         state.status.sent += sent;
         state.status.dropped += ended.len() as u64 - sent;
         drop(state);
+
         if has_room {
             self.room.notify_waiters();
         }
         if !ended.is_empty() {
+            self.budget.release(released);
+            core.counters.delivered(delivered);
             self.report(core, ended);
         }
         result
     }
 
-    /// Reports the messages' outcomes to their senders and updates the counters.
+    /// Reports the messages' outcomes to their senders, and counts the losses.
     fn report(&self, core: &Core, ended: EndedMessages) {
         let mut lost: SortedMap<(Lane, Cause), (u64, u64)> = SortedMap::new();
-        self.budget.release(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
         // Report in reverse order. Most senders wait for the result of their first message. If that result
         // comes last, the other results are already available when the sender wakes.
         for message in ended.into_iter().rev() {
             let EndedMessage { lane, handler, bytes, report, outcome, .. } = message;
-            let counters = &core.counters.lanes[lane as usize];
             match outcome {
-                Ok(()) => {
-                    up(&core.counters.user_messages_sent);
-                    up(&counters.delivered);
-                    report.end(Ok(()));
-                }
+                Ok(()) => report.end(Ok(())),
                 Err(message) => {
                     let why @ (NotSent::Never(cause) | NotSent::Unknown(cause)) = message.why;
                     losses::log_lost(core, &self.peer, self.limits(), (&message, bytes), &report);
@@ -474,7 +477,7 @@ impl Link {
                         observer.on_lost(&self.peer, handler.kind, handler.number);
                     }
                     core.counters.drop(DropReason::Undelivered);
-                    up(&counters.undelivered);
+                    up(&core.counters.lanes[lane as usize].undelivered);
                     let (count, sum) = lost.entry((lane, cause)).or_default();
                     *count += 1;
                     *sum += bytes as u64;
