@@ -32,6 +32,7 @@ mod closing;
 mod handshake;
 mod mismatches;
 mod pauses;
+mod pending;
 mod requests;
 
 use pauses::RecentResumes;
@@ -151,7 +152,7 @@ impl Link {
             // `admission` enforces the limits.
             out: LinkSender::new(usize::MAX / 2, usize::MAX / 2),
             shares: Shares::default(),
-            requests: PendingRequests::new(),
+            requests: PendingRequests::default(),
             unsent_requests: 0,
             answers: 0,
             connections: Default::default(),
@@ -282,7 +283,7 @@ impl Link {
             if let DeliveryReport::Ask(reply) = &mut outbound.report
                 && let Some(reply) = reply.take()
             {
-                requests.insert((lane, number), PendingRequest { handler: outbound.what.handler(), reply });
+                requests.push((lane, number), PendingRequest { handler: outbound.what.handler(), reply });
                 *unsent_requests -= 1;
                 asked = true;
             }
@@ -387,7 +388,7 @@ impl Link {
     /// stopped waiting.
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
-            state.requests.retain(|_, request| !request.reply.is_closed());
+            state.requests.retain(|request| !request.reply.is_closed());
             let is_over = |_, outbound: &OutboundMessage| match (&outbound.what, &outbound.report) {
                 (MessageKind::Ask(_, until), _) => *until <= now,
                 (_, report) => report.is_cancelled(),

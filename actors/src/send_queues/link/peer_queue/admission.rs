@@ -106,7 +106,7 @@ impl LinkState {
         if self.requests.len() + self.unsent_requests < when_full.common_part(limit) {
             return true;
         }
-        self.requests.retain(|_, request| !request.reply.is_closed());
+        self.requests.retain(|request| !request.reply.is_closed());
         let mut usage = Usage { total: self.requests.len() + self.unsent_requests, ..queued };
         for request in self.requests.values().filter(|request| request.handler.kind == handler.kind) {
             usage.of_kind += 1;

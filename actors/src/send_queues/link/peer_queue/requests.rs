@@ -1,11 +1,11 @@
 //! Requests that have been sent over a link and are waiting for answers.
 
-use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 
 use super::Link;
+use super::pending::PendingTable;
 use crate::metrics::DropReason;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
@@ -15,7 +15,7 @@ use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage, outcome};
 
 /// The pending requests, keyed by priority class (`Lane`) and sequence number.
-pub(super) type PendingRequests = SortedMap<(Lane, u64), PendingRequest>;
+pub(super) type PendingRequests = PendingTable<PendingRequest>;
 
 pub(super) struct PendingRequest {
     pub(super) handler: HandlerName<'static>,
@@ -42,7 +42,7 @@ impl Link {
             return Ok(state.answers);
         }
         state.answers += 1;
-        let (next, request) = (state.answers, state.requests.remove(&request));
+        let (next, request) = (state.answers, state.requests.remove(request));
         drop(state);
         self.complete(core, request, how, payload.into());
         Ok(next)
@@ -50,7 +50,7 @@ impl Link {
 
     /// Passes an answer to the requester, if the requester is still waiting.
     pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: MessageBytes) {
-        let request = self.lock().requests.remove(&request);
+        let request = self.lock().requests.remove(request);
         self.complete(core, request, how, payload);
     }
 
@@ -67,7 +67,7 @@ impl Link {
 
     /// Returns whether the request is still pending.
     pub(crate) fn awaits(&self, request: (Lane, u64)) -> bool {
-        self.lock().requests.contains_key(&request)
+        self.lock().requests.contains(request)
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) fn end_message(
 ) {
     let outcome = outcome(settled);
     if let (DeliveryReport::Ask(_), Err(not_sent)) = (&outbound.report, outcome)
-        && let Some(PendingRequest { reply, .. }) = requests.remove(&at)
+        && let Some(PendingRequest { reply, .. }) = requests.remove(at)
     {
         let _ = reply.send(Err(AskError::NotSent(not_sent)));
     }

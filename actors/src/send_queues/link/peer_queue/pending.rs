@@ -1,0 +1,126 @@
+//! A table of requests by lane and sequence number. Numbers are added in ascending order, and most are removed in
+//! that order, which needs no search.
+
+use std::collections::VecDeque;
+
+use memberlist_protocol::link::Lane;
+
+pub(super) struct PendingTable<T> {
+    /// A removal from the middle leaves a gap, so that it moves no other entry.
+    lanes: [VecDeque<(u64, Option<T>)>; Lane::ALL.len()],
+    len: usize,
+}
+
+impl<T> Default for PendingTable<T> {
+    fn default() -> Self {
+        Self { lanes: Default::default(), len: 0 }
+    }
+}
+
+impl<T> PendingTable<T> {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Adds a request whose number is higher than all earlier numbers in its lane.
+    #[inline]
+    pub(super) fn push(&mut self, (lane, number): (Lane, u64), request: T) {
+        let entries = &mut self.lanes[lane as usize];
+        debug_assert!(entries.back().is_none_or(|(last, _)| *last < number));
+        entries.push_back((number, Some(request)));
+        self.len += 1;
+    }
+
+    pub(super) fn contains(&self, (lane, number): (Lane, u64)) -> bool {
+        let entries = &self.lanes[lane as usize];
+        position(entries, number).is_some_and(|index| entries[index].1.is_some())
+    }
+
+    #[inline]
+    pub(super) fn remove(&mut self, (lane, number): (Lane, u64)) -> Option<T> {
+        let entries = &mut self.lanes[lane as usize];
+        let request = if entries.front()?.0 == number {
+            entries.pop_front()?.1?
+        } else {
+            let index = position(entries, number)?;
+            entries[index].1.take()?
+        };
+        self.len -= 1;
+
+        // The gaps behind one slow request would otherwise grow without limit.
+        if entries.len() > 2 * self.len {
+            entries.retain(|(_, request)| request.is_some());
+        }
+        Some(request)
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(&T) -> bool) {
+        for entries in &mut self.lanes {
+            entries.retain(|(_, request)| request.as_ref().is_some_and(&keep));
+            entries.shrink_to(2 * entries.len());
+        }
+        self.len = self.lanes.iter().map(VecDeque::len).sum();
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
+        self.lanes.iter().flatten().filter_map(|(_, request)| request.as_ref())
+    }
+
+    pub(super) fn into_values(self) -> impl Iterator<Item = T> {
+        self.lanes.into_iter().flatten().filter_map(|(_, request)| request)
+    }
+}
+
+fn position<T>(entries: &VecDeque<(u64, T)>, number: u64) -> Option<usize> {
+    entries.binary_search_by_key(&number, |(number, _)| *number).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use rand::rngs::Xoshiro256PlusPlus;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn pending_table_behaves_like_a_map() {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+        let mut table = PendingTable::default();
+        let mut model = BTreeMap::new();
+        for number in 20..2000 {
+            let lane = Lane::ALL[rng.random_range(0..3)];
+            table.push((lane, number), number);
+            model.insert((lane, number), number);
+
+            for _ in 0..8 {
+                let key = (lane, number - rng.random_range(0..20));
+                assert_eq!(table.contains(key), model.contains_key(&key));
+                assert_eq!(table.remove(key), model.remove(&key));
+            }
+            if number % 100 == 0 {
+                table.retain(|value| value + 10 > number);
+                model.retain(|_, value| *value + 10 > number);
+            }
+            assert_eq!(table.len(), model.len());
+            assert!(table.values().eq(model.values()));
+        }
+    }
+
+    #[test]
+    fn slow_request_does_not_keep_the_entries_of_later_requests() {
+        let mut table = PendingTable::default();
+        table.push((Lane::Ordered, 0), ());
+        for number in 1..100 {
+            table.push((Lane::Ordered, number), ());
+            table.remove((Lane::Ordered, number));
+            assert!(table.lanes[Lane::Ordered as usize].len() <= 2);
+        }
+        assert!(table.contains((Lane::Ordered, 0)));
+    }
+}
