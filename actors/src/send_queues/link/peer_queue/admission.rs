@@ -59,9 +59,7 @@ impl Link {
         if state.is_paused(MessageKind::Tell(handler)) {
             return true;
         }
-        state.requests.len() + state.unsent_requests
-            >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
-            && state.requests.values().any(|request| request.handler == handler)
+        state.is_at_request_limit(core) && state.requests.values().any(|request| request.handler == handler)
     }
 
     /// Checks all limits, and reserves the message's bytes in the budget. Returns the message's lane.
@@ -95,6 +93,11 @@ impl Link {
 }
 
 impl LinkState {
+    /// Returns whether the number of requests is high enough to make a sender wait.
+    pub(super) fn is_at_request_limit(&self, core: &Core) -> bool {
+        self.requests.len() + self.unsent_requests >= WhenFull::Wait.common_part(core.config.peer_queue_depth)
+    }
+
     /// Returns whether another request may wait for its response. `queued` counts the messages in the queue.
     fn fits_request(
         &mut self,

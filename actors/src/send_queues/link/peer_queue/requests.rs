@@ -1,11 +1,13 @@
 //! Requests that have been sent over a link and are waiting for answers.
 
+use std::sync::MutexGuard;
+
 use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 
-use super::Link;
 use super::pending::PendingTable;
+use super::{Link, LinkState};
 use crate::metrics::DropReason;
 use crate::public_types::message_bytes::MessageBytes;
 use crate::public_types::{AskError, Cause, NotSent};
@@ -42,26 +44,34 @@ impl Link {
             return Ok(state.answers);
         }
         state.answers += 1;
-        let (next, request) = (state.answers, state.requests.remove(request));
-        drop(state);
-        self.complete(core, request, how, payload.into());
-        Ok(next)
+        self.complete(core, state, request, how, || payload.into());
+        Ok(number + 1)
     }
 
     /// Passes an answer to the requester, if the requester is still waiting.
     pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: MessageBytes) {
-        let request = self.lock().requests.remove(request);
-        self.complete(core, request, how, payload);
+        self.complete(core, self.lock(), request, how, || payload);
     }
 
-    fn complete(&self, core: &Core, request: Option<PendingRequest>, how: AnswerKind, payload: MessageBytes) {
-        match request {
-            Some(PendingRequest { reply, .. }) => {
-                let _ = reply.send(answers::decode(how, payload));
-                // The link has capacity for another request.
-                self.room.notify_waiters();
-            }
-            None => core.counters.drop(DropReason::AnswerUnheard),
+    #[inline]
+    fn complete(
+        &self,
+        core: &Core,
+        mut state: MutexGuard<'_, LinkState>,
+        request: (Lane, u64),
+        how: AnswerKind,
+        payload: impl FnOnce() -> MessageBytes,
+    ) {
+        let may_have_waiters = state.is_at_request_limit(core);
+        let request = state.requests.remove(request);
+        drop(state);
+
+        let Some(PendingRequest { reply, .. }) = request else {
+            return core.counters.drop(DropReason::AnswerUnheard);
+        };
+        let _ = reply.send(answers::decode(how, payload()));
+        if may_have_waiters {
+            self.room.notify_waiters();
         }
     }
 
