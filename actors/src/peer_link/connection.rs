@@ -69,6 +69,11 @@ pub(super) trait LinkEnd {
         Err(WireError::Kind.into())
     }
 
+    /// Called after each batch of frames.
+    fn after_frames(&mut self) -> Result<(), StreamError> {
+        Ok(())
+    }
+
     /// Returns whether to read the rest of a long, partially received frame. If this returns false,
     /// [`Self::frame`] receives only the start of the frame, and the rest is discarded.
     fn accepts_long_frame(&self, _: &Frame<'_>, _len: usize) -> Result<bool, StreamError> {
@@ -253,6 +258,7 @@ fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, Stream
         end.frame(frame)?;
         input.skip()?;
     }
+    end.after_frames()?;
     Ok(has_handled)
 }
 

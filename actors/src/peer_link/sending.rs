@@ -68,6 +68,8 @@ pub(super) struct SendingEnd {
     sends_traces: bool,
     /// A copy of the link's estimate of the peer's clock, which avoids locking the link for each write.
     clock: Option<PeerClock>,
+    /// The time at which the current batch of frames began.
+    frames_read_at: Option<Instant>,
     watch: StallWatch,
     /// Set while this connection resends messages and has had no acknowledgement, to the time of its handshake.
     resending_since: Option<Instant>,
@@ -102,6 +104,7 @@ impl SendingEnd {
             types,
             sends_traces,
             clock: link.clock(),
+            frames_read_at: None,
             watch: StallWatch::new(handshake, timeout_factor),
             resending_since: is_resending.then(now),
         }
@@ -109,8 +112,9 @@ impl SendingEnd {
 }
 
 impl LinkEnd for SendingEnd {
+    #[inline]
     fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
-        let at = now();
+        let at = *self.frames_read_at.get_or_insert_with(now);
         match frame {
             Frame::Ack { lane, next, refused } if lane.carrier() == Carrier::Main => {
                 let refused = frames::refused(refused)?;
@@ -141,6 +145,11 @@ impl LinkEnd for SendingEnd {
             Frame::Bye(code) => return Err(StreamError::Refused(Refusal::of_code(code))),
             _ => return Err(WireError::Kind.into()),
         }
+        Ok(())
+    }
+
+    fn after_frames(&mut self) -> Result<(), StreamError> {
+        let Some(at) = self.frames_read_at.take() else { return Ok(()) };
         let stalled = self.node.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
         if at.saturating_duration_since(self.acknowledged) >= stalled {
             // The peer sends frames but does not acknowledge any messages.
