@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 /// Two clocks are assumed to drift apart by at most `1 / DRIFT` of the elapsed time. This allows each clock
 /// to run up to 0.05 % fast or slow.
-const DRIFT: u32 = 1000;
+const DRIFT: u64 = 1000;
 
 /// A lower bound on the current value of a peer's clock, in milliseconds. The real value may be higher,
 /// because each clock reading takes time to reach this node.
@@ -27,10 +27,13 @@ impl PeerClock {
 
     /// Returns a lower bound on the value of the peer's clock at the local time `time`.
     pub(super) fn at(&self, time: Instant) -> u64 {
-        let since = time.saturating_duration_since(self.at);
-        let before = self.at.saturating_duration_since(time);
-        let (since, before) = ((since - since / DRIFT).as_millis(), before.as_micros().div_ceil(1000));
-        self.reading.saturating_add(since as u64).saturating_sub(before as u64)
+        match time.checked_duration_since(self.at) {
+            Some(since) => {
+                let nanos = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
+                self.reading.saturating_add((nanos - nanos / DRIFT) / 1_000_000)
+            }
+            None => self.reading.saturating_sub((self.at - time).as_micros().div_ceil(1000) as u64),
+        }
     }
 
     /// Updates the estimate with a reading of the peer's clock. The reading must come from the reply to a
