@@ -4,6 +4,7 @@
 //! and the event publishers. The submodules provide actor inboxes, clocks and timers, subscriber queues, task
 //! restarts, threads and storage.
 
+mod alarm;
 pub(crate) mod clock;
 pub(crate) mod inbox;
 pub(crate) mod intake;

@@ -1,8 +1,10 @@
 //! Timeouts for a node's callers and handlers. They work on executors without timers, and while the node's
 //! thread is busy.
 
-use std::future::pending;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Mutex;
+use std::task::Poll;
 use std::thread::ThreadId;
 use std::{io, thread};
 
@@ -11,7 +13,11 @@ use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Timeout, timeout_at};
 
+use super::alarm::Alarm;
 use crate::runtime::tasks::SendTask;
+
+/// The alarm that the timer thread runs.
+static ALARM: Alarm = Alarm::new();
 
 /// The timers that enforce timeouts for code that calls a node's API from any thread.
 pub(crate) struct Timers {
@@ -27,10 +33,35 @@ impl Timers {
 
     /// Wraps `future` in a timeout that expires at `deadline`.
     pub(crate) fn timeout_at<F: Future>(&self, deadline: Instant, future: F) -> Timeout<F> {
-        // On the node's thread, use that thread's clock, which a test may have paused.
-        let is_node = super::thread::id() == self.node && Handle::try_current().is_ok();
-        let _entered = (!is_node).then(|| self.timer_runtime.enter());
+        let _entered = (!self.is_on_node()).then(|| self.timer_runtime.enter());
         timeout_at(deadline, future)
+    }
+
+    /// Waits for a response until `deadline`. This is cheaper than [`timeout_at`](Self::timeout_at) if the response
+    /// arrives long before that time.
+    #[inline]
+    pub(crate) async fn response_until<F: Future + Unpin>(
+        &self,
+        deadline: Instant,
+        mut response: F,
+    ) -> Option<F::Output> {
+        if !self.is_on_node() {
+            let mut alarm = ALARM.wait(deadline);
+            let early = poll_fn(|cx| match Pin::new(&mut response).poll(cx) {
+                Poll::Ready(output) => Poll::Ready(Some(output)),
+                Poll::Pending => alarm.poll(cx).map(|()| None),
+            });
+            if let Some(output) = early.await {
+                return Some(output);
+            }
+        }
+        self.timeout_at(deadline, response).await.ok()
+    }
+
+    /// Returns whether this is the node's thread, whose own clock must be used because a test may have paused it.
+    #[inline]
+    fn is_on_node(&self) -> bool {
+        super::thread::id() == self.node && Handle::try_current().is_ok()
     }
 
     /// Runs a task on the shared timer thread. Dropping the returned `JoinSet` cancels the task. The task
@@ -52,8 +83,6 @@ fn shared_runtime() -> io::Result<Handle> {
     }
     let runtime = Builder::new_current_thread().enable_time().build()?;
     let handle = runtime.handle().clone();
-    thread::Builder::new()
-        .name("memberlist-timers".into())
-        .spawn(move || runtime.block_on(pending::<()>()))?;
+    thread::Builder::new().name("memberlist-timers".into()).spawn(move || runtime.block_on(ALARM.run()))?;
     Ok(shared_runtime.insert(handle).clone())
 }

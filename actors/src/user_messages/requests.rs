@@ -75,7 +75,7 @@ impl NodeShared {
         response: Response,
         until: Instant,
     ) -> Result<M::Result, AskError> {
-        let response = self.timers.timeout_at(until, response).await.map_err(|_| AskError::Timeout)?;
+        let response = self.timers.response_until(until, response).await.ok_or(AskError::Timeout)?;
         let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.stopped))))?;
         peer_message::decode_result::<M>(&bytes)
     }
