@@ -28,8 +28,9 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive keepalive intervals without incoming data after which the connection times out.
 pub(super) const MAX_SILENCES: u32 = 3;
 
-/// Maximum time that an acknowledgement is delayed so that it can share a packet with other frames.
-pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
+/// Maximum time that an acknowledgement is delayed so that it can share a packet with other frames. This covers the
+/// gaps between requests if a node spreads its traffic over many peers. A leave may take this much longer.
+pub(super) const ACK_DELAY: Duration = Duration::from_millis(20);
 
 /// Time after which a connection with nothing to send is closed.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
