@@ -34,7 +34,8 @@ pub use crate::public_types::embedded::{Embedded, Encoding};
 pub use crate::public_types::handler_span::SavedSpan;
 pub use crate::public_types::json::fields::{decode_value, unknown_fields};
 pub use crate::public_types::link_observer::LinkObserver;
-pub use crate::public_types::peer_message::{encode_value, why_undecodable};
+pub use crate::public_types::message_bytes::MessageBytes;
+pub use crate::public_types::peer_message::{encode_message, encode_value, why_undecodable};
 pub use crate::public_types::readiness::{DRAIN_TAG, Eligibility, needing_work};
 use crate::public_types::trace_hook::SpanRelation;
 use crate::runtime::Restarts;
@@ -49,13 +50,39 @@ pub use crate::runtime::waits::Wait;
 pub use crate::supervisor::spawn::can_run_actors;
 use crate::supervisor::{Event, RestartPolicy, Supervisor};
 use crate::{
-    BroadcastSent, Cluster, FromPeer, MapOptions, Peer, PeerMessage, SendError, Stopped, Subscription,
-    UpdateError,
+    AskError, BroadcastSent, Cluster, FromPeer, MapOptions, NodeId, Peer, PeerMessage, SendError, Stopped,
+    Subscription, UpdateError,
 };
 
 /// Returns the node's [`Config::max_message_size`](crate::Config::max_message_size).
 pub fn max_message_size(node: &Cluster) -> usize {
     node.node().config.max_message_size
+}
+
+/// Returns a number that increases whenever the node's view changes. This takes no lock.
+pub fn view_changes(node: &Cluster) -> u64 {
+    node.node().view.changes()
+}
+
+/// Returns the handle for a numbered handler of any node, including this node. The caller must check that `id` is a
+/// member.
+#[inline]
+pub fn peer_at(node: &Cluster, id: NodeId, number: u64) -> Peer {
+    Peer::new(id, node.node().clone()).into_numbered(number)
+}
+
+/// Works like [`Peer::ask`], for a caller that has already read the clock.
+///
+/// # Errors
+/// Returns the same errors as [`Peer::ask`].
+#[inline]
+pub async fn ask_until<M: PeerMessage>(
+    peer: &Peer,
+    msg: &M,
+    until: tokio::time::Instant,
+) -> Result<M::Result, AskError> {
+    let response = peer.begin_ask(msg, until)?;
+    peer.node.response::<M>(response, until).await
 }
 
 /// Returns the name that was passed to [`ClusterBuilder::machine`](crate::ClusterBuilder::machine).

@@ -226,7 +226,7 @@ impl Peer {
     #[must_use]
     #[doc(hidden)]
     pub fn at(&self, number: u64) -> Self {
-        self.with_number(number)
+        self.clone().into_numbered(number)
     }
 
     /// Streams a body to the member's [numbered upload handler](crate::Cluster::serve_upload_at). Prefer

@@ -66,8 +66,8 @@ impl Peer {
         Self { id, number: 0, datagrams: true, trace: TraceSource::Hook, node }
     }
 
-    pub(super) fn with_number(&self, number: u64) -> Self {
-        Self { number, datagrams: false, ..self.clone() }
+    pub(crate) fn into_numbered(self, number: u64) -> Self {
+        Self { number, datagrams: false, ..self }
     }
 
     /// Returns a handle whose messages carry `context` instead of the context of the current span.

@@ -50,9 +50,17 @@ impl<T> Latest<T> {
     }
 
     pub(crate) fn modify(&self, change: impl FnOnce(&mut T)) {
-        change(&mut *ignore_poison(self.0.value.write()));
+        let mut value = ignore_poison(self.0.value.write());
+        change(&mut value);
+        // Count under the lock, so that no thread sees the new value with the old count.
         self.0.changes.fetch_add(1, Release);
+        drop(value);
         self.0.changed.notify_waiters();
+    }
+
+    /// Returns the number of changes so far, without a lock.
+    pub(crate) fn changes(&self) -> u64 {
+        self.0.changes.load(Acquire)
     }
 
     pub(crate) fn has_followers(&self) -> bool {
