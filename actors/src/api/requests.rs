@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +32,7 @@ impl HandleNode {
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        *self.closing.borrow()
+        self.stopped.load(Acquire)
     }
 
     /// Runs a future on the node's thread until it completes or the caller stops waiting. Returns `None` if

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
@@ -223,8 +223,9 @@ impl NodeShared {
 
     /// Closes all queues between the actors and their callers. Waiting callers get errors.
     pub(crate) fn close(&self) {
+        // A task that `closing` wakes must find the node stopped.
+        self.stopped.store(true, Release);
         self.closing.replace(true);
-        self.stopped.store(true, Relaxed);
         self.mailboxes.close();
         self.datagrams.close();
         self.links.close(self);
