@@ -80,6 +80,7 @@ struct Woken {
 }
 
 impl Woken {
+    #[inline]
     fn add(&self, bits: u64) {
         // If any bit was already set, the task has already been woken.
         if bits != 0 && self.bits.fetch_or(bits, AcqRel) == 0 {
@@ -151,7 +152,7 @@ impl<T: Handled, C> RequestSlot<T, C> {
                 let Poll::Ready(result) = request.poll(&mut Context::from_waker(&self.waker)) else {
                     return None;
                 };
-                self.request.as_mut().set(None);
+                // The finished future owns nothing, and the next request overwrites it.
                 result
             }
         };
@@ -365,6 +366,7 @@ impl<T: Handled, C> RequestWindow<T, C> {
     ///
     /// The request's future is polled immediately. If the mailbox is full, actix queues the request only on
     /// its first poll, so a later request could otherwise overtake it.
+    #[inline]
     pub(super) fn push(
         &mut self,
         slots: &mut Slots<T, C>,
