@@ -151,6 +151,7 @@ impl NodeShared {
     ///
     /// # Errors
     /// Returns [`SendError`] if the peer is gone, or if this node is leaving or has stopped.
+    #[inline]
     pub(crate) fn link_to(&self, peer: &NodeId) -> Result<Arc<Link>, SendError> {
         let (link, is_new) = self.links.to(self, peer)?;
         if is_new {

@@ -14,6 +14,9 @@ use crate::public_types::{Cause, SendError};
 use crate::runtime::Core;
 use crate::send_queues::link::ToLink;
 
+/// Enough for most of the links in a cluster of twenty replicas.
+const RECENT_LINKS: usize = 32;
+
 /// All links of a node, by peer.
 pub(crate) struct Links {
     all: Mutex<Registry>,
@@ -26,7 +29,21 @@ pub(crate) struct Links {
 #[derive(Default)]
 struct Registry {
     links: SortedMap<NodeId, Arc<Link>>,
+    /// Recently used entries of `links`, by the random instance number of their peer. A search compares names,
+    /// which costs as much as queueing the message.
+    recent: [Option<Arc<Link>>; RECENT_LINKS],
     closed: bool,
+}
+
+impl Registry {
+    fn take_all(&mut self) -> SortedMap<NodeId, Arc<Link>> {
+        self.recent = Default::default();
+        std::mem::take(&mut self.links)
+    }
+}
+
+fn recent_index(peer: &NodeId) -> usize {
+    peer.run() as usize % RECENT_LINKS
 }
 
 impl Links {
@@ -38,8 +55,22 @@ impl Links {
 
     /// Returns the link to a peer, creating it if necessary. The returned flag is true if the link is new. In
     /// that case, the caller must start the link's actor.
+    #[inline]
     pub(crate) fn to(&self, core: &Core, peer: &NodeId) -> Result<(Arc<Link>, bool), SendError> {
         let mut all = self.lock();
+        match &all.recent[recent_index(peer)] {
+            Some(link) if link.peer == *peer && !self.is_leaving() => Ok((link.clone(), false)),
+            _ => self.find_or_create(&mut all, core, peer),
+        }
+    }
+
+    #[cold]
+    fn find_or_create(
+        &self,
+        all: &mut Registry,
+        core: &Core,
+        peer: &NodeId,
+    ) -> Result<(Arc<Link>, bool), SendError> {
         if all.closed {
             return Err(SendError::Stopped);
         }
@@ -49,6 +80,7 @@ impl Links {
             return Err(SendError::Leaving);
         }
         if let Some(link) = all.links.get(peer) {
+            all.recent[recent_index(peer)] = Some(link.clone());
             return Ok((link.clone(), false));
         }
         // Do not create a link to a peer that is gone. The caller's own check did not hold this lock.
@@ -70,6 +102,7 @@ impl Links {
         let mut all = self.lock();
         if all.links.get(&link.peer).is_some_and(|known| Arc::ptr_eq(known, link)) {
             all.links.remove(&link.peer);
+            all.recent[recent_index(&link.peer)] = None;
         }
     }
 
@@ -130,7 +163,7 @@ impl Links {
             let unfinished = links.iter().filter(|link| link.status().queued > 0);
             observer.after_drain(&unfinished.map(|link| link.peer.clone()).collect::<Vec<_>>());
         }
-        let links = std::mem::take(&mut self.lock().links);
+        let links = self.lock().take_all();
         for link in links.into_values() {
             link.leave(Cause::Stopped);
         }
@@ -156,7 +189,7 @@ impl Links {
     pub(crate) fn close(&self, core: &Core) {
         let mut all = self.lock();
         all.closed = true;
-        let links = std::mem::take(&mut all.links);
+        let links = all.take_all();
         drop(all);
         for link in links.into_values() {
             link.end(core, Cause::Stopped);
@@ -176,5 +209,31 @@ struct Leaving<'a>(&'a Links);
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
         self.0.open();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::handlers::tests::{node, simulate};
+
+    #[test]
+    fn recent_link_is_returned_only_for_its_peer_and_while_it_is_registered() {
+        simulate(async {
+            let node = node().await;
+            let own = node.view.borrow().local().id.clone();
+            let links = Links::new(1000);
+            let is_new = |peer| links.to(&node, peer).map(|(_, is_new)| is_new);
+            assert_eq!([is_new(&own), is_new(&own)], [Ok(true), Ok(false)]);
+
+            let stranger = NodeId::new("stranger", own.run());
+            assert_eq!(is_new(&stranger), Err(SendError::Gone));
+
+            links.remove(&links.get(&own).unwrap());
+            assert_eq!([is_new(&own), is_new(&own)], [Ok(true), Ok(false)]);
+
+            links.close(&node);
+            assert_eq!(is_new(&own), Err(SendError::Stopped));
+        });
     }
 }
