@@ -43,6 +43,14 @@ impl QueueBudget {
         self.used.fetch_update(SeqCst, SeqCst, more).is_ok()
     }
 
+    /// Reserves `bytes` if so little is used that any sender would get them. Returns whether it has done so.
+    #[inline]
+    pub(super) fn take_if_ample(&self, bytes: usize) -> bool {
+        let more =
+            |total: usize| Some(total + bytes).filter(|total| *total <= WhenFull::Wait.common_part(self.max));
+        self.used.fetch_update(SeqCst, SeqCst, more).is_ok()
+    }
+
     /// Releases `bytes`, and wakes the senders that are waiting for capacity.
     pub(crate) fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, SeqCst);

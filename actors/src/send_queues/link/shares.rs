@@ -40,7 +40,6 @@ impl WhenFull {
     }
 
     /// Returns whether a queue may grow by `more`. An empty queue accepts a message of any size.
-    #[inline]
     pub(super) fn fits(self, limit: usize, usage: Usage, more: usize) -> bool {
         let common = self.common_part(limit);
         if usage.total == 0 || usage.total.saturating_add(more) <= common {
@@ -77,13 +76,11 @@ impl Shares {
     }
 
     /// Returns whether the queue has a message for `handler` from a sender that waits.
-    #[inline]
     pub(super) fn has_waiting_sender(&mut self, handler: HandlerName<'static>) -> bool {
         self.of(handler)[0].waiting > 0
     }
 
     /// Returns the usage in messages and in bytes, for a queue with the given totals.
-    #[inline]
     pub(super) fn usage(
         &mut self,
         handler: HandlerName<'static>,

@@ -76,19 +76,36 @@ impl Link {
         if state.closing_until.is_some() {
             return Err(SendError::Gone);
         }
-        let (handler, len) = (outbound.what.handler(), outbound.bytes.len());
+
+        let len = outbound.bytes.len();
+        let lane = state.limits.map_or(Ok(lane), |limits| select_lane(lane, len, limits));
+        let lane = lane.map_err(|max| SendError::TooLarge { len, max })?;
+
+        // The handlers' shares matter only when a limit is near.
+        let (count, bytes) = state.out.held();
+        let is_far_from_limits = count < WhenFull::Wait.common_part(core.config.peer_queue_depth)
+            && bytes + len <= WhenFull::Wait.common_part(core.config.peer_queue_bytes)
+            && !state.is_at_request_limit(core);
+        let fits = is_far_from_limits && self.budget.take_if_ample(outbound.report.queue_bytes(len))
+            || self.admit_by_share(core, state, outbound);
+        if fits { Ok(lane) } else { Err(SendError::Full) }
+    }
+
+    #[cold]
+    fn admit_by_share(&self, core: &Core, state: &mut LinkState, outbound: &OutboundMessage) -> bool {
+        let config = &core.config;
+        let handler = outbound.what.handler();
+        let len = outbound.bytes.len();
+        let is_request = outbound.report.is_unsent_request();
+
         // Senders that do not wait could otherwise keep the queue half full, and starve a sender that waits.
         let when_full =
             if state.shares.has_waiting_sender(handler) { outbound.when_full } else { WhenFull::Fail };
-        let lane = state.limits.map_or(Ok(lane), |limits| select_lane(lane, len, limits));
-        let lane = lane.map_err(|max| SendError::TooLarge { len, max })?;
-        let (config, [count, bytes]) = (&core.config, state.shares.usage(handler, state.out.held()));
-        let is_request = outbound.report.is_unsent_request();
-        let fits = when_full.fits(config.peer_queue_depth, count, 1)
+        let [count, bytes] = state.shares.usage(handler, state.out.held());
+        when_full.fits(config.peer_queue_depth, count, 1)
             && when_full.fits(config.peer_queue_bytes, bytes, len)
             && (!is_request || state.fits_request(config.peer_queue_depth, handler, count, when_full))
-            && self.budget.take(outbound.report.queue_bytes(len), bytes, when_full);
-        if fits { Ok(lane) } else { Err(SendError::Full) }
+            && self.budget.take(outbound.report.queue_bytes(len), bytes, when_full)
     }
 }
 

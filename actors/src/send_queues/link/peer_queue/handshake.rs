@@ -111,10 +111,10 @@ impl LinkState {
 /// - Otherwise, if it is within the size limit of the bulk class, returns the bulk class.
 /// - If it exceeds both limits, returns the maximum size as the error.
 pub(super) fn select_lane(lane: Lane, len: usize, limits: Limits) -> Result<Lane, usize> {
-    let max = limits.over(Carrier::Bulk).max(limits.over(lane.carrier()));
-    match lane {
-        _ if len <= limits.over(lane.carrier()) => Ok(lane),
-        _ if len <= max => Ok(Lane::Bulk),
-        _ => Err(max),
+    let max_in_lane = limits.over(lane.carrier());
+    if len <= max_in_lane {
+        return Ok(lane);
     }
+    let max = limits.over(Carrier::Bulk).max(max_in_lane);
+    if len <= max { Ok(Lane::Bulk) } else { Err(max) }
 }
