@@ -79,6 +79,7 @@ impl Peer {
         Self { trace: TraceSource::Fixed(context), ..self.clone() }
     }
 
+    #[inline]
     fn trace_context(&self) -> Option<TraceContext> {
         match self.trace {
             TraceSource::Hook => self.node.inject_trace(),
@@ -426,21 +427,36 @@ impl Peer {
         when_full: WhenFull,
     ) -> Result<Sent, SendError> {
         let (reply, report) = oneshot::channel();
-        let what = MessageKind::Tell(self.handler(kind));
-        // Handlers of untyped bytes get no span.
-        let trace = of.and_then(|_| self.trace_context());
-        let outbound = OutboundMessage::new(what, bytes, DeliveryReport::One(reply)).of(of).traced(trace);
-        self.node.queue_outbound(&self.id, lane, outbound.when_full(when_full))?;
+        self.queue_one_way(kind, lane, of, bytes, DeliveryReport::One(reply), when_full)?;
         Ok(Sent(Outcome::new(report, &self.node)))
+    }
+
+    #[inline(always)]
+    fn queue_one_way(
+        &self,
+        kind: &'static str,
+        lane: Lane,
+        of: Option<FindType>,
+        bytes: MessageBytes,
+        report: DeliveryReport,
+        when_full: WhenFull,
+    ) -> Result<(), SendError> {
+        let handler = self.handler(kind);
+        // Handlers of untyped bytes get no span.
+        let trace = of.and_then(|_| self.trace_context()).map(Box::new);
+        let (link, lane) = self.node.link_for(&self.id, handler, lane, bytes.len())?;
+
+        let what = MessageKind::Tell(handler);
+        let outbound = OutboundMessage { what, of, bytes, report, trace, paused: None, when_full };
+        link.send(&self.node, lane, outbound).map_err(|(error, _)| error)
     }
 
     /// Queues a one-way message for the peer without returning a future for the delivery result. A failed
     /// delivery is logged instead.
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
-        let what = MessageKind::Tell(self.handler(M::KIND));
-        let message = OutboundMessage::new(what, peer_message::encode_message(msg)?, DeliveryReport::Log);
-        let message = message.of(Some(MessageType::find::<M>)).traced(self.trace_context());
-        self.node.queue_outbound(&self.id, M::LANE, message)
+        let bytes = peer_message::encode_message(msg)?;
+        let of: FindType = MessageType::find::<M>;
+        self.queue_one_way(M::KIND, M::LANE, Some(of), bytes, DeliveryReport::Log, WhenFull::Fail)
     }
 
     /// Pings the member and returns the round-trip time; see [`Cluster::ping`](crate::Cluster::ping).

@@ -28,6 +28,7 @@ impl Core {
     /// hook is installed. Also returns `None` if the hook reports no context or panics.
     #[inline]
     pub(crate) fn inject_trace(&self) -> Option<TraceContext> {
+        self.trace_hook.as_ref()?;
         self.call_hook(|hook| hook.inject()).flatten()
     }
 

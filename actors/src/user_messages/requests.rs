@@ -24,7 +24,7 @@ use crate::public_types::{AskError, Cause, NotSent, SendError};
 use crate::runtime::{Core, after};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::waiters::RETRY_INTERVAL;
-use crate::send_queues::link::{MessageKind, OutboundMessage, WhenFull};
+use crate::send_queues::link::{Link, MessageKind, OutboundMessage, WhenFull};
 
 /// The pending response to a request.
 pub(crate) type Response = oneshot::Receiver<Result<MessageBytes, AskError>>;
@@ -63,10 +63,18 @@ impl NodeShared {
         (until, when_full): (Instant, WhenFull),
         trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {
+        let (link, lane) = self.link_for(peer, handler, M::LANE, bytes.len())?;
         let (reply, response) = oneshot::channel();
-        let what = MessageKind::Ask(handler, until.into_std());
-        let request = OutboundMessage::new(what, bytes, DeliveryReport::Ask(Some(reply))).traced(trace);
-        self.queue_outbound(peer, M::LANE, request.of(Some(MessageType::find::<M>)).when_full(when_full))?;
+        let request = OutboundMessage {
+            trace: trace.map(Box::new),
+            what: MessageKind::Ask(handler, until.into_std()),
+            of: Some(MessageType::find::<M>),
+            bytes,
+            report: DeliveryReport::Ask(Some(reply)),
+            paused: None,
+            when_full,
+        };
+        link.send(self, lane, request).map_err(|(error, _)| error)?;
         Ok(response)
     }
 
@@ -113,27 +121,32 @@ impl NodeShared {
         wait.await
     }
 
-    pub(crate) fn queue_outbound(
+    /// Checks that a message of `len` bytes can be sent to `handler`. Returns the link and the lane for it.
+    #[inline]
+    pub(crate) fn link_for(
         &self,
         peer: &NodeId,
+        handler: HandlerName<'static>,
         lane: Lane,
-        outbound: OutboundMessage,
-    ) -> Result<(), SendError> {
-        if let MessageKind::Tell(name) | MessageKind::Ask(name, _) = outbound.what {
-            // A node can send typed messages to itself with any wire protocol.
-            self.check_kind(name.kind)
-                .or_else(|error| if self.view.borrow().local().id == *peer { Ok(()) } else { Err(error) })?;
-            if name.number > 0 && name.kind.len() > MAX_NUMBERED_KIND {
-                let why = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
-                return Err(SendError::Encode(why));
-            }
+        len: usize,
+    ) -> Result<(Arc<Link>, Lane), SendError> {
+        // A node can send typed messages to itself with any wire protocol.
+        if let Err(error) = self.check_kind(handler.kind)
+            && self.view.borrow().local().id != *peer
+        {
+            return Err(error);
         }
-        let (len, max) = (outbound.bytes.len(), self.max_message());
+        if handler.number > 0 && handler.kind.len() > MAX_NUMBERED_KIND {
+            let why = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
+            return Err(SendError::Encode(why));
+        }
+        let max = self.max_message();
         if len > max {
             return Err(SendError::TooLarge { len, max });
         }
+
         let lane = if len > Limits::of(&self.config).over(Carrier::Main) { Lane::Bulk } else { lane };
-        self.link_to(peer)?.send(self, lane, outbound).map_err(|(error, _)| error)
+        Ok((self.link_to(peer)?, lane))
     }
 }
 

@@ -74,15 +74,15 @@ impl MessageKind {
 pub(crate) struct OutboundMessage {
     pub(crate) what: MessageKind,
     /// The message's type. `None` for untyped messages.
-    pub(super) of: Option<FindType>,
+    pub(crate) of: Option<FindType>,
     pub(crate) bytes: MessageBytes,
     pub(crate) report: DeliveryReport,
     /// The message's trace context. It is boxed so that queue entries stay small when tracing is off.
-    pub(super) trace: Option<Box<TraceContext>>,
+    pub(crate) trace: Option<Box<TraceContext>>,
     /// The time at which flow control started holding back this message, in seconds since the link was
     /// created.
-    pub(super) paused: Option<u32>,
-    pub(super) when_full: WhenFull,
+    pub(crate) paused: Option<u32>,
+    pub(crate) when_full: WhenFull,
 }
 
 impl OutboundMessage {
@@ -91,27 +91,11 @@ impl OutboundMessage {
         Self { what, of: None, bytes, report, trace: None, paused: None, when_full: WhenFull::Fail }
     }
 
-    #[inline]
-    pub(crate) fn when_full(self, when_full: WhenFull) -> Self {
-        Self { when_full, ..self }
-    }
-
-    /// Sets the message's type.
-    #[inline]
-    pub(crate) fn of(self, of: Option<FindType>) -> Self {
-        Self { of, ..self }
-    }
-
-    #[inline]
-    pub(crate) fn traced(self, trace: Option<TraceContext>) -> Self {
-        Self { trace: trace.map(Box::new), ..self }
-    }
-
     pub(crate) fn trace(&self) -> Option<TraceContext> {
         self.trace.as_deref().copied()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
         let Self { what, of, bytes, report, when_full, .. } = self;
         let outcome = outcome.map_err(|why| Box::new(LostMessage { what, of, why }));

@@ -83,7 +83,7 @@ impl Link {
 
 /// Adds a completed message to `ended`, the list of outcomes to report. If the message is a request that was
 /// not delivered, also sends an error to the requester.
-#[inline]
+#[inline(always)]
 pub(super) fn end_message(
     ended: &mut EndedMessages,
     requests: &mut PendingRequests,
