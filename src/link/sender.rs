@@ -121,6 +121,7 @@ impl<T> LinkSender<T> {
     ///
     /// While any messages are paused, the limits on message count and total size are 25 % higher. Paused
     /// messages therefore cannot occupy the whole buffer.
+    #[inline]
     pub fn has_room(&self, bytes: usize) -> bool {
         let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
         let with = |max: usize| max + max.checked_div(more).unwrap_or(0);

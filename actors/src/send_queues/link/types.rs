@@ -21,7 +21,7 @@ use memberlist_protocol::wire::schema::compare::Mismatch;
 
 use super::message::{MessageKind, OutboundMessage};
 use crate::public_types::Sender;
-use crate::public_types::message_type::{MessageType, list_changes, refusal_reason};
+use crate::public_types::message_type::{FindType, MessageType, list_changes, refusal_reason};
 use crate::runtime::logs::Subject;
 use crate::runtime::type_mismatches::Direction;
 use crate::runtime::{Core, LogLine, log, logs};
@@ -66,13 +66,25 @@ impl SentTypes {
 
     /// Calls `describe` with the schema of the message's type, if that schema must be sent to the peer before
     /// the message.
+    #[inline]
     pub(crate) fn before(&mut self, message: &OutboundMessage, describe: impl FnOnce(TypeFrame<'_>)) {
         let (MessageKind::Tell(name) | MessageKind::Ask(name, _)) = message.what else { return };
         let Some(find) = message.of.filter(|_| self.is_enabled) else { return };
         let sent = (find as *const () as usize, name.number);
-        if self.last.replace(sent) == Some(sent) {
-            return;
+        if self.last != Some(sent) {
+            self.switch_to(sent, name, find, describe);
         }
+    }
+
+    #[inline(never)]
+    fn switch_to(
+        &mut self,
+        sent: Sent,
+        name: HandlerName<'static>,
+        find: FindType,
+        describe: impl FnOnce(TypeFrame<'_>),
+    ) {
+        self.last = Some(sent);
         if self.index_by_type.get(&sent).is_some_and(|(at, _)| self.current[*at] == sent) {
             return;
         }
