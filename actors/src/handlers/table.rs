@@ -115,7 +115,6 @@ pub(crate) struct FoundHandler<'a> {
 
 impl FoundHandler<'_> {
     /// Queues a message for the handler. Returns `None` if no running handler is registered.
-    #[inline]
     pub(crate) fn deliver(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Option<Receipt> {
         let routes = self.routes;
         let Some(route) = self.route.filter(|route| route.is_open()) else {
@@ -134,6 +133,15 @@ impl FoundHandler<'_> {
             return Some(refused(arrived.answer.take(), Receipt::Undecodable));
         }
         Some((route.deliver)(route, core, arrived))
+    }
+
+    /// Queues a message that directly follows an accepted message of the same type. Both must be requests, or neither.
+    #[inline]
+    pub(crate) fn deliver_next(&self, core: &Core, arrived: &mut IncomingMessage<'_>) -> Option<Receipt> {
+        match self.route {
+            Some(route) => Some((route.deliver)(route, core, arrived)),
+            None => self.deliver(core, arrived),
+        }
     }
 
     /// Records in `user` that the handler's thread gets a message of `len` bytes.

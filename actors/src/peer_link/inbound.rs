@@ -79,6 +79,35 @@ pub(super) struct InboundConnection {
 }
 
 impl InboundConnection {
+    /// Prepares a message for [`Handlers::deliver`](crate::handlers::Handlers::deliver). Returns `None` for a
+    /// broadcast, which goes to Delegates instead.
+    #[inline]
+    pub(super) fn message<'a>(
+        &'a self,
+        core: &Core,
+        (answers, paused): (&Arc<AnswerBox>, &'a PausedKinds),
+        frame: &MessageFrame<'_>,
+        name: HandlerName<'a>,
+        bytes: Payload<'a>,
+    ) -> Option<IncomingMessage<'a>> {
+        if frame.mode == DeliveryMode::Broadcast {
+            return None;
+        }
+        let (answer, until) = answers.begin_request(core, frame).unzip();
+        let paused = self.can_pause.then_some(paused);
+        Some(IncomingMessage {
+            from: &self.from,
+            name,
+            bytes,
+            reliable: true,
+            answer,
+            until,
+            paused,
+            types: Some(&self.types),
+            trace: self.trace.get(),
+        })
+    }
+
     /// Stores the trace context for the next message. An invalid context is only logged, so that the message
     /// is not lost.
     pub(super) fn set_trace(&self, core: &Core, frame: Result<TraceFrame, WireError>) {
@@ -199,38 +228,6 @@ impl InboundState {
             StaleConnection::Gap => WireError::Replayed.into(),
         })
     }
-
-    /// Prepares a message for [`Handlers::deliver`](crate::handlers::Handlers::deliver). Returns `None` for a
-    /// broadcast, which goes to Delegates instead.
-    #[inline]
-    pub(super) fn message<'a>(
-        &'a self,
-        core: &Core,
-        conn: &'a InboundConnection,
-        frame: &MessageFrame<'_>,
-        name: HandlerName<'a>,
-        bytes: Payload<'a>,
-    ) -> Option<IncomingMessage<'a>> {
-        let until = match frame.mode {
-            DeliveryMode::OneWay => None,
-            DeliveryMode::RequestUntil(reading) => Some(core.clock.instant_of(reading)),
-            DeliveryMode::RequestWithin(within) => Some(now() + Duration::from_millis(within.into())),
-            DeliveryMode::Broadcast => return None,
-        };
-        let question = frame.number << 2 | u64::from(frame.lane.byte());
-
-        Some(IncomingMessage {
-            from: &conn.from,
-            name,
-            bytes,
-            reliable: true,
-            answer: until.map(|_| Answer::new(self.answers.clone(), question)),
-            until,
-            paused: conn.can_pause.then_some(&self.paused),
-            types: Some(&conn.types),
-            trace: conn.trace.get(),
-        })
-    }
 }
 
 /// The queue of responses to one peer's requests.
@@ -263,6 +260,22 @@ impl AnswerBox {
 
     fn lock(&self) -> MutexGuard<'_, AnswerQueue> {
         lock(&self.0)
+    }
+
+    /// Returns the handle for the response and the deadline, if the message is a request.
+    #[inline]
+    pub(super) fn begin_request(
+        self: &Arc<Self>,
+        core: &Core,
+        frame: &MessageFrame<'_>,
+    ) -> Option<(Answer, Instant)> {
+        let until = match frame.mode {
+            DeliveryMode::RequestUntil(reading) => core.clock.instant_of(reading),
+            DeliveryMode::RequestWithin(within) => now() + Duration::from_millis(within.into()),
+            DeliveryMode::OneWay | DeliveryMode::Broadcast => return None,
+        };
+        let question = frame.number << 2 | u64::from(frame.lane.byte());
+        Some((Answer::new(self.clone(), question), until))
     }
 
     /// Prepares the response queue for a new connection. `hello` is the peer's handshake message. It states

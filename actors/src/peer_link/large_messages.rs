@@ -153,7 +153,7 @@ pub(super) async fn serve(
             let (len, bytes) = (payload.len(), Payload::Own(payload.clone()));
             let delivered = {
                 let state = inbound.lock();
-                let message = state.message(node, place, &frame, name, bytes);
+                let message = place.message(node, (&state.answers, &state.paused), &frame, name, bytes);
                 message.map(|message| node.handlers.deliver(node, message))
             };
             let receipt = match delivered {

@@ -3,7 +3,7 @@
 use memberlist_protocol::internal::lock;
 use memberlist_protocol::link::{Carrier, Received};
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageFrame, TraceFrame, TypeFrame};
+use memberlist_protocol::wire::link::{ClockFrame, DeliveryMode, Frame, MessageFrame, TraceFrame, TypeFrame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
 use std::sync::Arc;
@@ -106,18 +106,22 @@ impl LinkEnd for ReceivingEnd {
         }
 
         let series = Series { node, place, state: &mut state, user, name, is_checked };
-        let delivered = handlers.with_handler(name, |handler| series.deliver(handler, first, frames));
-        match delivered.last {
-            None => self.missing_handler = MissingHandler::Unchecked(name.number),
-            Some(Receipt::NoHandler) => handlers.remove_if_stopped(name),
-            Some(_) => {}
+        let Some(delivered) = handlers.with_handler(name, |handler| series.deliver(handler, &first, frames))
+        else {
+            self.missing_handler = MissingHandler::Unchecked(name.number);
+            return Ok(());
+        };
+        place.clear_trace();
+        if delivered.last == Receipt::NoHandler {
+            handlers.remove_if_stopped(name);
         }
 
+        node.counters.lanes[first.lane as usize].received(delivered.count, delivered.bytes, delivered.last);
         self.is_sated = is_sated(&state);
-        if delivered.is_ack_awaited {
-            self.ack_now = true;
-        } else if delivered.count > 0 {
+        if delivered.last == Receipt::Taken && first.mode != DeliveryMode::OneWay {
             self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
+        } else {
+            self.ack_now = true;
         }
         Ok(())
     }

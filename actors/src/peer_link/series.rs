@@ -1,13 +1,15 @@
 //! Delivers consecutive messages for the same handler. They share the locks, the lookup of the handler and the update
 //! of the counters, which would otherwise cost more than decoding a short message.
 
+use std::mem::discriminant;
+
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{DeliveryMode, MessageFrame};
+use memberlist_protocol::wire::link::MessageFrame;
 use memberlist_protocol::wire::message::Receipt;
 
 use super::buffers::BufferedFrames;
 use super::inbound::{InboundConnection, InboundState};
-use crate::handlers::{FoundHandler, Payload};
+use crate::handlers::{FoundHandler, IncomingMessage, Payload};
 use crate::metrics::DropReason;
 use crate::runtime::Core;
 use crate::runtime::main_user::MainUser;
@@ -20,82 +22,109 @@ pub(super) struct Series<'a> {
     pub(super) state: &'a mut InboundState,
     pub(super) user: &'a mut MainUser,
     pub(super) name: HandlerName<'a>,
-    /// Whether the pending registrations have been applied for the next message.
+    /// Whether the pending registrations have been applied for the first message.
     pub(super) is_checked: bool,
 }
 
-#[derive(Default)]
+/// The messages that were accepted or refused. Only the last message can have been refused.
 pub(super) struct DeliveredSeries {
-    /// The number of messages that were accepted or refused.
     pub(super) count: u64,
-    /// The receipt of the last message, or `None` if that message must wait for the pending registrations.
-    pub(super) last: Option<Receipt>,
-    /// Whether the sender learns the outcome of a message only from the acknowledgement.
-    pub(super) is_ack_awaited: bool,
+    pub(super) bytes: usize,
+    pub(super) last: Receipt,
 }
 
 impl Series<'_> {
-    /// Delivers `frame` and the following messages of the series. A refusal ends the series, because the link may then
-    /// have to send an acknowledgement first.
+    /// Delivers `first` and the following messages of the series, and consumes their frames. Returns `None` if the first
+    /// message must wait for the pending registrations.
+    ///
+    /// A refusal ends the series, because the link may then have to send an acknowledgement first.
     #[inline]
     pub(super) fn deliver<'f>(
-        mut self,
+        self,
         handler: &FoundHandler<'_>,
-        mut frame: MessageFrame<'f>,
+        first: &MessageFrame<'f>,
         frames: &mut BufferedFrames<'f>,
-    ) -> DeliveredSeries {
-        let mut delivered = DeliveredSeries::default();
-        let mut bytes = 0;
-        loop {
-            delivered.last = self.deliver_one(handler, &frame);
-            let Some(receipt) = delivered.last else { break };
-
-            self.state.incoming.settle(frame.lane, receipt);
-            self.place.clear_trace();
-            self.is_checked = false;
-            frames.advance();
-
-            bytes += frame.payload.len();
-            delivered.count += 1;
-            delivered.is_ack_awaited |= receipt != Receipt::Taken || frame.mode == DeliveryMode::OneWay;
-
-            match frames.peek().and_then(MessageFrame::read) {
-                Some(Ok(next)) if receipt == Receipt::Taken && continues(&frame, &next) => frame = next,
-                _ => break,
-            }
-        }
-
-        let counters = &self.node.counters.lanes[frame.lane as usize];
-        counters.received(delivered.count, bytes, delivered.last.unwrap_or(Receipt::Taken));
-        delivered
-    }
-
-    #[inline]
-    fn deliver_one(&mut self, handler: &FoundHandler<'_>, frame: &MessageFrame<'_>) -> Option<Receipt> {
-        let bytes = Payload::Read(frame.payload);
-        let Some(arrived) = &mut self.state.message(self.node, self.place, frame, self.name, bytes) else {
+    ) -> Option<DeliveredSeries> {
+        let Self {
+            node,
+            place,
+            state: InboundState { incoming, answers, paused, .. },
+            user,
+            name,
+            is_checked,
+        } = self;
+        let mut delivered =
+            DeliveredSeries { count: 1, bytes: first.payload.len(), last: Receipt::Undecodable };
+        let Some(arrived) =
+            &mut place.message(node, (answers, paused), first, name, Payload::Read(first.payload))
+        else {
             // Broadcasts use the bulk connection.
-            self.node.counters.drop(DropReason::Undecodable);
-            return Some(Receipt::Undecodable);
+            node.counters.drop(DropReason::Undecodable);
+            incoming.settle(first.lane, delivered.last);
+            frames.advance();
+            return Some(delivered);
         };
 
-        handler.note_use(self.user, frame.payload.len());
-        if let Some(receipt) = handler.deliver(self.node, arrived) {
-            return Some(receipt);
-        }
-        if self.is_checked {
-            return Some(without_handler(self.node, arrived));
-        }
+        handler.note_use(user, first.payload.len());
+        delivered.last = deliver_first(node, handler, arrived, is_checked)?;
+        incoming.settle(first.lane, delivered.last);
+        frames.advance();
 
-        // The message is delivered again, with a new handle for its response.
-        if let Some(answer) = arrived.answer.take() {
-            answer.discard();
+        // A message with a trace context follows a frame of another type, so it begins a series.
+        arrived.trace = None;
+        while delivered.last == Receipt::Taken
+            && let Some(Ok(next)) = frames.peek().and_then(MessageFrame::read)
+            && next.number == first.number + delivered.count
+            && is_alike(first, &next)
+        {
+            arrived.bytes = Payload::Read(next.payload);
+            if let Some((answer, until)) = answers.begin_request(node, &next) {
+                arrived.answer = Some(answer);
+                arrived.until = Some(until);
+            }
+
+            handler.note_use(user, next.payload.len());
+            let Some(receipt) = handler.deliver_next(node, arrived) else {
+                postpone(arrived);
+                break;
+            };
+            incoming.settle(first.lane, receipt);
+            frames.advance();
+
+            delivered.count += 1;
+            delivered.bytes += next.payload.len();
+            delivered.last = receipt;
         }
-        None
+        Some(delivered)
     }
 }
 
+fn deliver_first(
+    node: &Core,
+    handler: &FoundHandler<'_>,
+    arrived: &mut IncomingMessage<'_>,
+    is_checked: bool,
+) -> Option<Receipt> {
+    if let Some(receipt) = handler.deliver(node, arrived) {
+        return Some(receipt);
+    }
+    if is_checked {
+        return Some(without_handler(node, arrived));
+    }
+    postpone(arrived);
+    None
+}
+
 #[inline]
-fn continues(previous: &MessageFrame<'_>, next: &MessageFrame<'_>) -> bool {
-    next.lane == previous.lane && next.number == previous.number + 1 && next.name == previous.name
+fn is_alike(first: &MessageFrame<'_>, next: &MessageFrame<'_>) -> bool {
+    next.lane == first.lane
+        && discriminant(&next.mode) == discriminant(&first.mode)
+        && next.name == first.name
+}
+
+/// Prepares a message to be read again. It then gets a new handle for its response.
+fn postpone(arrived: &mut IncomingMessage<'_>) {
+    if let Some(answer) = arrived.answer.take() {
+        answer.discard();
+    }
 }
