@@ -3,7 +3,6 @@
 use std::mem::needs_drop;
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::time::Instant;
 
 use actix::MailboxError;
 use memberlist_protocol::util::bounded_queue::BoundedQueue;
@@ -11,15 +10,13 @@ use tokio::task::JoinSet;
 
 use super::blocked;
 use super::label::HandlerLabel;
-use super::queue::{HandlerItem, HandlerQueue, MessageQueue, NotTaken, drop_all};
+use super::queue::{HandlerItem, HandlerQueue, MessageContext, MessageQueue, NotTaken, drop_all};
 use super::window::{ActorThread, RequestWindow, is_late, last_late_deadline};
 use crate::metrics::DropReason;
-use crate::public_types::handler_span::HandlerSpan;
-use crate::runtime::intake::NestedRequest;
 use crate::runtime::restarts::report_panic;
 use crate::runtime::tasks::SendTask;
 use crate::runtime::{Core, LogLine, now};
-use crate::send_queues::answers::{Answer, Handled, HandlerResult};
+use crate::send_queues::answers::{Handled, HandlerResult};
 use crate::supervisor::catch;
 
 /// A feed with its message type erased, as its pump uses it.
@@ -52,16 +49,6 @@ pub(super) enum FeedStatus {
     Finished,
 }
 
-/// A request in flight.
-struct InFlight {
-    len: usize,
-    answer: Option<Answer>,
-    until: Option<Instant>,
-    /// Keeps the span open until the handler has returned its result.
-    _span: HandlerSpan,
-    nested: Option<NestedRequest>,
-}
-
 pub(super) struct HandlerFeed<T: Handled> {
     about: HandlerLabel,
     queue: Arc<HandlerQueue<T>>,
@@ -69,7 +56,7 @@ pub(super) struct HandlerFeed<T: Handled> {
     waker: Waker,
     /// Messages that have been taken from the handler's queue but not yet sent to the handler's mailbox.
     taken: BoundedQueue<HandlerItem<T>>,
-    window: RequestWindow<T, InFlight>,
+    window: RequestWindow<T, MessageContext>,
     /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
     /// The number of messages that have been taken from the queue, and not yet reported as finished.
@@ -88,12 +75,13 @@ pub(super) struct HandlerFeed<T: Handled> {
 impl<T: Handled> Feed for HandlerFeed<T> {
     fn collect(&mut self) {
         let Self { core, window, bytes, has_failed, panicked, .. } = self;
-        window.poll_woken(|(request, result)| {
+        let ended = window.poll_woken(|request, result| {
             *bytes -= request.len;
             *has_failed |= result.is_err();
             *panicked &= result.is_err();
-            end::<T>(core, request, result);
+            result.is_err() || needs_drop::<T::Result>() || request.needs_ending()
         });
+        ended.for_each(|(request, result)| end::<T>(core, request, result));
         self.has_forwarded = false;
 
         if window.take_panicked() && *has_failed && !std::mem::replace(panicked, true) {
@@ -179,9 +167,8 @@ impl<T: Handled> HandlerFeed<T> {
                 self.unreported += self.taken.len();
                 continue;
             };
-            if item
-                .until
-                .is_some_and(|until| until <= *late_until.get_or_insert_with(|| last_late_deadline(now())))
+            if let Some(until) = item.context.until
+                && until <= *late_until.get_or_insert_with(|| last_late_deadline(now()))
             {
                 slots = None;
                 late_until = None;
@@ -189,11 +176,10 @@ impl<T: Handled> HandlerFeed<T> {
                 continue;
             }
 
-            let HandlerItem { msg, len, answer, until, span, nested, .. } = item;
+            let HandlerItem { msg, context, .. } = item;
             let locked = slots.get_or_insert_with(|| shared.lock());
-            let offer = span.offer();
-            let request = InFlight { len, answer, until, _span: span, nested };
-            let ended = self.window.push(locked, &self.queue.to, msg, until, request);
+            let offer = context.span.offer();
+            let ended = self.window.push(locked, &self.queue.to, msg, context.until, context);
             drop(offer);
             self.has_forwarded = true;
 
@@ -216,8 +202,8 @@ impl<T: Handled> HandlerFeed<T> {
 
     fn drop_expired(&mut self, item: HandlerItem<T>) {
         self.core.counters.drop(DropReason::Expired);
-        self.bytes -= item.len;
-        if let Some(answer) = item.answer {
+        self.bytes -= item.context.len;
+        if let Some(answer) = item.context.answer {
             answer.discard();
         }
         // The message's `Drop` is application code, which may panic.
@@ -264,10 +250,8 @@ impl<T: Handled> Drop for HandlerFeed<T> {
 }
 
 /// Sends a request's result to the requester, if the requester is waiting for a response.
-#[inline]
-fn end<T: Handled>(core: &Core, request: InFlight, result: Result<T::Result, MailboxError>) {
+fn end<T: Handled>(core: &Core, request: MessageContext, result: Result<T::Result, MailboxError>) {
     match (result, request.answer) {
-        (Ok(_), None) if !needs_drop::<T::Result>() => {}
         // The result's `Drop` is application code, which may panic.
         (Ok(result), None) => drop(catch(|| drop(result))),
         (Ok(result), Some(answer)) => answer.send(T::encode_result(result, core.config.max_message_size)),

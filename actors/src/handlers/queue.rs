@@ -98,15 +98,28 @@ pub(super) trait MessageQueue: Send + Sync {
 /// A message that is queued for its handler.
 pub(super) struct HandlerItem<T> {
     pub(super) msg: T,
+    /// The arrival number, which is 0 for the handlers of the library.
+    pub(super) arrival: u64,
+    pub(super) context: MessageContext,
+}
+
+/// The state of a message that is kept until the handler has returned its result.
+pub(super) struct MessageContext {
     /// The length of the encoded message.
     pub(super) len: usize,
     pub(super) answer: Option<Answer>,
     /// The request's deadline.
     pub(super) until: Option<Instant>,
     pub(super) span: HandlerSpan,
-    /// The arrival number, which is 0 for the handlers of the library.
-    pub(super) arrival: u64,
     pub(super) nested: Option<NestedRequest>,
+}
+
+impl MessageContext {
+    /// Returns whether something must be sent or released after the message has been handled.
+    #[inline]
+    pub(super) fn needs_ending(&self) -> bool {
+        self.answer.is_some() || self.span.get().is_some() || self.nested.is_some()
+    }
 }
 
 impl<T> HandlerItem<T> {
@@ -255,7 +268,9 @@ impl<T: Handled> HandlerQueue<T> {
             self.finish(1);
             return Err(item);
         }
-        let (len, before) = (item.len, waiting.items.bytes());
+
+        let len = item.context.len;
+        let before = waiting.items.bytes();
         waiting.items.push_over(item, len);
         self.note_size(before, &waiting.items);
         let is_full = !waiting.items.has_room(1);

@@ -14,7 +14,7 @@ use memberlist_protocol::wire::message::Receipt;
 use super::IncomingMessage;
 use super::PausedKinds;
 use super::gate::FlowGate;
-use super::queue::{HandlerItem, HandlerQueue, MessageQueue};
+use super::queue::{HandlerItem, HandlerQueue, MessageContext, MessageQueue};
 use super::registration::Wrap;
 use super::window::is_late;
 use crate::metrics::DropReason;
@@ -115,17 +115,17 @@ where
         };
 
         let answer = arrived.answer.take();
-        let item = HandlerItem { msg, len, answer, until: arrived.until, span, arrival, nested };
-        match queue.push(item) {
+        let context = MessageContext { len, answer, until: arrived.until, span, nested };
+        match queue.push(HandlerItem { msg, arrival, context }) {
             Ok(is_full) => {
                 pause_if(is_full, arrived.paused, route.name);
                 Receipt::Taken
             }
-            Err(HandlerItem { msg, answer, .. }) => {
+            Err(HandlerItem { msg, context, .. }) => {
                 // The message's `Drop` is application code, which may panic.
                 let _ = catch(|| drop(msg));
                 core.counters.drop(DropReason::NoHandler);
-                refused(answer, Receipt::NoHandler)
+                refused(context.answer, Receipt::NoHandler)
             }
         }
     })

@@ -12,7 +12,7 @@ use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::tagged_kind::untag;
 
 use super::IncomingMessage;
-use super::queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageQueue};
+use super::queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageContext, MessageQueue};
 use super::route::{Route, busy, check_same_type, pause_if, refused, unserved};
 use crate::metrics::DropReason;
 use crate::public_types::UserBytes;
@@ -91,9 +91,8 @@ impl Routes {
 
             let msg =
                 UserBytes { from: arrived.from.clone(), bytes: bytes.clone(), reliable: arrived.reliable };
-            let item =
-                HandlerItem { msg, len, answer: None, until: None, span: HandlerSpan::NONE, arrival, nested };
-            match queue.push(item) {
+            let context = MessageContext { len, answer: None, until: None, span: HandlerSpan::NONE, nested };
+            match queue.push(HandlerItem { msg, arrival, context }) {
                 Ok(is_full) => {
                     pause_if(is_full, arrived.paused, HandlerName::of(""));
                     receipt = Receipt::Taken;

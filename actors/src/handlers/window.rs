@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
+use std::vec::Drain;
 
 use actix::dev::RecipientRequest;
 use actix::{Arbiter, MailboxError, Message, Recipient};
@@ -142,8 +143,8 @@ struct RequestSlot<T: Handled, C> {
 impl<T: Handled, C> RequestSlot<T, C> {
     /// Returns the request's result once the request has completed. For a cancelled request, the result is
     /// returned only after this slot has been marked as reusable.
-    #[inline]
-    fn poll(&mut self) -> Option<Ended<T, C>> {
+    #[inline(always)]
+    fn poll(&mut self) -> Option<Result<T::Result, MailboxError>> {
         let result = match self.state {
             SlotState::Free | SlotState::Cancelled => return None,
             SlotState::Releasable => Err(MailboxError::Timeout),
@@ -157,7 +158,7 @@ impl<T: Handled, C> RequestSlot<T, C> {
             }
         };
         self.state = SlotState::Free;
-        self.context.take().map(|context| (context, result))
+        Some(result)
     }
 }
 
@@ -389,53 +390,66 @@ impl<T: Handled, C> RequestWindow<T, C> {
             });
         }
         let slot = slots.all.get_mut(at)?;
+        slot.context = Some(context);
+        slot.number = slots.next;
+        slot.until = until;
+        slots.next += 1;
+        self.has_deadlines |= until.is_some();
+
         let sending = deadline::announce(until);
         let request = slot.to.send(message);
         slot.request.as_mut().set(Some(request));
-        (slot.state, slot.number, slot.until, slot.context) =
-            (SlotState::Pending, slots.next, until, Some(context));
-        slots.next += 1;
-        self.has_deadlines |= until.is_some();
+        slot.state = SlotState::Pending;
         let ended = slot.poll();
         drop(sending);
-        if ended.is_none() {
-            self.busy |= 1 << at;
-            if let Some(until) = until
-                && slots.next_check.is_none_or(|next_check| until < next_check)
-            {
-                slots.next_check = Some(until);
-                self.shared.earlier.notify_one();
-            }
+        if let Some(result) = ended {
+            return Some((slot.context.take()?, result));
         }
-        ended
+
+        self.busy |= 1 << at;
+        if let Some(until) = until
+            && slots.next_check.is_none_or(|next_check| until < next_check)
+        {
+            slots.next_check = Some(until);
+            self.shared.earlier.notify_one();
+        }
+        None
     }
 
-    /// Passes each request that has completed since the last call to `ended`.
-    pub(super) fn poll_woken(&mut self, mut ended: impl FnMut(Ended<T, C>)) {
-        let (mut bits, mut started_below) = (self.woken.bits.swap(0, AcqRel) & self.busy, 0);
+    /// Passes each request that has completed since the last call to `select`, and returns those for which it is true.
+    /// `select` runs under a lock. The context of any other request stays in its slot, so it must not own anything.
+    pub(super) fn poll_woken(
+        &mut self,
+        mut select: impl FnMut(&C, &Result<T::Result, MailboxError>) -> bool,
+    ) -> Drain<'_, Ended<T, C>> {
+        let mut bits = self.woken.bits.swap(0, AcqRel) & self.busy;
         if bits == 0 {
-            return;
+            return self.ended.drain(..);
         }
+
+        let mut started_below = 0;
         let mut slots = self.shared.lock();
         while bits != 0 {
             let at = bits.trailing_zeros() as usize;
             bits &= bits - 1;
             let Some(slot) = slots.all.get_mut(at) else { continue };
             let (was_awaited, number) = (slot.state == SlotState::Pending, slot.number);
-            let Some(end) = slot.poll() else { continue };
+            let Some(result) = slot.poll() else { continue };
             if was_awaited {
                 started_below = started_below.max(number + 1);
             } else {
                 self.woken.cancelled.fetch_and(!(1 << at), AcqRel);
             }
             self.busy &= !(1 << at);
-            self.ended.push(end);
+            if let Some(context) = slot.context.take_if(|context| select(context, &result)) {
+                self.ended.push((context, result));
+            }
         }
         // This must follow the loop, so that all completed requests have been accounted for.
         let releasable = if started_below > 0 { slots.mark_started(started_below) } else { 0 };
         drop(slots);
         self.woken.add(releasable);
-        self.ended.drain(..).for_each(&mut ended);
+        self.ended.drain(..)
     }
 
     /// Returns a function with which another thread can check whether requests are in flight.
