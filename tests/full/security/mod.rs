@@ -13,6 +13,7 @@ mod link_attacks_by_dialers;
 mod link_attacks_by_listeners;
 mod lying_peer;
 mod malformed_messages;
+mod message_series;
 mod replay_attacks;
 mod sealed_cluster;
 mod stream_limits;
