@@ -40,10 +40,12 @@ impl Hasher for TypeIdHasher {
         bytes.iter().for_each(|byte| self.0 = self.0.rotate_left(8) ^ u64::from(*byte));
     }
 
+    #[inline]
     fn write_u64(&mut self, hash: u64) {
         self.0 = hash;
     }
 
+    #[inline]
     fn finish(&self) -> u64 {
         self.0
     }
@@ -53,7 +55,8 @@ thread_local! {
     /// Records which sample classes this thread has already test-decoded. A sample class is a group of
     /// messages of one type with a similar first byte and length. Each message type has a bitmask with one
     /// bit per class.
-    static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> = RefCell::default();
+    static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> =
+        const { RefCell::new(HashMap::with_hasher(BuildHasherDefault::new())) };
 }
 
 /// Checks that an encoded message can be decoded. Messages of one type are grouped by first byte and length,
@@ -63,6 +66,7 @@ thread_local! {
 ///
 /// # Errors
 /// Returns the reason why no node could decode the message.
+#[inline]
 pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool, String> {
     // Variants of an enum differ in the first byte, optional fields in the length.
     let first = bytes.first().copied().unwrap_or_default();
@@ -73,6 +77,11 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
     if known.map_or(true, |known| known & class != 0 || known != 0 && bytes.len() > MAX_SAMPLE_BYTES) {
         return Ok(false);
     }
+    read_back::<T>(bytes, class).map(|()| known == Ok(0))
+}
+
+#[cold]
+fn read_back<T: DeserializeOwned + 'static>(bytes: &[u8], class: u64) -> Result<(), String> {
     // `Deserialize` is application code, and may panic.
     match catch(|| codec::diagnose::<T>(bytes)) {
         Ok(Ok(Some(why))) => return Err(format!("{} ({})", unsupported(why), std::any::type_name::<T>())),
@@ -81,8 +90,8 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
         }
         _ => {}
     }
-    let _ = READ_BACK.try_with(|types| *types.borrow_mut().entry(id).or_default() |= class);
-    Ok(known == Ok(0))
+    let _ = READ_BACK.try_with(|types| *types.borrow_mut().entry(TypeId::of::<T>()).or_default() |= class);
+    Ok(())
 }
 
 /// Records that this thread has used the message type `T`. Returns `true` on the first use of the type.
