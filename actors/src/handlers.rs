@@ -86,6 +86,7 @@ impl Payload<'_> {
 impl Deref for Payload<'_> {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         match self {
             Self::Read(bytes) => bytes,

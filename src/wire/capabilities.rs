@@ -113,6 +113,7 @@ impl Wire {
 
     /// Returns the maximum size of an application message on a stream, in bytes. Memberlist silently drops
     /// larger messages. `protocol` is the memberlist protocol version that this node uses.
+    #[inline]
     pub fn max_message(self, protocol: u8, has_keys: bool) -> usize {
         match self {
             Self::Native => usize::MAX,

@@ -484,6 +484,7 @@ pub struct Sent(Outcome);
 impl Future for Sent {
     type Output = Result<(), NotSent>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0).poll(cx)
     }

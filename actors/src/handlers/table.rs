@@ -144,7 +144,7 @@ impl FoundHandler<'_> {
     }
 
     /// Records in `user` that the handler's thread gets a message of `len` bytes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn note_use(&self, user: &mut MainUser, len: usize) {
         if self.route.is_some_and(Route::is_behind) {
             user.note_backlog();

@@ -387,6 +387,7 @@ pub enum Sender {
 
 impl Sender {
     /// Returns the identity of the sender, if known.
+    #[inline]
     pub(crate) fn id(&self) -> Option<&NodeId> {
         match self {
             Self::Member(id) | Self::Stranger(id) => Some(id),

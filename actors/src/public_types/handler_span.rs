@@ -44,7 +44,12 @@ impl HandlerSpan {
     /// guard is dropped.
     #[inline]
     pub(crate) fn offer(&self) -> Option<Offer> {
-        self.0.is_some().then(|| Offer(OFFERED.replace(self.clone())))
+        self.0.is_some().then(|| self.replace_offered())
+    }
+
+    #[inline(never)]
+    fn replace_offered(&self) -> Offer {
+        Offer(OFFERED.replace(self.clone()))
     }
 }
 

@@ -100,6 +100,7 @@ impl Intake {
         self.latest_arrival() - finished
     }
 
+    #[inline]
     fn is_leaving(&self) -> bool {
         self.refusals.load(SeqCst) > 0
     }

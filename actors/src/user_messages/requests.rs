@@ -172,6 +172,7 @@ impl Outcome {
 impl Future for Outcome {
     type Output = Result<(), NotSent>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let result = std::task::ready!(Pin::new(&mut self.result).poll(cx));
         Poll::Ready(result.unwrap_or_else(|_| Err(lost(&self.stopped))))

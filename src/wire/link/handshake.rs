@@ -153,6 +153,7 @@ const ENCODING_OVERHEAD: usize = 1024;
 
 impl Limits {
     /// Returns the payload size limits of a node that is configured with `config`.
+    #[inline]
     pub fn of(config: &Config) -> Self {
         let bytes = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
         let ordered = config.max_ordered_size.saturating_add(ENCODING_OVERHEAD).min(config.max_message_size);
