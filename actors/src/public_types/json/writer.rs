@@ -14,8 +14,12 @@ use serde_json::ser::Formatter;
 /// Maximum nesting of arrays and objects that serde_json parses.
 const MAX_DEPTH: usize = 127;
 
+/// The initial capacity for a text, in bytes. The buffer is temporary, and growing it costs far more than allocating it.
+/// glibc serves up to this size from a cache in each thread.
+const INITIAL_CAPACITY: usize = 1024;
+
 pub(super) fn to_vec<T: Serialize>(value: &T) -> serde_json::Result<Vec<u8>> {
-    let mut text = Vec::with_capacity(128);
+    let mut text = Vec::with_capacity(INITIAL_CAPACITY);
     Finite(value).serialize(&mut serde_json::Serializer::with_formatter(&mut text, DepthLimit(0)))?;
     Ok(text)
 }
