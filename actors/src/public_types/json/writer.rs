@@ -46,6 +46,17 @@ impl DepthLimit {
 }
 
 impl Formatter for DepthLimit {
+    // Binary fields are long arrays of these. A write of a constant length needs no call of `memcpy`.
+    #[inline]
+    fn write_u8<W: Write + ?Sized>(&mut self, out: &mut W, value: u8) -> io::Result<()> {
+        let digit = |place: u8| b'0' + value / place % 10;
+        match value {
+            0..10 => out.write_all(&[digit(1)]),
+            10..100 => out.write_all(&[digit(10), digit(1)]),
+            100.. => out.write_all(&[digit(100), digit(10), digit(1)]),
+        }
+    }
+
     fn begin_array<W: Write + ?Sized>(&mut self, out: &mut W) -> io::Result<()> {
         self.open(out, b"[")
     }
@@ -188,4 +199,13 @@ forward_elements! {
     SerializeMap: serialize_key() serialize_value();
     SerializeStruct: serialize_field(name: &'static str);
     SerializeStructVariant: serialize_field(name: &'static str);
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn bytes_have_the_same_text_as_in_serde_json() {
+        let bytes: Vec<u8> = (0..=u8::MAX).collect();
+        assert_eq!(super::to_vec(&bytes).unwrap(), serde_json::to_vec(&bytes).unwrap());
+    }
 }
