@@ -4,7 +4,8 @@
 //! other requests, a busy host responds immediately that an answer will follow. It later sends the answer as
 //! a separate message.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Once};
 use std::task::{Context, Poll, Waker};
@@ -15,10 +16,32 @@ use actix_memberlist::{Cluster, FromPeer};
 use super::messages::{Answer, IS_NESTED, Outcome};
 use crate::registry::extension::Extension;
 
+/// The capacity that the table keeps after a burst of requests.
+const RETAINED_TICKETS: usize = 1024;
+
 #[derive(Default)]
 struct Tickets {
     next: u64,
-    by_ticket: BTreeMap<u64, Waiting>,
+    by_ticket: HashMap<u64, Waiting, BuildHasherDefault<TicketHasher>>,
+}
+
+/// Fibonacci hashing. It needs no secret, because only this node chooses the numbers in the table.
+#[derive(Default)]
+struct TicketHasher(u64);
+
+impl Hasher for TicketHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        self.0 = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
+
+    fn finish(&self) -> u64 {
+        // The table takes its index from the low bits, which the multiplication mixes least.
+        self.0.rotate_left(26)
+    }
 }
 
 #[derive(Default)]
@@ -93,6 +116,27 @@ impl Future for Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        lock(&self.of.waiting).by_ticket.remove(&self.number);
+        let table = &mut lock(&self.of.waiting).by_ticket;
+        table.remove(&self.number);
+
+        let needed = RETAINED_TICKETS.max(table.len() * 2);
+        if table.capacity() > needed * 4 {
+            table.shrink_to(needed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_shrinks_after_a_burst() {
+        let answers = Answers::default();
+        let mut tickets: Vec<_> = (0..20 * RETAINED_TICKETS).map(|_| answers.ticket()).collect();
+        tickets.truncate(1);
+
+        let capacity = lock(&answers.waiting).by_ticket.capacity();
+        assert!(capacity <= 4 * RETAINED_TICKETS, "{capacity}");
     }
 }
