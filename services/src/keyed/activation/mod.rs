@@ -34,6 +34,7 @@ use crate::placement::hashing::Slot;
 
 pub(super) mod actor;
 pub(super) mod context;
+mod immediate;
 pub(super) mod keys;
 pub(super) mod nested;
 mod own_futures;

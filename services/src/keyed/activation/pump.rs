@@ -21,6 +21,7 @@ use tokio::task::LocalSet;
 use tracing::Span;
 
 use super::context::OwnStop;
+use super::immediate::take_result;
 use super::requests::{Begun, FinalSave, Requests};
 use super::saving::Saving;
 use super::unloading::Unloading;
@@ -39,7 +40,7 @@ const MAX_REQUESTS_PER_POLL: usize = 64;
 
 /// Passes a message of one type to an actor.
 pub(crate) type Begin<A> =
-    fn(&Pump<A>, &mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> Begun;
+    fn(&Pump<A>, &mut A, &mut Context<A>, &mut Task<'_>, &[u8], Option<Box<Span>>) -> Begun;
 
 /// The handlers and settings that the pumps of one thread share.
 pub(crate) struct Handlers<A: Actor<Context = Context<A>>> {
@@ -62,7 +63,7 @@ pub(crate) fn begin<A, M>(
     pump: &Pump<A>,
     actor: &mut A,
     ctx: &mut Context<A>,
-    tasks: &LocalSet,
+    cx: &mut Task<'_>,
     body: &[u8],
     span: Option<Box<Span>>,
 ) -> Begun
@@ -73,9 +74,27 @@ where
     let Ok(msg) = from_bytes::<M>(body) else {
         return refuse_undecodable::<M>(&pump.requests, body);
     };
+
+    let in_span = span.as_deref().map(Span::enter);
+    let mut response = Some(actor.handle(msg, ctx));
+    drop(in_span);
+
+    let result = take_result::<M, _>(&mut response);
+    let Some(response) = response else { return Begun::Answered(to_outcome::<M>(result, span)) };
+    let run = |tasks: &LocalSet| run_response::<A, M>(pump, response, ctx, tasks, span);
+    pump.requests.call(&pump.handlers.spare_tasks, run, cx)
+}
+
+/// Lets actix run a handler's response, which may be a future.
+fn run_response<A: Actor<Context = Context<A>> + Handler<M>, M: PeerMessage>(
+    pump: &Pump<A>,
+    mut response: A::Result,
+    ctx: &mut Context<A>,
+    tasks: &LocalSet,
+    span: Option<Box<Span>>,
+) -> Begun {
     let (sender, mut result) = oneshot::channel();
     let in_span = span.as_deref().map(Span::enter);
-    let mut response = actor.handle(msg, ctx);
     if let Some(span) = &span {
         instrument_response::<A, M>(&mut response, span);
     }
@@ -96,15 +115,7 @@ where
     let entered = tasks.enter();
     response.handle(ctx, Some(sender));
     drop((entered, in_span));
-    let outcome = |result: Option<M::Result>| {
-        // The span stays open until the result exists, whatever type of response the handler has.
-        drop(span);
-        match result.map(encode_result::<M>) {
-            Some(Ok(bytes)) => Outcome::Done(bytes),
-            Some(Err(why)) => Outcome::Unsendable(why),
-            None => Outcome::Interrupted,
-        }
-    };
+
     match result.try_recv() {
         Err(TryRecvError::Empty) => {
             if runs_in_context {
@@ -113,9 +124,19 @@ where
             if is_opaque {
                 pump.requests.has_opaque_response.set(true);
             }
-            Begun::Pending(Box::pin(result.map(|result| outcome(result.ok()))))
+            Begun::Pending(Box::pin(result.map(|result| to_outcome::<M>(result.ok(), span))))
         }
-        result => Begun::Answered(outcome(result.ok())),
+        result => Begun::Answered(to_outcome::<M>(result.ok(), span)),
+    }
+}
+
+fn to_outcome<M: PeerMessage>(result: Option<M::Result>, span: Option<Box<Span>>) -> Outcome {
+    // The span stays open until the result exists, whatever type of response the handler has.
+    drop(span);
+    match result.map(encode_result::<M>) {
+        Some(Ok(bytes)) => Outcome::Done(bytes),
+        Some(Err(why)) => Outcome::Unsendable(why),
+        None => Outcome::Interrupted,
     }
 }
 
@@ -357,8 +378,7 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
         activation.has_run.store(true);
         activation.last_active.store(now);
 
-        let call = |tasks: &LocalSet| self.handlers.by_index[handler](self, actor, ctx, tasks, &body, span);
-        match self.requests.call(&self.handlers.spare_tasks, call, cx) {
+        match self.handlers.by_index[handler](self, actor, ctx, cx, &body, span) {
             Begun::Answered(outcome) => self.requests.respond(caller, outcome),
             Begun::Pending(outcome) => {
                 self.requests.add(caller, outcome, body.len(), deadline);

@@ -114,7 +114,7 @@ impl Requests {
         self.unanswered.borrow().is_some()
     }
 
-    /// Calls a handler with a set for its tasks. The actor keeps the set if the handler has not finished.
+    /// Runs a handler's response with a set for its tasks. The actor keeps the set if the handler has not finished.
     pub(super) fn call(
         &self,
         spare_tasks: &Cell<Option<LocalSet>>,
