@@ -11,15 +11,23 @@ pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400)
 /// tick must [visit no slot](super::slot_table).
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// One point in time on both clocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading {
+    pub(crate) monotonic: Instant,
+    pub(crate) lease: Instant,
+}
+
+/// Reads this clock together with the monotonic clock.
+pub(crate) fn read() -> Reading {
+    let monotonic = internal::now();
+    Reading { monotonic, lease: monotonic + suspended() }
+}
+
 /// Returns the current time, including time spent suspended. Compare the result only with other values from
 /// this clock.
 pub(crate) fn now() -> Instant {
-    from_monotonic(internal::now())
-}
-
-/// Converts the current time of the monotonic clock to this clock, for callers that need both.
-pub(crate) fn from_monotonic(now: Instant) -> Instant {
-    now + suspended()
+    read().lease
 }
 
 /// Returns the time `age` before `now`, or `now` if the platform cannot represent that time.

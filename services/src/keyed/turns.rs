@@ -36,10 +36,12 @@ thread_local! {
 /// they have blocked the thread for too long.
 pub(crate) fn record_poll(began: Instant) {
     let now = now();
-    let took = now.saturating_duration_since(began);
-    if took >= SLOW_POLL {
-        AFTER_SLOW_POLL.set(Some((now, now + took * SLOW_POLL_FACTOR)));
+    if now < began + SLOW_POLL {
+        return;
     }
+
+    let took = now - began;
+    AFTER_SLOW_POLL.set(Some((now, now + took * SLOW_POLL_FACTOR)));
     if took >= MIN_PAUSE {
         let blocked_for = BLOCKED_FOR.take() + took;
         if blocked_for < TIME_SLICE {
@@ -52,8 +54,8 @@ pub(crate) fn record_poll(began: Instant) {
 
 /// Returns whether the handlers on this thread have recently been so quick that a host may run them in its
 /// own task.
-pub(crate) fn are_handlers_quick() -> bool {
-    let period = AFTER_SLOW_POLL.get().filter(|(start, end)| (*start..*end).contains(&now()));
+pub(crate) fn are_handlers_quick(now: Instant) -> bool {
+    let period = AFTER_SLOW_POLL.get().filter(|(start, end)| (*start..*end).contains(&now));
     AFTER_SLOW_POLL.set(period);
     period.is_none()
 }

@@ -139,7 +139,13 @@ impl Keys {
     }
 
     /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it can.
-    pub(crate) fn push(&mut self, slot: Slot, key: &Arc<str>, mut envelope: Envelope) -> &KeyState {
+    pub(crate) fn push(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+        mut envelope: Envelope,
+        now: clock::Reading,
+    ) -> &KeyState {
         let entry = self.get_or_add(slot, key);
         if envelope.is_deletion()
             && let Some(activation) = &entry.activation
@@ -151,7 +157,7 @@ impl Keys {
         }
         entry.queue.push(envelope);
         match (&entry.task, &entry.activation) {
-            (Some(task), _) if turns::are_handlers_quick() => task.poll_now(),
+            (Some(task), _) if turns::are_handlers_quick(now.monotonic) => task.poll_now(now),
             (_, Some(activation)) => activation.wake(),
             (_, None) => {}
         }

@@ -133,7 +133,7 @@ pub(crate) struct Activation {
     /// handling are counted. `latest_deadline` holds the latest deadline among those requests.
     pub(crate) unanswered_bytes: AtomicCell<usize>,
     pub(crate) latest_deadline: AtomicCell<Option<Instant>>,
-    /// The time at which the current poll of the actor began.
+    /// The time at which the current poll of the actor began, by the [lease clock](clock).
     pub(crate) poll_began: AtomicCell<Instant>,
     /// The time of the actor's last activity. Creating the actor, starting a request and answering a request
     /// all count as activity.
@@ -185,7 +185,7 @@ impl Activation {
             last_active: AtomicCell::new(clock::now()),
             unanswered_bytes: AtomicCell::new(0),
             latest_deadline: AtomicCell::new(None),
-            poll_began: AtomicCell::new(internal::now()),
+            poll_began: AtomicCell::new(clock::now()),
             panic: Mutex::default(),
             lease_end: AtomicCell::new(None),
             late_polls: AtomicCell::new(0),
@@ -324,8 +324,7 @@ impl Activation {
                 waker = cx.waker().clone();
                 lock(&self.waker).clone_from(&waker);
             }
-            let began = internal::now();
-            let now = clock::from_monotonic(began);
+            let clock::Reading { monotonic: began, lease: now } = runner::poll_time();
             let next = match self.check(now) {
                 Ok(next) => next,
                 Err(ending) => return Poll::Ready(ending),
@@ -348,7 +347,7 @@ impl Activation {
                 self.late_polls.fetch_add(1);
                 cx.waker().wake_by_ref();
             }
-            self.poll_began.store(began);
+            self.poll_began.store(now);
             let was_started = self.is_started.load();
             let outer = CURRENT.replace(this.take());
             let was_stopping = self.is_stopping();

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use actix::dev::MessageResponse;
 use actix::prelude::*;
-use actix_memberlist::internal::{lock, now, why_undecodable};
+use actix_memberlist::internal::{lock, why_undecodable};
 use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -334,13 +334,13 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
             return false;
         }
 
-        let now = now();
-        let lease_time = clock::from_monotonic(now);
+        // The actor's timers and earlier handlers may have blocked since the poll began.
+        let clock::Reading { monotonic: now, lease: lease_time } = clock::read();
         let may_begin_late = || activation.serves_late() && activation.permit.may_begin_request(lease_time);
         if !activation.may_begin(lease_time) && !may_begin_late() {
             return false;
         }
-        if now >= activation.poll_began.load() + TIME_SLICE {
+        if lease_time >= activation.poll_began.load() + TIME_SLICE {
             cx.waker().wake_by_ref();
             return false;
         }

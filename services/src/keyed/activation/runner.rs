@@ -1,6 +1,6 @@
 //! Starts the tasks of a host's actors, on the host's thread or on worker threads.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,6 +10,17 @@ use futures_util::future::LocalBoxFuture;
 
 use super::workers::Workers;
 use super::{Activation, Body, Ending};
+use crate::keyed::clock::{self, Reading};
+
+thread_local! {
+    /// The time that the host has just read, while the host polls a task directly.
+    static HOST_TIME: Cell<Option<Reading>> = const { Cell::new(None) };
+}
+
+/// Returns the time at the start of an activation's poll. Call this before any code of the application.
+pub(super) fn poll_time() -> Reading {
+    HOST_TIME.take().unwrap_or_else(clock::read)
+}
 
 /// Creates the future that runs one instance (activation) of a keyed actor or job.
 pub(crate) type NewBody = Box<dyn Fn(Arc<Activation>) -> Body>;
@@ -93,10 +104,15 @@ impl LocalTask {
     }
 
     /// Polls the task now, as if it had been woken. A task that has not run yet is already scheduled.
-    pub(crate) fn poll_now(&self) {
-        if let TaskState { future, waker: Some(waker) } = &mut *self.0.borrow_mut()
-            && poll(future, &mut Context::from_waker(waker)).is_ready()
-        {
+    pub(crate) fn poll_now(&self, now: Reading) {
+        let TaskState { future, waker: Some(waker) } = &mut *self.0.borrow_mut() else { return };
+
+        HOST_TIME.set(Some(now));
+        let polled = poll(future, &mut Context::from_waker(waker));
+        // A task whose actor has ended leaves the time there, and the next actor must not check its lease with it.
+        HOST_TIME.set(None);
+
+        if polled.is_ready() {
             waker.wake_by_ref();
         }
     }
@@ -108,4 +124,21 @@ fn poll(future: &mut Option<LocalBoxFuture<'static, ()>>, cx: &mut Context<'_>) 
     }
     *future = None;
     Poll::Ready(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn time_of_the_host_does_not_outlast_its_poll() {
+        let ended = TaskState { future: None, waker: Some(Waker::noop().clone()) };
+        let before = clock::read();
+        LocalTask(Rc::new(RefCell::new(ended))).poll_now(before);
+
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(poll_time().lease > before.lease);
+    }
 }

@@ -10,7 +10,6 @@ use super::Activation;
 use crate::keyed::backups::store::Responses;
 use crate::keyed::backups::store::limits::Rejection;
 use crate::keyed::backups::store::writes::{Change, State};
-use crate::keyed::clock;
 use crate::keyed::reporting::notices::Notice;
 use crate::keyed::routing::messages::Outcome;
 use crate::keyed::saved_state::{Format, HandedState};
@@ -166,7 +165,7 @@ pub(super) fn commit(
         return Ok(());
     }
     let changed = store.changed.len();
-    let now = clock::from_monotonic(activation.poll_began.load());
+    let now = activation.poll_began.load();
     store.commit((activation.slot, activation.key.text()), change, responses, now)?;
     if store.changed.len() > changed {
         copies.has_work.notify_one();

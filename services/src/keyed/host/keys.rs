@@ -7,6 +7,7 @@ use std::time::Instant;
 use actix::prelude::*;
 
 use super::{Host, Source};
+use crate::keyed::clock::Reading;
 use crate::keyed::handoff::busy_keys::DRAIN_TIME;
 use crate::keyed::handoff::slot::{Phase, SlotAction};
 use crate::keyed::key::StopReason;
@@ -22,10 +23,11 @@ impl Host {
         slot: Slot,
         key: Arc<str>,
         envelope: Envelope,
+        now: Reading,
         ctx: &mut Context<Self>,
     ) -> bool {
         let expires = envelope.expires;
-        let entry = self.keys.push(slot, &key, envelope);
+        let entry = self.keys.push(slot, &key, envelope, now);
         if entry.queue.is_empty() {
             return entry.activation.as_ref().is_some_and(|actor| actor.unanswered.load() == 0);
         }

@@ -80,9 +80,9 @@ impl Host {
     /// Adds a request to its key's queue, or rejects the request.
     fn receive(&mut self, request: Incoming, ctx: &mut Context<Self>) -> Admission {
         let slot = slot_of(&request.key);
-        let now = now();
+        let now = clock::read();
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
-        let admitted = self.admit(slot, &request, clock::from_monotonic(now));
+        let admitted = self.admit(slot, &request, now.lease);
         let handler = match admitted.and(handler.ok_or(Refusal::Undecodable)) {
             Ok(_) if request.kind == DeleteState::KIND => Envelope::DELETION,
             Ok(handler) => handler,
@@ -91,9 +91,9 @@ impl Host {
         let Incoming { from, deadline, key, ticket, body, span, .. } = request;
         let outlet = Arc::<Outlet>::default();
         let caller = Caller::new(&self.keys.load, key.len() + body.len(), outlet.clone());
-        let expires = deadline - margin(deadline.saturating_duration_since(now));
+        let expires = deadline - margin(deadline.saturating_duration_since(now.monotonic));
         let is_handled =
-            self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
+            self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, now, ctx);
         let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
         let load = &self.keys.load;
         match outlet.take() {
