@@ -21,6 +21,7 @@ use self::context::OwnStop;
 use self::nested::CURRENT;
 use self::panics::catch;
 use self::shared::HostShared;
+use self::stop_deadline::StopDeadline;
 use self::unloading::Unloading;
 use super::fencing::permit::Permit;
 use super::fencing::token::FencingToken;
@@ -45,6 +46,7 @@ pub(super) mod resuming;
 pub(super) mod runner;
 pub(super) mod saving;
 pub(super) mod shared;
+mod stop_deadline;
 pub(super) mod unloading;
 pub(super) mod workers;
 
@@ -144,7 +146,7 @@ pub(crate) struct Activation {
     /// running at that time, it is dropped.
     lease_end: AtomicCell<Option<Instant>>,
     late_polls: AtomicCell<u8>,
-    stop_by: AtomicCell<Option<Instant>>,
+    stop_by: StopDeadline,
     waker: Mutex<Waker>,
 }
 
@@ -189,7 +191,7 @@ impl Activation {
             panic: Mutex::default(),
             lease_end: AtomicCell::new(None),
             late_polls: AtomicCell::new(0),
-            stop_by: AtomicCell::new(None),
+            stop_by: StopDeadline::default(),
             waker: Mutex::new(Waker::noop().clone()),
         }
     }
@@ -228,7 +230,7 @@ impl Activation {
         let limit = self.permit.stop_deadline().into_iter().fold(clock::now() + limit, Instant::min);
         // The lease end comes first, because the actor's thread reads it once the actor is stopping.
         let _ = self.lease_end.compare_exchange(None, self.permit.lease_end());
-        let _ = self.stop_by.fetch_update(|by| Some(Some(by.map_or(limit, |by| by.min(limit)))));
+        self.stop_by.limit_to(limit);
         self.wake();
     }
 
@@ -289,6 +291,7 @@ impl Activation {
             self.stop(StopReason::Lost);
             return Err(Ending::Stopped);
         }
+        let idle_at = self.last_active.load() + self.host.limits.idle;
         let has_work = || self.unanswered.load() > 0 || !self.queue.is_empty();
         match self.stop_by.load() {
             Some(_) if !self.is_started.load() || self.key.stop_reason() == Some(StopReason::Lost) => {
@@ -304,9 +307,7 @@ impl Activation {
             None if !self.is_started.load() => Some(self.last_active.load() + START_TIMEOUT)
                 .filter(|limit| now < *limit)
                 .ok_or_else(|| Ending::Failed(format!("the start timed out after {START_TIMEOUT:?}"))),
-            None if now < self.last_active.load() + self.host.limits.idle => {
-                Ok(self.check_unloading(now, self.last_active.load() + self.host.limits.idle))
-            }
+            None if now < idle_at => Ok(self.check_unloading(now, idle_at)),
             None if has_work() => Ok(now + self.host.limits.idle),
             None => Ok(self.check_idle(now)),
         }

@@ -27,8 +27,8 @@ pub(crate) enum Basis {
     View {
         services: Arc<Inner>,
         was_out_of_touch: AtomicCell<bool>,
-        /// When a request last checked the contact.
-        checked: AtomicCell<Option<Instant>>,
+        /// When a request must check the contact again.
+        next_check: AtomicCell<Option<Instant>>,
     },
     Lease {
         end: AtomicCell<Option<Instant>>,
@@ -68,16 +68,16 @@ impl Permit {
     /// Returns the same as [`may_begin`](Self::may_begin), but shares a check of the node's contact among the
     /// requests that arrive together.
     pub(crate) fn may_begin_request(&self, now: Instant) -> bool {
-        let Basis::View { services, was_out_of_touch, checked } = &self.basis else {
+        let Basis::View { services, was_out_of_touch, next_check } = &self.basis else {
             return self.may_run(now);
         };
-        let is_recent = checked.load().is_some_and(|at| now < at + CONTACT_CHECK_INTERVAL);
+        let is_recent = next_check.load().is_some_and(|at| now < at);
         if is_recent && !services.behind.load(Relaxed) {
             return !was_out_of_touch.load() && self.may_run(now);
         }
         // Other threads must not skip the check before its result is stored.
         let may_begin = self.may_begin();
-        checked.store(Some(now));
+        next_check.store(Some(now + CONTACT_CHECK_INTERVAL));
         may_begin
     }
 

@@ -183,8 +183,8 @@ impl Host {
                 (Source::Lease(source), PlacementMode::Fenced, basis)
             }
             None => {
-                let (was_out_of_touch, checked) = Default::default();
-                let basis = Basis::View { services: inner.clone(), was_out_of_touch, checked };
+                let (was_out_of_touch, next_check) = Default::default();
+                let basis = Basis::View { services: inner.clone(), was_out_of_touch, next_check };
                 (Source::View(ByView::new(now)), PlacementMode::ByView, basis)
             }
         };
