@@ -13,7 +13,7 @@ use crate::keyed::key::StopReason;
 use crate::keyed::reporting::loss::Loss;
 use crate::keyed::reporting::reporter::Reporter;
 use crate::keyed::routing::messages::Refusal;
-use crate::keyed::routing::queue::{Envelope, Load, Queue};
+use crate::keyed::routing::queue::{Envelope, Load, Outlet, Queue};
 use crate::keyed::{clock, turns};
 use crate::placement::hashing::Slot;
 use crate::placement::versions::Rule;
@@ -48,6 +48,8 @@ pub(crate) struct Keys {
     /// The time of the next scan for expired requests.
     sweep_at: Option<Instant>,
     pub(crate) load: Arc<Load>,
+    /// The outlet of the last request, if that request was answered immediately.
+    pub(crate) spare_outlet: Option<Arc<Outlet>>,
 }
 
 impl Keys {
@@ -60,6 +62,7 @@ impl Keys {
             backlog: Vec::new(),
             sweep_at: None,
             load: Arc::new(Load::new()),
+            spare_outlet: None,
         }
     }
 

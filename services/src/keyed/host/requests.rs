@@ -88,16 +88,21 @@ impl Host {
             Ok(handler) => handler,
             Err(why) => return Admission::Done(Outcome::Refused(why)),
         };
+
         let Incoming { from, deadline, key, ticket, body, span, .. } = request;
-        let outlet = Arc::<Outlet>::default();
-        let caller = Caller::new(&self.keys.load, key.len() + body.len(), outlet.clone());
+        let outlet = self.keys.spare_outlet.take().unwrap_or_else(|| Outlet::new(&self.keys.load));
+        let caller = Caller::new(key.len() + body.len(), outlet.clone());
         let expires = deadline - margin(deadline.saturating_duration_since(now.monotonic));
         let is_handled =
             self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, now, ctx);
+
         let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
         let load = &self.keys.load;
         match outlet.take() {
-            Some(outcome) => Admission::Done(outcome),
+            Some(outcome) => {
+                self.keys.spare_outlet = Some(outlet);
+                Admission::Done(outcome)
+            }
             None if load.held.load() < max_held => match self.settings.runner {
                 Runner::Local(_) => Admission::Held(outlet, load.clone()),
                 Runner::Threads(_) => Admission::HeldForWorker(outlet, load.clone()),

@@ -153,8 +153,10 @@ impl Queue {
 
 /// Passes the outcome of a request to the requesting node. The host chooses how to send the outcome only
 /// after the actor has had a chance to answer immediately.
-#[derive(Default)]
-pub(crate) struct Outlet(Mutex<Delivery>);
+pub(crate) struct Outlet {
+    delivery: Mutex<Delivery>,
+    load: Arc<Load>,
+}
 
 #[derive(Default)]
 enum Delivery {
@@ -166,9 +168,13 @@ enum Delivery {
 }
 
 impl Outlet {
-    /// Takes the outcome if it is already known.
+    pub(crate) fn new(load: &Arc<Load>) -> Arc<Self> {
+        Arc::new(Self { delivery: Mutex::default(), load: load.clone() })
+    }
+
+    /// Takes the outcome if it is already known. The outlet can then serve another request.
     pub(crate) fn take(&self) -> Option<Outcome> {
-        match std::mem::take(&mut *lock(&self.0)) {
+        match std::mem::take(&mut *lock(&self.delivery)) {
             Delivery::Ready(outcome) => Some(outcome),
             Delivery::Pending | Delivery::Connected(_) => None,
         }
@@ -176,7 +182,7 @@ impl Outlet {
 
     /// Calls `send` with the outcome as soon as it is known.
     pub(crate) fn connect(&self, send: impl FnOnce(Outcome) + Send + 'static) {
-        let mut delivery = lock(&self.0);
+        let mut delivery = lock(&self.delivery);
         match std::mem::take(&mut *delivery) {
             Delivery::Ready(outcome) => {
                 drop(delivery);
@@ -187,7 +193,7 @@ impl Outlet {
     }
 
     fn send(&self, outcome: Outcome) {
-        let mut delivery = lock(&self.0);
+        let mut delivery = lock(&self.delivery);
         match std::mem::take(&mut *delivery) {
             Delivery::Connected(send) => {
                 drop(delivery);
@@ -201,29 +207,28 @@ impl Outlet {
 /// The reply channel of a request. If the channel is dropped unused, the requesting node is told whether the
 /// actor had started handling the request.
 pub(crate) struct Caller {
-    outlet: Option<Arc<Outlet>>,
+    outlet: Arc<Outlet>,
     pub(crate) has_begun: bool,
-    load: Arc<Load>,
+    is_answered: bool,
     bytes: usize,
 }
 
 impl Caller {
-    pub(crate) fn new(load: &Arc<Load>, bytes: usize, outlet: Arc<Outlet>) -> Self {
-        load.requests.fetch_add(1);
-        load.bytes.fetch_add(bytes);
-        Self { outlet: Some(outlet), has_begun: false, load: load.clone(), bytes }
+    pub(crate) fn new(bytes: usize, outlet: Arc<Outlet>) -> Self {
+        outlet.load.requests.fetch_add(1);
+        outlet.load.bytes.fetch_add(bytes);
+        Self { outlet, has_begun: false, is_answered: false, bytes }
     }
 
     pub(crate) fn send(mut self, outcome: Outcome) {
-        if let Some(outlet) = self.outlet.take() {
-            outlet.send(outcome);
-        }
+        self.is_answered = true;
+        self.outlet.send(outcome);
     }
 
     /// Gives up on a request whose caller has timed out. This frees the host capacity that the request was
     /// using, and counts the request as overdue.
     pub(crate) fn abandon(self) {
-        self.load.overdue.fetch_add(1);
+        self.outlet.load.overdue.fetch_add(1);
     }
 
     pub(crate) fn refuse(self, why: Refusal) {
@@ -233,10 +238,10 @@ impl Caller {
 
 impl Drop for Caller {
     fn drop(&mut self) {
-        self.load.requests.fetch_sub(1);
-        self.load.bytes.fetch_sub(self.bytes);
-        if let Some(outlet) = self.outlet.take() {
-            outlet.send(if self.has_begun {
+        self.outlet.load.requests.fetch_sub(1);
+        self.outlet.load.bytes.fetch_sub(self.bytes);
+        if !self.is_answered {
+            self.outlet.send(if self.has_begun {
                 Outcome::Interrupted
             } else {
                 Outcome::Refused(Refusal::Elsewhere(None))
