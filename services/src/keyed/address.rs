@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use actix_memberlist::internal::needing_work;
 use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, ReadinessCheck, to_bytes};
+use ecow::EcoString;
 use tokio::time::Instant;
 
 use super::activation::nested::NestedRequest;
@@ -39,7 +40,7 @@ pub struct Keyed {
 #[derive(Clone)]
 pub struct KeyedActor {
     route: Arc<Route>,
-    key: Arc<str>,
+    key: EcoString,
 }
 
 impl fmt::Debug for Keyed {

@@ -38,6 +38,35 @@ pub(crate) struct KeyState {
     is_in_backlog: bool,
 }
 
+impl KeyState {
+    /// Returns whether the key has capacity for another request.
+    pub(crate) fn has_capacity(&self) -> bool {
+        let begun =
+            self.activation.as_ref().map(|actor| (actor.unanswered.load(), actor.unanswered_bytes.load()));
+        let (requests, bytes) = begun.unwrap_or_default();
+        self.queue.len() + requests < MAX_REQUESTS_PER_KEY && self.queue.bytes() + bytes < MAX_BYTES_PER_KEY
+    }
+
+    /// Adds a request to the queue. An actor on this thread begins the request immediately if it can.
+    pub(crate) fn push(&self, mut envelope: Envelope, now: clock::Reading) {
+        if envelope.is_deletion()
+            && let Some(activation) = &self.activation
+        {
+            activation.stop(StopReason::Deleted);
+            // The deletion has now begun, so it continues even if its caller gives up.
+            envelope.caller.has_begun = true;
+            envelope.expires += activation.host.limits.stop_within.unwrap_or(MAX_DRAIN_TIME);
+        }
+
+        self.queue.push(envelope);
+        match (&self.task, &self.activation) {
+            (Some(task), _) if turns::are_handlers_quick(now.monotonic) => task.poll_now(now),
+            (_, Some(activation)) => activation.wake(),
+            (_, None) => {}
+        }
+    }
+}
+
 /// The keys that have an actor or queued requests.
 pub(crate) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
@@ -70,17 +99,9 @@ impl Keys {
         self.len
     }
 
-    /// Returns whether the actor for `key` has capacity for another request.
-    pub(crate) fn has_capacity(&self, slot: Slot, key: &str) -> bool {
-        self.by_slot[usize::from(slot)].get(key).is_none_or(|entry| {
-            let begun = entry
-                .activation
-                .as_ref()
-                .map(|actor| (actor.unanswered.load(), actor.unanswered_bytes.load()));
-            let (requests, bytes) = begun.unwrap_or_default();
-            entry.queue.len() + requests < MAX_REQUESTS_PER_KEY
-                && entry.queue.bytes() + bytes < MAX_BYTES_PER_KEY
-        })
+    /// Returns the table's own copy of `key`, so that the key's text is stored only once.
+    pub(crate) fn intern(&self, slot: Slot, key: &str) -> Arc<str> {
+        self.of_slot(slot).get_key_value(key).map_or_else(|| key.into(), |(key, _)| key.clone())
     }
 
     pub(crate) fn get(&mut self, slot: Slot, key: &str) -> Option<&mut KeyState> {
@@ -139,32 +160,6 @@ impl Keys {
 
     pub(crate) fn of_slot(&self, slot: Slot) -> &BTreeMap<Arc<str>, KeyState> {
         &self.by_slot[usize::from(slot)]
-    }
-
-    /// Adds a request to the queue of its key. An actor on this thread begins the request immediately if it can.
-    pub(crate) fn push(
-        &mut self,
-        slot: Slot,
-        key: &Arc<str>,
-        mut envelope: Envelope,
-        now: clock::Reading,
-    ) -> &KeyState {
-        let entry = self.get_or_add(slot, key);
-        if envelope.is_deletion()
-            && let Some(activation) = &entry.activation
-        {
-            activation.stop(StopReason::Deleted);
-            // The deletion has now begun, so it continues even if its caller gives up.
-            envelope.caller.has_begun = true;
-            envelope.expires += activation.host.limits.stop_within.unwrap_or(MAX_DRAIN_TIME);
-        }
-        entry.queue.push(envelope);
-        match (&entry.task, &entry.activation) {
-            (Some(task), _) if turns::are_handlers_quick(now.monotonic) => task.poll_now(now),
-            (_, Some(activation)) => activation.wake(),
-            (_, None) => {}
-        }
-        entry
     }
 
     /// Plans a scan for a queued request that `expires`, and returns the time of the next scan.

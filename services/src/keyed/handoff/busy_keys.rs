@@ -35,11 +35,11 @@ impl BusyKeys {
     }
 
     /// Returns the host on which a key is still busy.
-    pub(crate) fn host_of<'h>(&'h self, slot: Slot, key: &Arc<str>, me: &'h HostId) -> Option<&'h HostId> {
+    pub(crate) fn host_of<'h>(&'h self, slot: Slot, key: &str, me: &'h HostId) -> Option<&'h HostId> {
         if self.is_empty() {
             return None;
         }
-        let key = (slot, key.clone());
+        let key = (slot, key.into());
         if self.stragglers.contains(&key) { Some(me) } else { self.awaited.host_of(&key) }
     }
 

@@ -53,7 +53,7 @@ impl Host {
         key: &Arc<str>,
         ctx: &mut Context<Self>,
     ) -> Option<Arc<Activation>> {
-        if !self.keys.has_capacity(slot, key) {
+        if self.keys.get(slot, key).is_some_and(|entry| !entry.has_capacity()) {
             return None;
         }
         self.keys.get_or_add(slot, key);

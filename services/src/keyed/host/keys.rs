@@ -1,7 +1,6 @@
 //! Connects the keys of a host with their requests, and with the changes in their slots.
 
 use std::cell::LazyCell;
-use std::sync::Arc;
 use std::time::Instant;
 
 use actix::prelude::*;
@@ -17,22 +16,34 @@ use crate::placement::hashing::Slot;
 use crate::placement::offers::Hosting;
 
 impl Host {
-    /// Queues a request. Returns whether the key's actor has already handled all its requests.
+    /// Queues a request, or refuses it if its key is full. Returns whether the key's actor has already handled all
+    /// its requests.
     pub(super) fn queue(
         &mut self,
         slot: Slot,
-        key: Arc<str>,
+        key: &str,
         envelope: Envelope,
         now: Reading,
         ctx: &mut Context<Self>,
     ) -> bool {
+        let entry = match self.keys.get(slot, key) {
+            Some(entry) => entry,
+            None => self.keys.get_or_add(slot, &key.into()),
+        };
+        if !entry.has_capacity() {
+            self.reporter.borrow_mut().stats.refused += 1;
+            envelope.caller.refuse(Refusal::Busy);
+            return false;
+        }
+
         let expires = envelope.expires;
-        let entry = self.keys.push(slot, &key, envelope, now);
+        entry.push(envelope, now);
         if entry.queue.is_empty() {
             return entry.activation.as_ref().is_some_and(|actor| actor.unanswered.load() == 0);
         }
 
         let has_actor = entry.activation.is_some();
+        let key = self.keys.intern(slot, key);
         let next_sweep = self.keys.watch(slot, &key, expires);
         self.advance_at(next_sweep);
         if !has_actor {

@@ -7,6 +7,7 @@ use actix::prelude::*;
 use actix_memberlist::internal::{LibraryHandlers, now};
 use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped, Subscription};
 use bytes::Bytes;
+use ecow::EcoString;
 use tracing::Span;
 
 use super::{Host, Source};
@@ -57,7 +58,7 @@ struct Incoming {
     from: NodeId,
     deadline: Instant,
     kind: &'static str,
-    key: Arc<str>,
+    key: EcoString,
     ticket: u64,
     body: Bytes,
     span: Option<Box<Span>>,
@@ -94,7 +95,7 @@ impl Host {
         let caller = Caller::new(key.len() + body.len(), outlet.clone());
         let expires = deadline - margin(deadline.saturating_duration_since(now.monotonic));
         let is_handled =
-            self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, now, ctx);
+            self.queue(slot, &key, Envelope { handler, body, expires, deadline, caller, span }, now, ctx);
 
         let max_held = if is_handled { MAX_HELD_FOR_BACKUP } else { MAX_HELD };
         let load = &self.keys.load;
@@ -171,7 +172,7 @@ impl Host {
         {
             return Err(Refusal::OutOfTouch);
         }
-        if !(self.keys.load.has_capacity(request.body.len()) && self.keys.has_capacity(slot, &request.key)) {
+        if !self.keys.load.has_capacity(request.body.len()) {
             self.reporter.borrow_mut().stats.refused += 1;
             return Err(Refusal::Busy);
         }

@@ -1,12 +1,11 @@
 //! The messages between callers and hosts of keyed actors. All messages except [`Answer`] are addressed to a
 //! specific host, identified by its registration number.
 
-use std::sync::Arc;
-
 use actix::Message;
 use actix_memberlist::internal::{Embedded, decode_value};
 use actix_memberlist::{Json, Lane, PeerMessage, from_bytes, to_bytes};
 use bytes::Bytes;
+use ecow::EcoString;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +19,7 @@ pub(crate) const IS_NESTED: u64 = 1 << 63;
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "M: PeerMessage")]
 pub(crate) struct Deliver<M> {
-    pub(crate) key: Arc<str>,
+    pub(crate) key: EcoString,
     /// The ID that matches an [`Answer`] to this request.
     pub(crate) ticket: u64,
     pub(crate) body: Bytes,
