@@ -24,8 +24,8 @@ pub(crate) struct Deliver<M> {
     pub(crate) ticket: u64,
     pub(crate) body: Bytes,
     /// Always `None`. The field only adds `M` to the message schema. The link can then check that `body` has
-    /// the handler's message type.
-    pub(crate) of: Option<Embedded<M>>,
+    /// the handler's message type. The box keeps the size of `M` out of the envelope.
+    pub(crate) of: Option<Box<Embedded<M>>>,
 }
 
 impl<M: PeerMessage> Message for Deliver<M> {
@@ -52,7 +52,7 @@ pub(crate) struct Reply<M: PeerMessage> {
     pub(crate) outcome: Option<Outcome>,
     /// Always `None`. As in [`Deliver`], the field exists only to include the result type in the message
     /// schema.
-    pub(crate) of: Option<Embedded<M, M::Result>>,
+    pub(crate) of: Option<Box<Embedded<M, M::Result>>>,
 }
 
 /// The outcome of a request, sent separately if the [`Reply`] did not include it.
