@@ -71,6 +71,12 @@ impl Rendezvous {
     }
 
     pub(crate) fn owner(&self, slot: Slot) -> Option<&HostId> {
-        self.0.iter().max_by_key(|(name, host)| (weight(*name, slot), host)).map(|(_, host)| host)
+        self.indexed_owner(slot).map(|(_, host)| host)
+    }
+
+    /// Returns the owner of a slot, and its position among the hosts that were passed to [`new`](Self::new).
+    pub(crate) fn indexed_owner(&self, slot: Slot) -> Option<(usize, &HostId)> {
+        let owner = self.0.iter().enumerate().max_by_key(|(_, (name, host))| (weight(*name, slot), host));
+        owner.map(|(index, (_, host))| (index, host))
     }
 }

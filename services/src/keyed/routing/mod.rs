@@ -1,6 +1,7 @@
 //! Carries a request from its caller to the queue of its key, and carries the outcome back.
 
 pub(super) mod answers;
+mod destinations;
 pub(super) mod error;
 pub(super) mod messages;
 pub(super) mod queue;

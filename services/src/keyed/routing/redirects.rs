@@ -1,21 +1,19 @@
 //! Sends a request to its key's host, follows redirects, and retries while the key moves.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use actix_memberlist::internal::{Eligibility, LogLimiter, lock, report_undecodable, report_unhandled};
-use actix_memberlist::{AskError, Cause, Cluster, LogCause, NotSent, Peer, PeerMessage, SendError};
+use actix_memberlist::internal::{LogLimiter, lock, report_undecodable, report_unhandled};
+use actix_memberlist::{AskError, Cause, Cluster, LogCause, NodeId, NotSent, Peer, PeerMessage, SendError};
 use bytes::Bytes;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::answers::Answers;
+use super::destinations::{Destinations, reachable_peer};
 use super::error::{KeyedError, NotHandled};
 use super::messages::{DeleteState, Outcome, Refusal};
 use super::queue::margin;
-use crate::eligibility;
-use crate::placement::hashing::{HostId, Rendezvous, Slot};
-use crate::placement::offers::{Hosting, Hosts, peer_of};
+use crate::placement::hashing::{HostId, Slot};
 use crate::registry::entry::check_name;
 use crate::registry::inner::Inner;
 
@@ -38,9 +36,7 @@ pub(crate) struct Route {
     pub(crate) inner: Arc<Inner>,
     answers: Answers,
     pub(crate) name: Arc<str>,
-    /// The cached list of hosts for this group of keyed actors, and a receiver that signals when the cache is
-    /// stale.
-    hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
+    destinations: Mutex<Destinations>,
     pub(crate) invalid_name: Option<&'static str>,
     /// Limits the warnings about a missing handler, for each message `KIND`.
     warnings: LogLimiter,
@@ -89,39 +85,18 @@ impl Route {
         let answers = inner.extensions.get::<Answers>().clone();
         inner.node.upgrade().iter().for_each(|node| answers.serve(node));
 
-        let mut changed = inner.write().host_changes(&name);
-        changed.mark_changed();
         Self {
             inner: inner.clone(),
             answers,
             invalid_name: check_name(&name).err(),
+            destinations: Mutex::new(Destinations::new(inner, name.clone())),
             name,
-            hosts: Mutex::new((Rendezvous::default(), changed)),
             warnings: LogLimiter::new(1, Duration::from_secs(60)),
         }
     }
 
-    fn hosts(&self) -> MutexGuard<'_, (Rendezvous, watch::Receiver<()>)> {
-        lock(&self.hosts)
-    }
-
     pub(crate) fn owner(&self, slot: Slot) -> Option<HostId> {
-        let (rendezvous, changed) = &mut *self.hosts();
-        if changed.has_changed().unwrap_or(true) {
-            changed.mark_unchanged();
-            let state = self.inner.read();
-            let hosts = Hosts::read(&state, &self.name, &[Hosting::ByView, Hosting::Fenced]);
-            // If no host is ready, route to any host, so that the caller learns the reason. A request to a peer
-            // that is about to stop could end with an unknown outcome.
-            let will_respond = |host: &&HostId| {
-                host.node() == state.id || eligibility::of(&state, &host.node()) != Eligibility::Stopping
-            };
-            *rendezvous = match &hosts.offers[..] {
-                [] => Rendezvous::new(hosts.all.iter().filter(will_respond)),
-                offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
-            };
-        }
-        rendezvous.owner(slot).cloned()
+        lock(&self.destinations).owner(&self.inner, slot).cloned()
     }
 
     /// Retries a request until it succeeds, fails permanently, has an unknown outcome or times out.
@@ -135,11 +110,17 @@ impl Route {
         let deadline = began + within;
         let last_try = deadline - margin(within);
         let mut named = None;
+        let mut last_host = None;
         let mut no_handler_since = None;
         loop {
             let was_named = named.is_some();
-            let host = named.take().or_else(|| self.owner(slot));
-            let why = match self.try_once::<M, _>(host.as_ref(), deadline, &deliver).await {
+            let attempt = match self.peer(slot, named.take()) {
+                Ok(peer) => self.try_once::<M, _>(&peer, deadline, &deliver).await.inspect_err(|_| {
+                    last_host = Some(peer.id().clone());
+                }),
+                Err(failed) => Err(failed),
+            };
+            let why = match attempt {
                 Ok(result) => return Ok(result),
                 Err(Failed::Permanent(error)) => return Err(error),
                 // Follow only one redirect, so that two hosts with different views cannot cause a loop.
@@ -159,7 +140,7 @@ impl Route {
             if now + pause >= last_try
                 || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT)
             {
-                let without_handler = host.filter(|_| has_no_handler);
+                let without_handler = last_host.filter(|_| has_no_handler);
                 return Err(KeyedError::Never(
                     without_handler.map_or(why, |host| self.no_handler(M::KIND, &host)),
                 ));
@@ -170,13 +151,13 @@ impl Route {
 
     /// Returns the error for a host that has no handler for `kind`. Also logs a warning, at most once a
     /// minute per message `KIND`.
-    fn no_handler(&self, kind: &'static str, host: &HostId) -> NotHandled {
+    fn no_handler(&self, kind: &'static str, host: &NodeId) -> NotHandled {
         // A refused deletion is no sign of a difference between the application's releases.
         if let Some(node) = self.inner.node.upgrade().filter(|_| kind != DeleteState::KIND) {
-            report_unhandled(&node, &host.node(), kind);
+            report_unhandled(&node, host, kind);
         }
 
-        let error = NotHandled::NoHandler { kind, node: host.node() };
+        let error = NotHandled::NoHandler { kind, node: host.clone() };
         if self.warnings.allow(kind, Instant::now().into_std()).is_some() {
             let node = self.inner.read().id.clone();
             tracing::warn!(
@@ -190,11 +171,10 @@ impl Route {
 
     async fn try_once<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
         &self,
-        host: Option<&HostId>,
+        peer: &Peer,
         deadline: Instant,
         deliver: impl Fn(Peer, u64, Duration) -> F,
     ) -> Result<Bytes, Failed> {
-        let peer = self.peer(host)?;
         let within = deadline.saturating_duration_since(Instant::now());
         if within.is_zero() {
             return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
@@ -207,7 +187,7 @@ impl Route {
                     loop {
                         match timeout(HOST_CHECK_INTERVAL, &mut ticket).await {
                             Ok(outcome) => return Ok(outcome),
-                            Err(_) => self.check_present(&peer)?,
+                            Err(_) => self.check_present(peer)?,
                         }
                     }
                 };
@@ -218,7 +198,7 @@ impl Route {
 
         // The link has delivered the envelope, so it does not know of this failure.
         if matches!(outcome, Outcome::Refused(Refusal::Undecodable)) {
-            report_undecodable::<M>(&peer);
+            report_undecodable::<M>(peer);
         }
         match outcome {
             Outcome::Done(result) => Ok(result),
@@ -228,23 +208,17 @@ impl Route {
         }
     }
 
-    /// Returns the peer handle for sending to `host`. Fails if `host` is `None`, gone or unreachable. Also
-    /// fails if this node has stopped.
-    fn peer(&self, host: Option<&HostId>) -> Result<Peer, Failed> {
-        let node = self
-            .inner
-            .node
-            .upgrade()
-            .filter(Cluster::is_running)
-            .ok_or(AskError::Send(SendError::Stopped))?;
-        let peer = peer_of(&node, host.ok_or(Failed::Temporary(NotHandled::NoHost))?);
-        let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
-        // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
-        // wait for the next owner.
-        if node.with_view(|view| view.is_unreachable(peer.name())) {
-            return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)).into());
-        }
-        Ok(peer)
+    /// Returns the peer handle for the host that a redirect has `named`, or else for the slot's owner.
+    fn peer(&self, slot: Slot, named: Option<HostId>) -> Result<Peer, Failed> {
+        let Some(node) = self.inner.node.upgrade().filter(Cluster::is_running) else {
+            return Err(AskError::Send(SendError::Stopped).into());
+        };
+
+        let peer = match named {
+            Some(host) => reachable_peer(&node, &host),
+            None => lock(&self.destinations).peer(&self.inner, &node, slot),
+        };
+        peer.map_err(Failed::Temporary)
     }
 
     /// Returns an error if the host that accepted a request can no longer send the answer.

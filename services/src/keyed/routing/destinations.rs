@@ -1,0 +1,153 @@
+//! Finds the host for a request, without reading the registry or the view unless they have changed.
+
+use std::sync::Arc;
+
+use actix_memberlist::internal::{Eligibility, peer_at, view_changes};
+use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Peer, SendError};
+use tokio::sync::watch;
+
+use super::error::NotHandled;
+use crate::eligibility;
+use crate::placement::hashing::{HostId, Rendezvous, Slot};
+use crate::placement::offers::{Hosting, Hosts, peer_of};
+use crate::registry::inner::Inner;
+
+/// The hosts of a named group of keyed actors, as a caller knows them.
+pub(super) struct Destinations {
+    name: Arc<str>,
+    hosts: Rendezvous,
+    hosts_changed: watch::Receiver<()>,
+    /// The last successful check of each host, in the order of `hosts`.
+    reachable: Vec<Option<Reachable>>,
+}
+
+/// A node that was a reachable member in one view. This is no `Peer`, because a readiness check or a handler that
+/// holds the route would then keep its own node in memory.
+#[derive(Clone)]
+struct Reachable {
+    id: NodeId,
+    view: u64,
+}
+
+impl Destinations {
+    pub(super) fn new(inner: &Inner, name: Arc<str>) -> Self {
+        let mut hosts_changed = inner.write().host_changes(&name);
+        hosts_changed.mark_changed();
+        Self { name, hosts: Rendezvous::default(), hosts_changed, reachable: Vec::new() }
+    }
+
+    pub(super) fn owner(&mut self, inner: &Inner, slot: Slot) -> Option<&HostId> {
+        self.follow_registry(inner);
+        self.hosts.owner(slot)
+    }
+
+    /// Returns the [`reachable_peer`] for the owner of a slot.
+    pub(super) fn peer(&mut self, inner: &Inner, node: &Cluster, slot: Slot) -> Result<Peer, NotHandled> {
+        self.follow_registry(inner);
+        let Some((index, host)) = self.hosts.indexed_owner(slot) else { return Err(NotHandled::NoHost) };
+
+        // The count is read before the view, so that a concurrent change causes another check.
+        let view = view_changes(node);
+        if let Some(known) = self.reachable[index].as_ref().filter(|known| known.view == view) {
+            return Ok(peer_at(node, known.id.clone(), host.number));
+        }
+
+        let peer = reachable_peer(node, host)?;
+        self.reachable[index] = Some(Reachable { id: peer.id().clone(), view });
+        Ok(peer)
+    }
+
+    fn follow_registry(&mut self, inner: &Inner) {
+        if !self.hosts_changed.has_changed().unwrap_or(true) {
+            return;
+        }
+        self.hosts_changed.mark_unchanged();
+
+        let state = inner.read();
+        let hosts = Hosts::read(&state, &self.name, &[Hosting::ByView, Hosting::Fenced]);
+        // If no host is ready, route to any host, so that the caller learns the reason. A request to a peer
+        // that is about to stop could end with an unknown outcome.
+        let will_respond = |host: &&HostId| {
+            host.node() == state.id || eligibility::of(&state, &host.node()) != Eligibility::Stopping
+        };
+        self.hosts = match &hosts.offers[..] {
+            [] => Rendezvous::new(hosts.all.iter().filter(will_respond)),
+            offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
+        };
+        self.reachable = vec![None; hosts.all.len()];
+    }
+}
+
+/// Returns the peer handle for sending to `host`. Fails if the host's node is gone or unreachable.
+pub(super) fn reachable_peer(node: &Cluster, host: &HostId) -> Result<Peer, NotHandled> {
+    let peer = peer_of(node, host).ok_or(NotHandled::Link(AskError::Send(SendError::Gone)))?;
+    // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
+    // wait for the next owner.
+    if node.with_view(|view| view.is_unreachable(peer.name())) {
+        return Err(NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::Unreachable))));
+    }
+    Ok(peer)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use actix::{Actor, Context};
+    use actix_memberlist::testing::TestCluster;
+
+    use super::*;
+    use crate::{Keyed, Services};
+
+    struct Idle;
+
+    impl Actor for Idle {
+        type Context = Context<Self>;
+    }
+
+    async fn host(node: Cluster) -> (Services, Keyed) {
+        let services = Services::start(&node).await.unwrap();
+        let keyed = services.keyed("idle", async |_| Ok(Idle)).start().unwrap();
+        (services, keyed)
+    }
+
+    /// Compares long-lived destinations with new ones for ten seconds after `change`. Returns the number of errors.
+    fn errors_after(change: impl AsyncFnOnce(&TestCluster)) -> usize {
+        TestCluster::run(1, async |cluster| {
+            cluster.start(3, host).await;
+            cluster.run_for(Duration::from_secs(5)).await;
+
+            let inner = cluster.app::<(Services, Keyed)>(2).0.inner;
+            let new = || Destinations::new(&inner, "idle".into());
+            let peers = |destinations: &mut Destinations| -> Vec<_> {
+                let peers = (0..16).map(|slot| destinations.peer(&inner, &cluster.node(2), slot));
+                peers.map(|peer| peer.map(|peer| peer.id().clone())).collect()
+            };
+            let mut cached = new();
+            assert!(peers(&mut cached).iter().all(Result::is_ok));
+
+            change(&cluster).await;
+            let mut errors = 0;
+            for _ in 0..100 {
+                let expected = peers(&mut new());
+                assert_eq!(peers(&mut cached), expected);
+                errors += expected.iter().filter(|peer| peer.is_err()).count();
+                cluster.run_for(Duration::from_millis(100)).await;
+            }
+            errors
+        })
+    }
+
+    #[test]
+    fn destinations_follow_the_registry() {
+        assert_eq!(
+            errors_after(async |cluster| cluster.app::<(Services, Keyed)>(0).1.stop_hosting().await),
+            0
+        );
+    }
+
+    #[test]
+    fn destinations_follow_the_view() {
+        assert!(errors_after(async |cluster| cluster.partition(&[0], &[1, 2])) > 0);
+    }
+}
