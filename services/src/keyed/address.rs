@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_memberlist::internal::needing_work;
-use actix_memberlist::{AskError, NodeId, Peer, PeerMessage, ReadinessCheck, to_bytes};
+use actix_memberlist::{AskError, NodeId, PeerMessage, ReadinessCheck, to_bytes};
 use ecow::EcoString;
 use tokio::time::Instant;
 
@@ -145,7 +145,8 @@ impl KeyedActor {
         msg: &M,
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, KeyedError>> + Send + use<M> {
-        let (Self { route, key }, body) = (self.clone(), to_bytes(msg));
+        let Self { route, key } = self.clone();
+        let body = to_bytes(msg);
         let began = Instant::now();
         async move {
             if key.len() > MAX_KEY {
@@ -155,14 +156,12 @@ impl KeyedActor {
                 return Err(KeyedError::Never(NotHandled::InvalidName(why)));
             }
             let body = body.map_err(|error| KeyedError::Never(NotHandled::Link(AskError::Send(error))))?;
+
             let nested = NestedRequest::begin();
-            let flags = if nested.is_some() { IS_NESTED } else { 0 };
-            let deliver = |peer: Peer, ticket: u64, within| {
-                let ticket = ticket | flags;
-                let request = Deliver::<M> { key: key.clone(), ticket, body: body.clone(), of: None };
-                async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
-            };
-            let result = route.ask::<M, _>(slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
+            let ticket = if nested.is_some() { IS_NESTED } else { 0 };
+            let slot = slot_of(&key);
+            let mut request = Deliver::<M> { key, ticket, body, of: None };
+            let result = route.ask(slot, began, within.min(MAX_DURATION), &mut request).await?;
             decode_result::<M>(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
     }

@@ -3,15 +3,15 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use actix_memberlist::internal::{LogLimiter, lock, report_undecodable, report_unhandled};
+use actix_memberlist::internal::{LogLimiter, ask_until, lock, report_undecodable, report_unhandled};
 use actix_memberlist::{AskError, Cause, Cluster, LogCause, NodeId, NotSent, Peer, PeerMessage, SendError};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::answers::Answers;
+use super::answers::{Answers, Ticket};
 use super::destinations::{Destinations, reachable_peer};
 use super::error::{KeyedError, NotHandled};
-use super::messages::{DeleteState, Outcome, Refusal};
+use super::messages::{DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
 use super::queue::margin;
 use crate::placement::hashing::{HostId, Slot};
 use crate::registry::entry::check_name;
@@ -100,22 +100,22 @@ impl Route {
     }
 
     /// Retries a request until it succeeds, fails permanently, has an unknown outcome or times out.
-    pub(crate) async fn ask<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
+    pub(crate) async fn ask<M: PeerMessage + Sync>(
         &self,
         slot: Slot,
         began: Instant,
         within: Duration,
-        deliver: impl Fn(Peer, u64, Duration) -> F,
+        request: &mut Deliver<M>,
     ) -> Result<Bytes, KeyedError> {
         let deadline = began + within;
-        let last_try = deadline - margin(within);
+        let last_try = || deadline - margin(within);
         let mut named = None;
         let mut last_host = None;
         let mut no_handler_since = None;
         loop {
             let was_named = named.is_some();
             let attempt = match self.peer(slot, named.take()) {
-                Ok(peer) => self.try_once::<M, _>(&peer, deadline, &deliver).await.inspect_err(|_| {
+                Ok(peer) => self.try_once(&peer, deadline, request).await.inspect_err(|_| {
                     last_host = Some(peer.id().clone());
                 }),
                 Err(failed) => Err(failed),
@@ -124,7 +124,7 @@ impl Route {
                 Ok(result) => return Ok(result),
                 Err(Failed::Permanent(error)) => return Err(error),
                 // Follow only one redirect, so that two hosts with different views cannot cause a loop.
-                Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try => {
+                Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try() => {
                     named = Some(owner);
                     continue;
                 }
@@ -137,7 +137,7 @@ impl Route {
             let has_no_handler = why == NO_HANDLER;
             no_handler_since = has_no_handler.then(|| no_handler_since.unwrap_or(now));
             let pause = ((now - began) / 4).clamp(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-            if now + pause >= last_try
+            if now + pause >= last_try()
                 || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT)
             {
                 let without_handler = last_host.filter(|_| has_no_handler);
@@ -169,31 +169,23 @@ impl Route {
         error
     }
 
-    async fn try_once<M: PeerMessage, F: Future<Output = Result<Option<Outcome>, AskError>>>(
+    async fn try_once<M: PeerMessage + Sync>(
         &self,
         peer: &Peer,
         deadline: Instant,
-        deliver: impl Fn(Peer, u64, Duration) -> F,
+        request: &mut Deliver<M>,
     ) -> Result<Bytes, Failed> {
-        let within = deadline.saturating_duration_since(Instant::now());
-        if within.is_zero() {
+        if deadline <= Instant::now() {
             return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
         }
-        let mut ticket = self.answers.ticket();
-        let outcome = match deliver(peer.clone(), ticket.number, within).await? {
+
+        let ticket = self.answers.ticket();
+        request.ticket = ticket.number | (request.ticket & IS_NESTED);
+        let outcome = ask_until(peer, request, deadline).await?.outcome;
+        let outcome = match outcome {
             Some(outcome) => outcome,
-            None => {
-                let answered = async {
-                    loop {
-                        match timeout(HOST_CHECK_INTERVAL, &mut ticket).await {
-                            Ok(outcome) => return Ok(outcome),
-                            Err(_) => self.check_present(peer)?,
-                        }
-                    }
-                };
-                // The box keeps the timers out of the future of every request.
-                Box::pin(timeout_at(deadline, answered)).await.unwrap_or(Err(AskError::Timeout))?
-            }
+            // The box keeps the timers out of the future of every request.
+            None => Box::pin(self.await_answer(peer, ticket, deadline)).await?,
         };
 
         // The link has delivered the envelope, so it does not know of this failure.
@@ -206,6 +198,24 @@ impl Route {
             Outcome::Interrupted => Err(AskError::HandlerGone.into()),
             Outcome::Unsendable(why) => Err(AskError::Reply(why).into()),
         }
+    }
+
+    /// Waits for an outcome that the host sends separately.
+    async fn await_answer(
+        &self,
+        peer: &Peer,
+        mut ticket: Ticket<'_>,
+        deadline: Instant,
+    ) -> Result<Outcome, AskError> {
+        let answered = async {
+            loop {
+                match timeout(HOST_CHECK_INTERVAL, &mut ticket).await {
+                    Ok(outcome) => return Ok(outcome),
+                    Err(_) => self.check_present(peer)?,
+                }
+            }
+        };
+        timeout_at(deadline, answered).await.unwrap_or(Err(AskError::Timeout))
     }
 
     /// Returns the peer handle for the host that a redirect has `named`, or else for the slot's owner.
