@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use actix_memberlist::internal::needing_work;
-use actix_memberlist::{AskError, NodeId, PeerMessage, ReadinessCheck, to_bytes};
+use actix_memberlist::internal::{encode_message, needing_work};
+use actix_memberlist::{AskError, NodeId, PeerMessage, ReadinessCheck};
 use ecow::EcoString;
 use tokio::time::Instant;
 
@@ -16,6 +16,7 @@ use super::key::MAX_KEY;
 use super::reporting::stats::KeyedStats;
 use super::routing::error::{KeyedError, NotHandled};
 use super::routing::messages::{DeleteState, Deliver, IS_NESTED, decode_result};
+use super::routing::payload::Payload;
 use super::routing::redirects::Route;
 use crate::eligibility::{StartupHold, add_hold, is_eligible};
 use crate::placement::hashing::slot_of;
@@ -146,7 +147,7 @@ impl KeyedActor {
         within: Duration,
     ) -> impl Future<Output = Result<M::Result, KeyedError>> + Send + use<M> {
         let Self { route, key } = self.clone();
-        let body = to_bytes(msg);
+        let body = encode_message(msg).map(Payload);
         let began = Instant::now();
         async move {
             if key.len() > MAX_KEY {

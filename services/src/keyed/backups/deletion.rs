@@ -6,7 +6,7 @@ use actix_memberlist::internal::now;
 
 use super::store::{Copies, Responses};
 use crate::keyed::clock;
-use crate::keyed::routing::messages::{Outcome, Refusal, encode};
+use crate::keyed::routing::messages::{DeleteState, Outcome, Refusal, encode_result};
 use crate::keyed::routing::queue::{Envelope, Queue};
 use crate::placement::hashing::Slot;
 
@@ -26,7 +26,8 @@ fn delete(copies: &Copies, slot: Slot, key: &Arc<str>, Envelope { mut caller, ex
     }
 
     caller.has_begun = true;
-    let outcome = encode(store.contains(slot, key)).map_or_else(Outcome::Unsendable, Outcome::Done);
+    let outcome = encode_result::<DeleteState>(store.contains(slot, key))
+        .map_or_else(Outcome::Unsendable, Outcome::Done);
     let mut responses = Responses::from([(caller, outcome)]);
     store.delete(slot, key, &mut responses, clock::now());
     copies.wake_host(&store);

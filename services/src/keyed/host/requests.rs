@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use actix::prelude::*;
 use actix_memberlist::internal::{LibraryHandlers, now};
 use actix_memberlist::{Cluster, JoinState, NodeId, PeerMessage, Request, Stopped, Subscription};
-use bytes::Bytes;
 use ecow::EcoString;
 use tracing::Span;
 
@@ -16,6 +15,7 @@ use crate::keyed::activation::runner::Runner;
 use crate::keyed::clock;
 use crate::keyed::handoff::slot::Phase;
 use crate::keyed::routing::messages::{Answer, DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
+use crate::keyed::routing::payload::Payload;
 use crate::keyed::routing::queue::{Caller, Envelope, Outlet, margin};
 use crate::keyed::routing::responses::{Admission, answer};
 use crate::placement::hashing::{Slot, slot_of};
@@ -60,7 +60,7 @@ struct Incoming {
     kind: &'static str,
     key: EcoString,
     ticket: u64,
-    body: Bytes,
+    body: Payload,
     span: Option<Box<Span>>,
 }
 

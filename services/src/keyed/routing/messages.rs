@@ -2,13 +2,14 @@
 //! specific host, identified by its registration number.
 
 use actix::Message;
-use actix_memberlist::internal::{Embedded, decode_value};
+use actix_memberlist::internal::{Embedded, decode_value, encode_message};
 use actix_memberlist::{Json, Lane, PeerMessage, from_bytes, to_bytes};
 use bytes::Bytes;
 use ecow::EcoString;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::payload::Payload;
 use crate::placement::hashing::HostId;
 
 /// A bit in a request's ticket, which is set if a keyed actor has sent the request. Versions up to 0.1.3 treat
@@ -22,7 +23,7 @@ pub(crate) struct Deliver<M> {
     pub(crate) key: EcoString,
     /// The ID that matches an [`Answer`] to this request.
     pub(crate) ticket: u64,
-    pub(crate) body: Bytes,
+    pub(crate) body: Payload,
     /// Always `None`. The field only adds `M` to the message schema. The link can then check that `body` has
     /// the handler's message type. The box keeps the size of `M` out of the envelope.
     pub(crate) of: Option<Box<Embedded<M>>>,
@@ -68,7 +69,7 @@ pub(crate) struct Answer {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Outcome {
     /// The actor's encoded result.
-    Done(Bytes),
+    Done(Payload),
     /// The actor started handling the request, but the handler did not produce a result.
     Interrupted,
     /// The actor's result cannot be sent to the caller. The string gives the reason.
@@ -114,8 +115,10 @@ pub(crate) fn decode<T: Serialize + DeserializeOwned + Send + 'static>(bytes: &[
 }
 
 #[inline]
-pub(crate) fn encode_result<M: PeerMessage>(result: M::Result) -> Result<Bytes, String> {
-    if M::IS_JSON { encode(Json(result)) } else { encode(result) }
+pub(crate) fn encode_result<M: PeerMessage>(result: M::Result) -> Result<Payload, String> {
+    let encoded =
+        if M::IS_JSON { encode_message(&Value(Json(result))) } else { encode_message(&Value(result)) };
+    encoded.map(Payload).map_err(|error| error.to_string())
 }
 
 #[inline]

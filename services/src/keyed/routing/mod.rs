@@ -4,6 +4,7 @@ pub(super) mod answers;
 mod destinations;
 pub(super) mod error;
 pub(super) mod messages;
+pub(super) mod payload;
 pub(super) mod queue;
 pub(super) mod redirects;
 pub(super) mod responses;

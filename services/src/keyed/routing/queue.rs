@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::internal::lock;
-use bytes::Bytes;
 use crossbeam_utils::atomic::AtomicCell;
 use tokio::sync::Semaphore;
 use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
+use super::payload::Payload;
 
 /// Returns the safety margin for a queued request. `left` is the time until the request's deadline.
 ///
@@ -66,7 +66,7 @@ impl Load {
 pub(crate) struct Envelope {
     /// The index of the handler for the message type, or [`DELETION`](Self::DELETION).
     pub(crate) handler: usize,
-    pub(crate) body: Bytes,
+    pub(crate) body: Payload,
     /// The time after which the request is rejected instead of being passed to the actor.
     pub(crate) expires: Instant,
     pub(crate) deadline: Instant,

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use actix_memberlist::internal::{LogLimiter, ask_until, lock, report_undecodable, report_unhandled};
 use actix_memberlist::{AskError, Cause, Cluster, LogCause, NodeId, NotSent, Peer, PeerMessage, SendError};
-use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::answers::{Answers, Ticket};
 use super::destinations::{Destinations, reachable_peer};
 use super::error::{KeyedError, NotHandled};
 use super::messages::{DeleteState, Deliver, IS_NESTED, Outcome, Refusal};
+use super::payload::Payload;
 use super::queue::margin;
 use crate::placement::hashing::{HostId, Slot};
 use crate::registry::entry::check_name;
@@ -106,7 +106,7 @@ impl Route {
         began: Instant,
         within: Duration,
         request: &mut Deliver<M>,
-    ) -> Result<Bytes, KeyedError> {
+    ) -> Result<Payload, KeyedError> {
         let deadline = began + within;
         let last_try = || deadline - margin(within);
         let mut named = None;
@@ -174,7 +174,7 @@ impl Route {
         peer: &Peer,
         deadline: Instant,
         request: &mut Deliver<M>,
-    ) -> Result<Bytes, Failed> {
+    ) -> Result<Payload, Failed> {
         if deadline <= Instant::now() {
             return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
         }
