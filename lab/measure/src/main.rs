@@ -53,7 +53,8 @@
 //! ```
 //!
 //! `web` compares the requests per second of one actix-web service on this library and on Redis. It requires
-//! `redis-server` and `wrk`.
+//! `redis-server` and `wrk`. The row `mixed` has 94 % reads, 5 % changes and 1 % logins. The row `ceiling` has the same
+//! load on a store that does nothing.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload keyed --count 200000
