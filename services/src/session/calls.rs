@@ -9,11 +9,12 @@ use super::error::SessionError;
 use super::id::{Hash, Session};
 use super::lookup::{Key, Status};
 use super::other_tasks::Deletion;
-use super::record::{Record, Stored};
+use super::record::Record;
 use super::request::{Intent, Plan, Request};
 use super::sessions::{Origin, Sessions};
 use super::state::State;
 use super::store::ClusterSessionStore;
+use super::stored::Stored;
 
 pub(super) struct Calls<'s> {
     pub(super) store: &'s ClusterSessionStore,

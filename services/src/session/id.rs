@@ -32,6 +32,22 @@ impl Id {
     pub(super) fn first(key: Hash, created: u64) -> Self {
         Self { session: key, lineage: key, created }
     }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let mut bytes = [0; 40];
+        if BASE64_NOPAD.decode_len(text.len()) != Ok(bytes.len()) {
+            return None;
+        }
+        BASE64_NOPAD.decode_mut(text.as_bytes(), &mut bytes).ok()?;
+
+        let (session, rest) = bytes.split_first_chunk()?;
+        let (lineage, created) = rest.split_first_chunk()?;
+        Some(Self {
+            session: *session,
+            lineage: *lineage,
+            created: u64::from_le_bytes(created.try_into().ok()?),
+        })
+    }
 }
 
 impl From<Id> for String {
@@ -40,7 +56,6 @@ impl From<Id> for String {
     }
 }
 
-/// Each read of a session decodes up to two IDs, so this allocates nothing.
 impl<'de> Deserialize<'de> for Id {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_str(IdVisitor)
@@ -57,20 +72,8 @@ impl Visitor<'_> for IdVisitor {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Id, E> {
-        parse(text).ok_or_else(|| E::custom("malformed session ID"))
+        Id::parse(text).ok_or_else(|| E::custom("malformed session ID"))
     }
-}
-
-fn parse(text: &str) -> Option<Id> {
-    let mut bytes = [0; 40];
-    if BASE64_NOPAD.decode_len(text.len()) != Ok(bytes.len()) {
-        return None;
-    }
-    BASE64_NOPAD.decode_mut(text.as_bytes(), &mut bytes).ok()?;
-
-    let (session, rest) = bytes.split_first_chunk()?;
-    let (lineage, created) = rest.split_first_chunk()?;
-    Some(Id { session: *session, lineage: *lineage, created: u64::from_le_bytes(created.try_into().ok()?) })
 }
 
 /// One key of a session.

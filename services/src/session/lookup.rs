@@ -2,8 +2,8 @@
 
 use super::error::SessionError;
 use super::id::{Hash, Id, Session};
-use super::record::Stored;
 use super::sessions::Sessions;
+use super::stored::Stored;
 
 /// A session key in the format of one framework.
 pub(super) trait Key {

@@ -31,9 +31,11 @@ mod cookie_key;
 mod deletion;
 mod ending;
 mod error;
+mod eviction;
 mod files;
 mod id;
 mod key;
+mod layout;
 mod lookup;
 mod options;
 mod other_tasks;
@@ -51,6 +53,7 @@ mod sessions;
 mod stamp;
 mod state;
 mod store;
+mod stored;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "tower-sessions-0_15")]

@@ -9,8 +9,8 @@ use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{MapOptions, ShareError};
 
 use super::error::SessionError;
+use super::eviction::EVICTION;
 use super::files::{Files, Place};
-use super::record::EVICTION;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);

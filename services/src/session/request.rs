@@ -13,10 +13,11 @@ use super::id::{Hash, Session};
 use super::key::KeyPrefix;
 use super::lookup::Status;
 use super::other_tasks::Deletion;
-use super::record::{Record, Stored};
+use super::record::Record;
 use super::renewal::Renewal;
 use super::sessions::{Origin, Sessions};
 use super::stamp::RuleVersion;
+use super::stored::Stored;
 
 tokio::task_local! {
     static CURRENT: RefCell<Option<Request>>;

@@ -17,11 +17,12 @@ use super::options::{SessionOptions, microseconds};
 use super::other_tasks::OtherTasks;
 use super::random::Random;
 use super::recent::Recent;
-use super::record::{Record, Records, SLOTS, Slot, Stored, entry_key};
+use super::record::{Record, Records, SLOTS, Slot, entry_key};
 use super::revocations::Revocations;
 use super::rules::Rules;
 use super::stamp::Stamp;
 use super::state::State;
+use super::stored::Stored;
 
 /// The minimum time between two marks that a session is in use. The eviction order is exact to this time.
 const MARK_INTERVAL: u64 = 3600 * 1_000_000;

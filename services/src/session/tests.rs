@@ -2,10 +2,13 @@
 
 use actix_memberlist::Json;
 use actix_memberlist::internal::encode_value;
+use serde::Serialize;
+use serde_json::json;
 
 use super::id::{Id, hash};
 use super::key::KeyPrefix;
-use super::record::{Record, SLOTS, UNUSED_SUFFIX, entry_key};
+use super::layout::RawRecord;
+use super::record::{Record, SLOTS, entry_key};
 
 #[test]
 fn keys_and_their_hashes_have_the_released_format() {
@@ -45,14 +48,52 @@ fn entry_keys_are_what_the_map_encodes() {
     }
 }
 
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    encode_value(value, &mut |bytes| encoded = bytes.to_vec()).unwrap();
+    encoded
+}
+
 #[test]
-fn only_an_unused_record_has_the_suffix() {
-    let state = serde_json::from_str(r#"{"a":1,"unused":true}"#).unwrap();
-    let record = Record::new(Id::first([0; 16], 1), state, 2, 9);
-    for is_unused in [false, true] {
-        let record = Record { is_unused, stamp: Some("AQAA".into()), ..record.clone() };
-        let mut encoded = Vec::new();
-        encode_value(&Json(record), &mut |bytes| encoded = bytes.to_vec()).unwrap();
-        assert_eq!(encoded.ends_with(UNUSED_SUFFIX), is_unused);
+fn raw_record_reads_every_combination_of_fields_at_every_size() {
+    for len in (0..260).chain([70_000]) {
+        // The state imitates the fields that follow it.
+        let state = json!({ "a": {}, "changed": 7, "text": "}".repeat(len), "unused": true, "é": "\"" });
+        for fields in 0..16 {
+            let record: Record = Record {
+                state: state.as_object().unwrap().clone(),
+                changed: 0,
+                written: 1_800_000_000_000_000,
+                expires: u64::MAX,
+                keep_until: fields & 1,
+                id: (fields & 2 != 0).then(|| Id::first([255; 16], 1)),
+                stamp: (fields & 4 != 0).then(|| "AQ/+".to_owned()),
+                is_unused: fields & 8 != 0,
+            };
+            let encoded = encode(&Json(record));
+            let parsed = RawRecord::of(&encoded).unwrap().parse().unwrap();
+            assert_eq!(encode(&Json(parsed)), encoded);
+        }
+    }
+}
+
+#[test]
+fn raw_record_leaves_other_layouts_to_serde() {
+    let is_read = |rest: &str| {
+        let text = format!(r#"{{"state":{{}},"changed":1,"written":2,"expires":3{rest}}}"#);
+        RawRecord::of(&encode(&('J', text))).is_some()
+    };
+    assert!(is_read(""));
+
+    for rest in [
+        r#","new":1,"unused":true"#,
+        r#","unused":true,"keep_until":9"#,
+        r#","new":{"a":{},"changed":4,"written":5,"expires":6}"#,
+        r#","new":"}""#,
+        r#","id":null"#,
+        r#","keep_until":18446744073709551616"#,
+        ".5",
+    ] {
+        assert!(!is_read(rest), "{rest}");
     }
 }
