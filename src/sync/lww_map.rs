@@ -196,18 +196,16 @@ struct Totals {
 }
 
 impl Totals {
-    fn add(&mut self, key: &[u8], version: &Version) {
+    fn add(&mut self, key: &[u8], version: &Version, hash: u64) {
         self.usage = self.usage.plus(Usage::of(key, version));
         self.tombstones += usize::from(version.value.is_none());
-        let hash = version.hash(key);
         self.checksum = self.checksum.wrapping_add(hash);
         add(&mut self.sums, hash);
     }
 
-    fn subtract(&mut self, key: &[u8], version: &Version) {
+    fn subtract(&mut self, key: &[u8], version: &Version, hash: u64) {
         self.usage = self.usage.minus(Usage::of(key, version));
         self.tombstones -= usize::from(version.value.is_none());
-        let hash = version.hash(key);
         self.checksum = self.checksum.wrapping_sub(hash);
         subtract(&mut self.sums, hash);
     }
@@ -400,16 +398,17 @@ impl LwwMap {
             None => Applied::Removed,
         };
         if let Some(known) = known {
-            self.totals.subtract(&key, known);
-            if let Some(eviction) = &mut self.eviction {
-                eviction.remove(&key, known);
-            } else if self.indexes_values || known.value.is_none() {
+            let hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, known));
+            self.totals.subtract(&key, known, hash.unwrap_or_else(|| known.hash(&key)));
+            if self.eviction.is_none() && (self.indexes_values || known.value.is_none()) {
                 self.by_time.remove(&(known.time, key.clone()));
             }
         }
-        self.totals.add(&key, &version);
+
+        let hash = version.hash(&key);
+        self.totals.add(&key, &version, hash);
         if let Some((eviction, rank)) = self.eviction.as_mut().zip(rank) {
-            eviction.add(&key, &version, rank);
+            eviction.add(&key, &version, rank, hash);
         } else if self.indexes_values || version.value.is_none() {
             self.by_time.insert((version.time, key.clone()));
         }
@@ -425,10 +424,9 @@ impl LwwMap {
 
     fn take(&mut self, key: &[u8]) -> Option<Version> {
         let (key, version) = self.entries.remove(key)?;
-        self.totals.subtract(&key, &version);
-        if let Some(eviction) = &mut self.eviction {
-            eviction.remove(&key, &version);
-        } else if self.indexes_values || version.value.is_none() {
+        let hash = self.eviction.as_mut().and_then(|eviction| eviction.remove(&key, &version));
+        self.totals.subtract(&key, &version, hash.unwrap_or_else(|| version.hash(&key)));
+        if self.eviction.is_none() && (self.indexes_values || version.value.is_none()) {
             self.by_time.remove(&(version.time, key));
         }
         self.update_cached_sums();

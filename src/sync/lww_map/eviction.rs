@@ -195,19 +195,20 @@ impl Eviction {
         *cutoffs != Cutoffs::default() && cutoffs.excludes(self.policy.rank(version), version.time)
     }
 
-    pub(super) fn add(&mut self, key: &EcoBytes, version: &Version, rank: Rank) {
+    pub(super) fn add(&mut self, key: &EcoBytes, version: &Version, rank: Rank, hash: u64) {
         self.by_expiry.insert((rank.expires(), key.clone()));
         let class = self.class(rank);
-        class.by_time.insert((version.time, key.clone()), version.hash(key));
+        class.by_time.insert((version.time, key.clone()), hash);
         class.memory += Usage::of(key, version).indexed + EXTRA_MEMORY;
     }
 
-    pub(super) fn remove(&mut self, key: &EcoBytes, version: &Version) {
+    /// Returns the hash of the write.
+    pub(super) fn remove(&mut self, key: &EcoBytes, version: &Version) -> Option<u64> {
         let rank = self.policy.rank(version);
         self.by_expiry.remove(&(rank.expires(), key.clone()));
         let class = self.class(rank);
-        class.by_time.remove(&(version.time, key.clone()));
         class.memory -= Usage::of(key, version).indexed + EXTRA_MEMORY;
+        class.by_time.remove(&(version.time, key.clone()))
     }
 
     fn class(&mut self, rank: Rank) -> &mut Class {
