@@ -285,6 +285,10 @@ impl LwwMap {
 
     /// Returns a time up to `before` to which the map can expire while it drops little more than `max` writes.
     pub fn limit_expiry(&self, before: u64, max: usize) -> u64 {
+        if self.oldest_indexed().is_none_or(|oldest| oldest >= before) {
+            return before;
+        }
+
         let limit = |time: u64| before.min(time.saturating_add(1));
         match &self.eviction {
             Some(eviction) => eviction.nth_before(before, max).map_or(before, limit),
@@ -460,6 +464,11 @@ impl LwwMap {
     ///
     /// Calls `on_expired` for each dropped value. Never lowers [`expired_before`](Self::expired_before).
     pub fn expire_writes(&mut self, before: u64, mut on_expired: impl FnMut(Key)) {
+        if self.indexes_values && self.oldest_indexed().is_none_or(|oldest| oldest >= before) {
+            self.expired_before = self.expired_before.max(before);
+            return;
+        }
+
         let keys: Vec<_> = self.older_than(before).map(|(key, _)| key.clone()).collect();
         self.expired_before = self.expired_before.max(before);
         for key in keys {

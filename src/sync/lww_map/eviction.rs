@@ -301,12 +301,19 @@ impl LwwMap {
     ///
     /// Calls `on_dropped` for each dropped value. Does nothing unless the map is [evicting](Self::evicting).
     pub fn evict(&mut self, budget: usize, now: u64, mut on_dropped: impl FnMut(Key)) {
+        let fits = self.memory() <= budget;
         let Some(eviction) = &mut self.eviction else { return };
         // The clock was set back, and other replicas can restore what has expired too early.
         if eviction.cutoffs.expired > now {
             (eviction.cutoffs, eviction.last_local_write) = (Cutoffs::default(), 0);
         }
+
         let before = now.saturating_sub(EXPIRED_RETENTION);
+        if fits && eviction.by_expiry.first().is_none_or(|(expires, _)| *expires >= before) {
+            eviction.cutoffs.expired = eviction.cutoffs.expired.max(before);
+            return;
+        }
+
         let last = nth_before(eviction.by_expiry.iter().map(|(time, _)| *time), before, MAX_EXPIRED_PER_CALL);
         let expired = Cutoffs { expired: last.map_or(before, |last| last + 1), ..Cutoffs::default() };
         let mut next = Some(eviction.cutoffs.max(expired));
