@@ -74,13 +74,17 @@ impl AllowLists {
 
     fn with_parts<R>(&self, look: impl FnOnce(&[Part]) -> R) -> R {
         let revision = self.copy.revision();
-        if ignore_poison(self.decoded.read()).0 < revision {
-            let mut decoded = ignore_poison(self.decoded.write());
-            if decoded.0 < revision {
-                *decoded = (revision, self.map.to_vec().into_iter().map(|(_, part)| part).collect());
-            }
+        let decoded = ignore_poison(self.decoded.read());
+        if decoded.0 >= revision {
+            return look(&decoded.1);
         }
-        look(&ignore_poison(self.decoded.read()).1)
+        drop(decoded);
+
+        let mut decoded = ignore_poison(self.decoded.write());
+        if decoded.0 < revision {
+            *decoded = (revision, self.map.to_vec().into_iter().map(|(_, part)| part).collect());
+        }
+        look(&decoded.1)
     }
 
     /// Returns the parts that a new list for the creation times `created` makes unnecessary. Call this before

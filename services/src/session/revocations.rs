@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actix_memberlist::internal::{LocalCopy, Write, encode_value, tolerating_lag};
+use actix_memberlist::internal::{LocalCopy, Write, tolerating_lag};
 use actix_memberlist::{MapEvent, SharedSet};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,17 @@ impl Revocation {
     pub(super) fn notice_of_new_key(id: &Id) -> Self {
         Self::Session(hash(id.session))
     }
+
+    /// Returns the key that the set encodes. Each read of a session needs up to three, for which serde is too slow.
+    pub(super) fn key(&self) -> [u8; 17] {
+        let (variant, hash) = match self {
+            Self::Session(hash) => (0, hash),
+            Self::Lineage(hash) => (1, hash),
+        };
+        let mut key = [variant; 17];
+        key[1..].copy_from_slice(hash);
+        key
+    }
 }
 
 pub(super) struct Revocations {
@@ -44,12 +55,12 @@ impl Revocations {
 
     /// Returns whether the session with this key was ended. Version 0.1.3 stores no `id` in its records.
     pub(super) fn has_ended(&self, key: Hash, id: Option<&Id>) -> bool {
-        self.set.contains(&Revocation::Session(key))
-            || id.is_some_and(|id| {
-                id.session != key && self.set.contains(&Revocation::Session(id.session))
-                    || self.has_lineage(id)
-                    || self.allow_lists.excludes(key, id.created)
-            })
+        let of_key = Revocation::Session(key).key();
+        let Some(id) = id else { return self.copy.contains_any(&[of_key]) };
+
+        let keys = [of_key, Revocation::Lineage(id.lineage).key(), Revocation::Session(id.session).key()];
+        let distinct = if id.session == key { &keys[..2] } else { &keys };
+        self.copy.contains_any(distinct) || self.allow_lists.excludes(key, id.created)
     }
 
     pub(super) fn has_lineage(&self, id: &Id) -> bool {
@@ -58,9 +69,7 @@ impl Revocations {
 
     /// Returns the revocation of a single session, or the tombstone that remains if a logout has replaced it.
     pub(super) fn of_session(&self, session: Hash) -> Option<Write> {
-        let mut write = None;
-        let _ = encode_value(&Revocation::Session(session), &mut |key| write = self.copy.get(key));
-        write
+        self.copy.get(&Revocation::Session(session).key())
     }
 
     /// Returns whether a request may still be about to issue a new key for this session.

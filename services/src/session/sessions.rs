@@ -129,7 +129,8 @@ impl Sessions {
 
     /// Returns the latest writes to the entries of a session, including tombstones.
     pub(super) fn entries(&self, key: Hash) -> impl Iterator<Item = Write> {
-        SLOTS.into_iter().filter_map(move |slot| self.copy.get(&entry_key(key, slot)))
+        let [update, extension] = SLOTS.map(|slot| entry_key(key, slot));
+        self.copy.get_each([&update, &extension]).into_iter().flatten()
     }
 
     pub(super) fn has_entries(&self, key: Hash) -> bool {

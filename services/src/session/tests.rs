@@ -9,6 +9,7 @@ use super::id::{Id, hash};
 use super::key::KeyPrefix;
 use super::layout::RawRecord;
 use super::record::{Record, SLOTS, entry_key};
+use super::revocations::Revocation;
 
 #[test]
 fn keys_and_their_hashes_have_the_released_format() {
@@ -45,6 +46,13 @@ fn entry_keys_are_what_the_map_encodes() {
         let mut encoded = Vec::new();
         encode_value(&(hash("key"), slot), &mut |bytes| encoded = bytes.to_vec()).unwrap();
         assert_eq!(encoded, entry_key(hash("key"), slot));
+    }
+}
+
+#[test]
+fn revocation_keys_are_what_the_set_encodes() {
+    for revocation in [Revocation::Session(hash("key")), Revocation::Lineage([255; 16])] {
+        assert_eq!(encode(&revocation), revocation.key());
     }
 }
 

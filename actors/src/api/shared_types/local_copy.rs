@@ -75,6 +75,18 @@ impl LocalCopy {
         self.0.read(|map| map.get(key))
     }
 
+    /// Works like [`get`](Self::get) for several keys, but takes the lock and reads the clock only once.
+    pub fn get_each<const N: usize>(&self, keys: [&[u8]; N]) -> [Option<Write>; N] {
+        self.0.read(|map| keys.map(|key| map.get(key)))
+    }
+
+    /// Returns whether one of the keys has a value.
+    pub fn contains_any(&self, keys: &[impl AsRef<[u8]>]) -> bool {
+        self.0.read(|map| {
+            keys.iter().filter_map(|key| map.get(key.as_ref())).any(|write| write.value().is_some())
+        })
+    }
+
     /// Decodes a key or a value. A failure is counted and logged.
     pub fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Option<T> {
         decode(&self.0, bytes)
