@@ -44,7 +44,7 @@ impl Replication {
         reason: MissingReason,
     ) {
         if self.is_at_fault(skew, reason).await && self.fill.replace(Fill::Incomplete) == Fill::Complete {
-            self.replica.status.modify(|status| status.sync_state = SyncState::Unsynced);
+            self.replica.set_sync_state(SyncState::Unsynced);
             self.search.borrow_mut().job.reset_backoff();
             let (name, peer) = (&*self.replica.name, logs::node(from));
             let line = LogLine::MapUnsynced.of(self.subject());

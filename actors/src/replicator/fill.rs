@@ -85,7 +85,7 @@ impl Replication {
                 if self.is_lowest_cutoff(cutoff) {
                     self.inherit_cutoff(cutoff);
                 }
-                self.replica.status.modify(|status| status.sync_state = SyncState::Synced);
+                self.replica.set_sync_state(SyncState::Synced);
             }
             Fill::Complete => {}
         }
@@ -126,7 +126,7 @@ impl Replication {
             && timeout_at(deadline, self.progress.notified()).await.is_ok()
         {}
         if self.is_filled() {
-            self.replica.status.modify(|status| status.sync_state = state);
+            self.replica.set_sync_state(state);
         }
     }
 }

@@ -2,8 +2,8 @@
 //! Replicator actor merges writes from peers into it.
 
 use std::hash::Hasher;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
@@ -59,7 +59,7 @@ pub(super) struct Common {
 pub(crate) struct Status {
     /// The result of opening the map, or `None` while the map is still being opened.
     pub(crate) opened: Option<Result<(), ShareError>>,
-    pub(crate) sync_state: SyncState,
+    sync_state: SyncState,
     pub(crate) is_closed: bool,
 }
 
@@ -90,6 +90,11 @@ pub(crate) struct Replica {
     pub(crate) highest_cutoff: AtomicU64,
     pub(super) common: Arc<Common>,
     contents: RwLock<Contents>,
+    /// Mirrors [`Contents::visible_changes`]. The session store reads this and `sync_state` of several maps for each
+    /// request, and even a read lock would make its threads contend.
+    visible_changes: AtomicU64,
+    /// Mirrors [`Status::sync_state`].
+    sync_state: AtomicU8,
     changed: Latest<()>,
     /// Whether Replicator's inbox already contains an `Advance` message, which asks Replicator to process
     /// this map.
@@ -127,6 +132,8 @@ impl Replica {
             has_unread_holder: AtomicBool::new(false),
             common,
             contents: RwLock::new(Contents::new(map, created)),
+            visible_changes: AtomicU64::new(0),
+            sync_state: AtomicU8::new(SyncState::Unsynced as u8),
             changed: Latest::new(()),
             is_scheduled: AtomicBool::new(false),
         }
@@ -152,7 +159,22 @@ impl Replica {
     }
 
     pub(crate) fn sync_state(&self) -> SyncState {
-        self.status.borrow().sync_state
+        match self.sync_state.load(Acquire) {
+            state if state == SyncState::Synced as u8 => SyncState::Synced,
+            state if state == SyncState::First as u8 => SyncState::First,
+            _ => SyncState::Unsynced,
+        }
+    }
+
+    pub(super) fn set_sync_state(&self, state: SyncState) {
+        self.modify_status(|status| status.sync_state = state);
+    }
+
+    fn modify_status(&self, change: impl FnOnce(&mut Status)) {
+        self.status.modify(|status| {
+            change(status);
+            self.sync_state.store(status.sync_state as u8, Release);
+        });
     }
 
     /// Returns whether the copy is open and has not completed its initial sync.
@@ -218,7 +240,7 @@ impl Replica {
     }
 
     pub(crate) fn visible_changes(&self) -> u64 {
-        self.contents().visible_changes
+        self.visible_changes.load(Acquire)
     }
 
     pub(crate) fn origin(&self) -> u64 {
@@ -256,6 +278,7 @@ impl Replica {
         let result = change(&mut contents, now);
         let (is_revised, is_visible) =
             (contents.revision != revision, contents.visible_changes != visible_changes);
+        self.visible_changes.store(contents.visible_changes, Release);
         drop(contents);
         // A watcher that is created after this check reads the contents afterwards.
         if is_visible && self.changed.has_followers() {
@@ -306,7 +329,7 @@ impl Replica {
     /// Frees the map's contents, and stops the map's watchers and background tasks.
     pub(super) fn free(&self) {
         self.update(|contents, _| self.account(contents, Contents::close));
-        self.status.modify(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
+        self.modify_status(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
     }
 
     /// Asks Replicator to process this map, unless such a request is already pending.
