@@ -8,10 +8,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use memberlist_protocol::internal::{SortedMap, SortedSet};
 use memberlist_protocol::membership::NodeId;
+use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout_at};
 
 use super::holders::{Holder, Presence, STALL_TIMEOUT};
-use super::replication::Replication;
+use super::replication::{FlushTarget, Replication};
 use super::wire::Receipt;
 use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
@@ -52,16 +53,15 @@ impl Replication {
             let contents = self.replica.contents();
             (contents.log.end(), contents.revision)
         };
-        let is_settled = || {
-            self.holders.borrow().all.values().all(|holder| holder.is_settled(position))
-                && self.file.get().is_none_or(|file| file.is_settled(revision))
-        };
         let is_confirmed = self.holders.borrow().all.values().all(|holder| holder.confirmed >= position);
         if !is_confirmed || self.file.get().is_some() {
             // Wait for at least one turn, so that failed requests can be retried before their failure is
             // reported.
             self.replica.schedule();
-            while timeout_at(deadline.into(), self.progress.notified()).await.is_ok() && !is_settled() {}
+            let target = FlushTarget { position, revision };
+            while timeout_at(deadline.into(), self.settled(target)).await.is_ok() && !self.is_settled(target)
+            {
+            }
         }
         let mut report = FlushReport::empty(self.replica.sync_state());
         for (id, holder) in self.holders.borrow_mut().all.iter_mut() {
@@ -85,6 +85,25 @@ impl Replication {
         }
         report.save_error = self.file.get().and_then(|file| file.error(revision));
         report
+    }
+
+    fn is_settled(&self, FlushTarget { position, revision }: FlushTarget) -> bool {
+        self.holders.borrow().all.values().all(|holder| holder.is_settled(position))
+            && self.file.get().is_none_or(|file| file.is_settled(revision))
+    }
+
+    /// Completes after the first turn at whose end `target` is settled.
+    fn settled(&self, target: FlushTarget) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.waiting_flushes.borrow_mut().push((target, sender));
+        receiver
+    }
+
+    /// Each response of a holder causes a turn, so waking all flushes would cost a poll for each flush and holder.
+    pub(super) fn wake_settled_flushes(&self) {
+        self.waiting_flushes
+            .borrow_mut()
+            .retain(|(target, sender)| !sender.is_closed() && !self.is_settled(*target));
     }
 
     /// Records that a holder has kept a flush waiting since `start`.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, oneshot};
 
 use super::file_state::FileState;
 use super::holders::{Holder, Holders};
@@ -84,6 +84,8 @@ pub(super) struct Replication {
     pub(super) flushes: Rc<()>,
     /// Counts the running calls to `drop_provisional` in the same way.
     pub(super) provisional_sweeps: Rc<()>,
+    /// The flushes that wait for holders or for the file. Dropping a sender wakes its flush.
+    pub(super) waiting_flushes: RefCell<Vec<(FlushTarget, oneshot::Sender<()>)>>,
     /// Notified each time that Replicator has processed this map.
     pub(super) progress: Notify,
     last_turn: Cell<Option<Instant>>,
@@ -94,6 +96,15 @@ pub(super) struct Replication {
     pub(super) has_evicting_source: Cell<bool>,
     /// Whether this copy has raised its expiry cutoff to make room, and therefore adopts no lower cutoff.
     pub(super) has_made_room: Cell<bool>,
+}
+
+/// The writes that a flush covers.
+#[derive(Clone, Copy)]
+pub(super) struct FlushTarget {
+    /// The end of the write log.
+    pub(super) position: u64,
+    /// The revision that the file must reach.
+    pub(super) revision: u64,
 }
 
 /// The state of the search for other members that have the map open.
@@ -154,6 +165,7 @@ impl Replication {
             send_directly_before: Cell::new(0),
             flushes: Rc::default(),
             provisional_sweeps: Rc::default(),
+            waiting_flushes: RefCell::default(),
             progress: Notify::new(),
             last_turn: Cell::new(None),
             burst: Cell::new((now(), 0)),
@@ -195,6 +207,7 @@ impl Replication {
             self.report(turn);
             self.report_evictions();
         }
+        self.wake_settled_flushes();
         self.progress.notify_waiters();
     }
 
