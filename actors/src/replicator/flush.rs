@@ -58,6 +58,7 @@ impl Replication {
             // Wait for at least one turn, so that failed requests can be retried before their failure is
             // reported.
             self.replica.schedule();
+            self.flush_began.notify_waiters();
             let target = FlushTarget { position, revision };
             while timeout_at(deadline.into(), self.settled(target)).await.is_ok() && !self.is_settled(target)
             {
@@ -127,6 +128,7 @@ impl Replication {
     /// Returns the flush report and a flag. The flag is true if dropping this node's copy would lose entries.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
         let (deadline, flushing) = (after(within), self.flushes.clone());
+        self.flush_began.notify_waiters();
         let _wait =
             self.node.waits.begin(format!("the handoff of the shared value {:?}", &*self.replica.name));
         self.retry_now();

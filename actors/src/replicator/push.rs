@@ -10,7 +10,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use memberlist_protocol::membership::NodeId;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::sleep_until;
 
 use super::holders::{Holder, STALL_TIMEOUT};
 use super::job::Turn;
@@ -127,11 +127,27 @@ impl Replication {
         self.spawn(attempt, async move |this| {
             let (end, bytes) = (batch.end, batch.bytes());
             let mut first = pin!(this.send(&id, batch));
-            match timeout(PIPELINE_INTERVAL, &mut first).await {
-                Ok(pushed) => _ = this.record_push(&id, opening, pushed),
-                Err(_) => Box::pin(this.pipeline(&id, opening, first.boxed_local(), end, bytes)).await,
+            tokio::select! {
+                biased;
+                pushed = &mut first => {
+                    this.record_push(&id, opening, pushed);
+                }
+                () = this.until_next_batch_is_due(end) => {
+                    Box::pin(this.pipeline(&id, opening, first.boxed_local(), end, bytes)).await;
+                }
             }
         });
+    }
+
+    /// Waits until [`PIPELINE_INTERVAL`] has passed, and a flush may need the writes from log position `from` onwards.
+    async fn until_next_batch_is_due(&self, from: u64) {
+        let not_before = after(PIPELINE_INTERVAL);
+
+        // The timer comes last, because such a short timer costs a system call, and most pushes do not need it.
+        while !self.is_flushing() || from >= self.log_end() {
+            self.flush_began.notified().await;
+        }
+        sleep_until(not_before.into()).await;
     }
 
     /// Encodes the writes from log position `from` onwards. Returns `None` if they have left the log.

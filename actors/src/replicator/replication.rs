@@ -84,6 +84,8 @@ pub(super) struct Replication {
     pub(super) flushes: Rc<()>,
     /// Counts the running calls to `drop_provisional` in the same way.
     pub(super) provisional_sweeps: Rc<()>,
+    /// Notified each time that a flush begins to wait.
+    pub(super) flush_began: Notify,
     /// The flushes that wait for holders or for the file. Dropping a sender wakes its flush.
     pub(super) waiting_flushes: RefCell<Vec<(FlushTarget, oneshot::Sender<()>)>>,
     /// Notified each time that Replicator has processed this map.
@@ -166,6 +168,7 @@ impl Replication {
             flushes: Rc::default(),
             provisional_sweeps: Rc::default(),
             waiting_flushes: RefCell::default(),
+            flush_began: Notify::new(),
             progress: Notify::new(),
             last_turn: Cell::new(None),
             burst: Cell::new((now(), 0)),
