@@ -70,9 +70,7 @@ impl<'s> Calls<'s> {
 
         let mut found = sessions.look_up(key).await?;
         if is_own && let (Status::Missing(session), _) = found {
-            let has_arrived = || sessions.has_entries(session.key);
-            Box::pin(sessions.catch_up.fetch(&sessions.copy, session.id.created, has_arrived)).await;
-            found = sessions.look_up(key).await?;
+            found = Box::pin(self.fetch(key, session)).await?;
         }
 
         // The other side of a partition may have extended the session.
@@ -90,6 +88,18 @@ impl<'s> Calls<'s> {
             self.request(|request| request.record_load(found.0, found.1.as_ref()));
         }
         Ok(found)
+    }
+
+    /// Looks a missing session up again after asking the peers for it.
+    async fn fetch(
+        &self,
+        key: &impl Key,
+        session: Session,
+    ) -> Result<(Status, Option<Stored>), SessionError> {
+        let sessions = self.sessions;
+        let has_arrived = || sessions.has_entries(session.key);
+        sessions.catch_up.fetch(&sessions.copy, session.id.created, has_arrived).await;
+        sessions.look_up(key).await
     }
 
     /// Returns whether the request has loaded this key, and this replica lacked its session. The application then has

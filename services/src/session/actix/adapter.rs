@@ -28,6 +28,7 @@ pub(super) type Builder = SessionMiddlewareBuilder<ClusterSessionStore>;
 
 type Response<B> = actix_web::Result<ServiceResponse<B>>;
 
+// The writes are boxed, because the middleware allocates and copies the largest of these futures for every request.
 impl SessionStore for ClusterSessionStore {
     async fn load(&self, key: &SessionKey) -> Result<Option<SessionState>, LoadError> {
         let state = Adapter::of(self).load(key.as_ref()).await;
@@ -36,8 +37,7 @@ impl SessionStore for ClusterSessionStore {
     }
 
     async fn save(&self, state: SessionState, ttl: &Ttl) -> Result<SessionKey, SaveError> {
-        let key = Adapter::of(self)
-            .save(into_state(state), ttl)
+        let key = Box::pin(Adapter::of(self).save(into_state(state), ttl))
             .await
             .map_err(|error| Adapter::of(self).report(error));
         key.and_then(|key| Ok(key.try_into()?)).map_err(SaveError::Other)
@@ -49,19 +49,22 @@ impl SessionStore for ClusterSessionStore {
         state: SessionState,
         ttl: &Ttl,
     ) -> Result<SessionKey, UpdateError> {
-        let key = Adapter::of(self)
-            .update(key.into(), into_state(state), ttl)
+        let key = Box::pin(Adapter::of(self).update(key.into(), into_state(state), ttl))
             .await
             .map_err(|error| Adapter::of(self).report(error));
         key.and_then(|key| Ok(key.try_into()?)).map_err(UpdateError::Other)
     }
 
     async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
-        Adapter::of(self).update_ttl(key.as_ref(), ttl).await.map_err(|error| Adapter::of(self).report(error))
+        Box::pin(Adapter::of(self).update_ttl(key.as_ref(), ttl))
+            .await
+            .map_err(|error| Adapter::of(self).report(error))
     }
 
     async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
-        Adapter::of(self).delete(key.as_ref()).await.map_err(|error| Adapter::of(self).report(error))
+        Box::pin(Adapter::of(self).delete(key.as_ref()))
+            .await
+            .map_err(|error| Adapter::of(self).report(error))
     }
 }
 
