@@ -24,5 +24,8 @@ pub(super) fn value_at<'s>(state: &'s State, pointer: &str) -> Option<&'s Value>
 
 /// Returns the JSON pointer of the field `name` in the object at `parent`.
 pub(super) fn pointer_to(parent: &str, name: &str) -> String {
+    if !name.contains(['~', '/']) {
+        return [parent, "/", name].concat();
+    }
     [parent, "/", &name.replace('~', "~0").replace('/', "~1")].concat()
 }
