@@ -41,7 +41,7 @@ async fn ask_owner(limiter: &RateLimiter, check: Check) -> Option<Checked> {
     let state = &limiter.0.state;
     let owner = state.owners().of(check.slot).cloned();
     match owner {
-        Some(owner) => limiter.send_check(owner, check, state.now(), TIMEOUT).await,
+        Some(owner) => limiter.send_check(&owner, check, state.now(), TIMEOUT).await,
         None => Some(state.answer(check)),
     }
 }

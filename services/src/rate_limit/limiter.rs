@@ -3,8 +3,9 @@
 use std::fmt;
 use std::hash::Hasher;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use actix_memberlist::internal::{ask_until, now};
 use actix_memberlist::{Peer, Subscription};
 use siphasher::sip::SipHasher13;
 
@@ -74,6 +75,7 @@ impl RateLimiter {
         decision
     }
 
+    /// The rare requests are boxed, because each caller would otherwise allocate and copy their futures.
     async fn decide(&self, check: Check) -> Decision {
         let state = &self.0.state;
         let began = state.now();
@@ -102,7 +104,7 @@ impl RateLimiter {
         if share.is_none() && (has_charges || !self.is_safe_to_ask(&owner, check, began).await) {
             return self.fall_back(check, None);
         }
-        self.ask(owner, check, began).await.unwrap_or_else(|| self.fall_back(check, share))
+        self.ask(&owner, check, began).await.unwrap_or_else(|| self.fall_back(check, share))
     }
 
     /// A late owner would count a request that this replica refuses after the timeout. Before it gets such a request,
@@ -112,7 +114,7 @@ impl RateLimiter {
             return true;
         }
         let probe = Check { cost: 0, ..check };
-        self.ask(owner.clone(), probe, began).await.is_some()
+        Box::pin(self.ask(owner, probe, began)).await.is_some()
     }
 
     fn expects_refusal_alone(&self, Check { slot, key, cost, .. }: Check) -> bool {
@@ -128,7 +130,7 @@ impl RateLimiter {
         let state = &self.0.state;
         let predecessor = state.owners().predecessor(check.slot, began).cloned();
         if let Some(predecessor) = predecessor
-            && let Some(decision) = self.ask(predecessor, check, began).await
+            && let Some(decision) = Box::pin(self.ask(&predecessor, check, began)).await
         {
             return decision;
         }
@@ -136,7 +138,7 @@ impl RateLimiter {
     }
 
     /// Returns the decision of the owner, or `None` if it does not arrive in time. Remembers a refusal.
-    async fn ask(&self, owner: Peer, check: Check, began: Nanos) -> Option<Decision> {
+    async fn ask(&self, owner: &Peer, check: Check, began: Nanos) -> Option<Decision> {
         let state = &self.0.state;
         let rules = state.settings.rules;
         match self.send_check(owner, check, began, state.settings.timeout).await? {
@@ -161,16 +163,24 @@ impl RateLimiter {
     /// Sends a check to `owner`, and follows one redirection. Returns `None` if no answer arrives in time.
     pub(super) async fn send_check(
         &self,
-        owner: Peer,
+        owner: &Peer,
         check: Check,
         began: Nanos,
         timeout: Duration,
     ) -> Option<Checked> {
-        let state = &self.0.state;
-        let time_left = || timeout.checked_sub(Duration::from_nanos(state.now() - began));
-        let answer = owner.ask(&check, time_left()?).await.ok()?;
-        let Checked::Elsewhere(name) = answer else { return Some(answer) };
+        let deadline = self.0.state.deadline(began, timeout);
+        if now() > deadline {
+            return None;
+        }
 
+        match ask_until(owner, &check, deadline.into()).await.ok()? {
+            Checked::Elsewhere(name) => Box::pin(self.redirect(name, check, deadline)).await,
+            answer => Some(answer),
+        }
+    }
+
+    async fn redirect(&self, name: String, check: Check, deadline: Instant) -> Option<Checked> {
+        let state = &self.0.state;
         let check = Check { is_redirected: true, ..check };
         let node = self.0.upkeep.node()?;
         let id = node.view().get(&name)?.id.clone();
@@ -178,7 +188,8 @@ impl RateLimiter {
             return Some(state.answer(check));
         }
 
-        node.peer(&id)?.at(handler_number(&state.name)).ask(&check, time_left()?).await.ok()
+        let time_left = deadline.checked_duration_since(now())?;
+        node.peer(&id)?.at(handler_number(&state.name)).ask(&check, time_left).await.ok()
     }
 
     /// Decides without the owner. `share` is the result of `take_share`, if that has been called already.

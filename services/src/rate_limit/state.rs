@@ -82,6 +82,11 @@ impl State {
         now().saturating_duration_since(self.started).as_nanos() as Nanos
     }
 
+    /// Returns the instant that is `timeout` after the time `began`.
+    pub(super) fn deadline(&self, began: Nanos, timeout: Duration) -> Instant {
+        self.started + Duration::from_nanos(began + timeout.as_nanos().min(MAX_DEBT.into()) as Nanos)
+    }
+
     pub(super) fn owners(&self) -> RwLockReadGuard<'_, Owners> {
         ignore_poison(self.owners.read())
     }
