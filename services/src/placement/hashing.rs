@@ -71,12 +71,16 @@ impl Rendezvous {
     }
 
     pub(crate) fn owner(&self, slot: Slot) -> Option<&HostId> {
-        self.indexed_owner(slot).map(|(_, host)| host)
+        self.owner_index(slot).map(|index| self.host(index))
     }
 
-    /// Returns the owner of a slot, and its position among the hosts that were passed to [`new`](Self::new).
-    pub(crate) fn indexed_owner(&self, slot: Slot) -> Option<(usize, &HostId)> {
+    pub(crate) fn host(&self, index: usize) -> &HostId {
+        &self.0[index].1
+    }
+
+    /// Returns the position of a slot's owner among the hosts that were passed to [`new`](Self::new).
+    pub(crate) fn owner_index(&self, slot: Slot) -> Option<usize> {
         let owner = self.0.iter().enumerate().max_by_key(|(_, (name, host))| (weight(*name, slot), host));
-        owner.map(|(index, (_, host))| (index, host))
+        owner.map(|(index, _)| index)
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::error::NotHandled;
 use crate::eligibility;
-use crate::placement::hashing::{HostId, Rendezvous, Slot};
+use crate::placement::hashing::{HostId, Rendezvous, SLOTS, Slot};
 use crate::placement::offers::{Hosting, Hosts, peer_of};
 use crate::registry::inner::Inner;
 
@@ -17,6 +17,9 @@ pub(super) struct Destinations {
     name: Arc<str>,
     hosts: Rendezvous,
     hosts_changed: watch::Receiver<()>,
+    /// The position in `hosts` of each slot's owner, once it is known. Finding an owner takes a hash for each host.
+    owners: Vec<Option<u32>>,
+    is_used: bool,
     /// The last successful check of each host, in the order of `hosts`.
     reachable: Vec<Option<Reachable>>,
 }
@@ -33,7 +36,14 @@ impl Destinations {
     pub(super) fn new(inner: &Inner, name: Arc<str>) -> Self {
         let mut hosts_changed = inner.write().host_changes(&name);
         hosts_changed.mark_changed();
-        Self { name, hosts: Rendezvous::default(), hosts_changed, reachable: Vec::new() }
+        Self {
+            name,
+            hosts: Rendezvous::default(),
+            hosts_changed,
+            owners: Vec::new(),
+            is_used: false,
+            reachable: Vec::new(),
+        }
     }
 
     pub(super) fn owner(&mut self, inner: &Inner, slot: Slot) -> Option<&HostId> {
@@ -44,7 +54,8 @@ impl Destinations {
     /// Returns the [`reachable_peer`] for the owner of a slot.
     pub(super) fn peer(&mut self, inner: &Inner, node: &Cluster, slot: Slot) -> Result<Peer, NotHandled> {
         self.follow_registry(inner);
-        let Some((index, host)) = self.hosts.indexed_owner(slot) else { return Err(NotHandled::NoHost) };
+        let Some(index) = self.owner_index(slot) else { return Err(NotHandled::NoHost) };
+        let host = self.hosts.host(index);
 
         // The count is read before the view, so that a concurrent change causes another check.
         let view = view_changes(node);
@@ -55,6 +66,22 @@ impl Destinations {
         let peer = reachable_peer(node, host)?;
         self.reachable[index] = Some(Reachable { id: peer.id().clone(), view });
         Ok(peer)
+    }
+
+    fn owner_index(&mut self, slot: Slot) -> Option<usize> {
+        // An application may create a handle for each request, which must not pay for the table.
+        if !std::mem::replace(&mut self.is_used, true) {
+            return self.hosts.owner_index(slot);
+        }
+        if self.owners.is_empty() {
+            self.owners.resize(SLOTS.into(), None);
+        }
+
+        let owner = &mut self.owners[usize::from(slot)];
+        if owner.is_none() {
+            *owner = Some(self.hosts.owner_index(slot)? as u32);
+        }
+        owner.map(|index| index as usize)
     }
 
     fn follow_registry(&mut self, inner: &Inner) {
@@ -74,6 +101,7 @@ impl Destinations {
             [] => Rendezvous::new(hosts.all.iter().filter(will_respond)),
             offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
         };
+        self.owners.clear();
         self.reachable = vec![None; hosts.all.len()];
     }
 }
