@@ -39,6 +39,7 @@ use crate::user_messages::senders::Senders;
 
 mod buffers;
 mod connection;
+mod delayed_ack;
 mod hashicorp;
 mod inbound;
 mod large_messages;

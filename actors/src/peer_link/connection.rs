@@ -28,10 +28,6 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive keepalive intervals without incoming data after which the connection times out.
 pub(super) const MAX_SILENCES: u32 = 3;
 
-/// Maximum time that an acknowledgement is delayed so that it can share a packet with other frames. This covers the
-/// gaps between requests if a node spreads its traffic over many peers. A leave may take this much longer.
-pub(super) const ACK_DELAY: Duration = Duration::from_millis(20);
-
 /// Time after which a connection with nothing to send is closed.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -279,7 +275,7 @@ fn handle_extension_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), St
 }
 
 /// Returns whether `due`, the deadline for sending delayed acknowledgements, has passed. To avoid resetting
-/// the timer for every frame, one timer covers all frames that are due within one [`ACK_DELAY`].
+/// the timer for every frame, a running timer is kept unless it is too late.
 fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'_>) -> bool {
     let Some(due) = due else { return false };
     if delay.is_elapsed() || delay.deadline() > due {

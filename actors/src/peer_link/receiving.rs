@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::task::Context;
 use tokio::time::Instant;
 
+use super::delayed_ack::DelayedAck;
 use super::inbound::{Inbound, InboundConnection, InboundState};
 use super::series::Series;
 use crate::handlers::HandlerTable;
 use crate::peer_link::buffers::{BufferedFrames, WriteBuffer};
-use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
+use crate::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::peer_link::{LinkCapacity, LinkNode};
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
@@ -46,9 +47,7 @@ pub(super) struct ReceivingEnd {
     pong: Option<u64>,
     /// Whether an acknowledgement must be sent immediately.
     ack_now: bool,
-    /// The deadline for acknowledging received requests. The acknowledgement is delayed until then, so that
-    /// it can share a packet with the responses.
-    ack_due: Option<Instant>,
+    requests_ack: DelayedAck,
     resume_due: Option<Instant>,
 }
 
@@ -119,7 +118,7 @@ impl LinkEnd for ReceivingEnd {
         node.counters.lanes[first.lane as usize].received(delivered.count, delivered.bytes, delivered.last);
         self.is_sated = is_sated(&state);
         if delivered.last == Receipt::Taken && first.mode != DeliveryMode::OneWay {
-            self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
+            self.requests_ack.add(delivered.count as usize, delivered.bytes);
         } else {
             self.ack_now = true;
         }
@@ -144,9 +143,8 @@ impl LinkEnd for ReceivingEnd {
             state.paused.send_changes(&self.handlers, cx.waker(), |change| change.write(out.frames()));
         self.resume_due = resume_due.map(Instant::from_std);
         let answers = state.answers.next(cx.waker(), out);
-        let is_due = self.ack_due.is_some_and(|due| answers || due <= Instant::now());
+        let is_due = self.requests_ack.take(&self.node.config, answers || self.ack_now);
         if std::mem::take(&mut self.ack_now) || is_due {
-            self.ack_due = None;
             for lane in Carrier::Main.lanes() {
                 if let Some(ack) = state.incoming.ack(*lane) {
                     let mut refused = Vec::new();
@@ -164,7 +162,7 @@ impl LinkEnd for ReceivingEnd {
     }
 
     fn due(&self) -> Option<Instant> {
-        self.ack_due.into_iter().chain(self.resume_due).min()
+        self.requests_ack.due().into_iter().chain(self.resume_due).min()
     }
 
     fn must_acknowledge(&self) -> bool {
@@ -208,7 +206,7 @@ impl ReceivingEnd {
             is_sated,
             pong: None,
             ack_now: false,
-            ack_due: None,
+            requests_ack: DelayedAck::default(),
             resume_due: None,
         }
     }

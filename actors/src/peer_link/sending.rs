@@ -12,9 +12,10 @@ use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{WireError, link as frames};
 
+use super::delayed_ack::DelayedAck;
 use super::stall_watch::{Check, StallWatch};
 use crate::peer_link::buffers::WriteBuffer;
-use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
+use crate::peer_link::connection::{KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::peer_link::{LinkCapacity, LinkNode, connection};
 use crate::runtime::main_user::MainUser;
 use crate::runtime::{Core, now};
@@ -27,12 +28,6 @@ use crate::streams::StreamError;
 /// the reply lists the sequence numbers of the messages that the peer has rejected.
 pub(super) const MAX_WELCOME: usize = 256 * 1024;
 
-/// Number of unacknowledged answers that triggers an immediate acknowledgement. The peer buffers answers
-/// until they are acknowledged.
-const MAX_UNACKED_ANSWERS: u64 = 256;
-/// Total size of the unacknowledged answers that triggers an immediate acknowledgement, in bytes.
-const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
-
 /// Interval at which an active connection requests a new reading of the peer's clock.
 const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -42,13 +37,9 @@ pub(super) struct SendingEnd {
     capacity: Arc<LinkCapacity>,
     link: Arc<Link>,
     addr: SocketAddr,
-    /// Two counters: the number of responses that this node has received, and the number of those responses
-    /// that it has acknowledged.
-    answers: (u64, u64),
-    /// Total size of the responses that this node has received but not yet acknowledged, in bytes.
-    unacknowledged: usize,
-    /// The deadline for acknowledging the received responses.
-    answers_due: Option<tokio::time::Instant>,
+    /// The number of responses that this node has received.
+    answers: u64,
+    answers_ack: DelayedAck,
     /// The token and send time of the outstanding ping.
     ping: Option<(u64, Instant)>,
     /// The time at which the last ping was sent.
@@ -92,9 +83,8 @@ impl SendingEnd {
             capacity: node.capacity.clone(),
             link: link.clone(),
             addr,
-            answers: (answers, answers),
-            unacknowledged: 0,
-            answers_due: None,
+            answers,
+            answers_ack: DelayedAck::default(),
             ping: None,
             pinged: None,
             round_trip: None,
@@ -127,10 +117,9 @@ impl LinkEnd for SendingEnd {
                 }
             }
             Frame::Answer { number, lane, question, how, payload } => {
-                self.answers.0 = self.link.answered(&self.node, number, (lane, question), how, payload)?;
+                self.answers = self.link.answered(&self.node, number, (lane, question), how, payload)?;
                 self.idle = None;
-                self.unacknowledged += payload.len();
-                self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + ACK_DELAY);
+                self.answers_ack.add(1, payload.len());
             }
             Frame::Pong(token) => {
                 if let Some((sent, since)) = self.ping.take()
@@ -227,12 +216,8 @@ impl LinkEnd for SendingEnd {
             self.watch.start();
         }
 
-        let many = self.answers.0 - self.answers.1 >= MAX_UNACKED_ANSWERS
-            || self.unacknowledged >= MAX_UNACKED_ANSWER_BYTES;
-        let is_due = |due: &mut tokio::time::Instant| many || !out.is_empty() || due.into_std() <= at;
-        if self.answers_due.take_if(is_due).is_some() {
-            (self.answers.1, self.unacknowledged) = (self.answers.0, 0);
-            begin(&Frame::Answered(self.answers.0), 0, out.frames());
+        if self.answers_ack.take(&self.node.config, !out.is_empty()) {
+            begin(&Frame::Answered(self.answers), 0, out.frames());
         }
         Ok(())
     }
@@ -270,7 +255,7 @@ impl LinkEnd for SendingEnd {
     }
 
     fn due(&self) -> Option<tokio::time::Instant> {
-        self.answers_due
+        self.answers_ack.due()
     }
 
     fn main_user<R>(&mut self, look: impl FnOnce(&mut MainUser) -> R) -> R {
