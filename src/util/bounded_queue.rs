@@ -68,6 +68,11 @@ impl<T> BoundedQueue<T> {
         std::mem::take(&mut self.items).into_iter().map(|(item, _)| item)
     }
 
+    /// Frees the memory for more than `len` items, unless it is in use.
+    pub fn shrink_to(&mut self, len: usize) {
+        self.items.shrink_to(len);
+    }
+
     /// Returns the number of items.
     pub fn len(&self) -> usize {
         self.items.len()

@@ -302,6 +302,8 @@ impl<T: Handled> HandlerQueue<T> {
         let before = waiting.items.bytes();
         if waiting.items.len() <= max && bytes + before <= PAUSE_BYTES {
             std::mem::swap(taken, &mut waiting.items);
+            // Both lists would otherwise keep the memory of the largest burst.
+            taken.shrink_to(PAUSE_DEPTH);
             bytes += before;
         }
         while taken.len() < max
