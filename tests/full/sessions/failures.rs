@@ -27,6 +27,23 @@ async fn acknowledged_changes_survive_a_crash_and_writes_resume(cluster: TestClu
     assert_everywhere(&cluster, &new, Some("joe"));
 }
 
+/// A logout of `tower-sessions` makes two writes, and these replicas leave without draining their requests. A replica
+/// that begins to leave between the writes responds with status 503, and a proxy then tries another replica.
+async fn logout_behind_proxy(cluster: &TestCluster, number: usize, cookie: &str) {
+    let mut replicas = cluster.replicas();
+    replicas.retain(|replica| {
+        replica.is_ready() && replica.app::<ClusterSessionStore>().sync_state().is_synced()
+    });
+    let replica = &replicas[number % replicas.len()];
+
+    let site = Site::new(Adapter::of(cluster), replica.app());
+    let response = site.send("logout", cookie).await;
+    if response.status == 503 && matches!(site.adapter, Adapter::Tower) && !replica.is_ready() {
+        return logout(&ready_sites(cluster)[0], cookie).await;
+    }
+    assert_eq!(response.status, 401, "{:?}: {response:?}", site.adapter);
+}
+
 /// Logs users in, and every second user out, on changing replicas while `deploy` runs.
 async fn deploy_under_traffic(cluster: &TestCluster, deploy: &Deploy) {
     cluster.start(3, app).await;
@@ -48,7 +65,7 @@ async fn deploy_under_traffic(cluster: &TestCluster, deploy: &Deploy) {
             assert_everywhere(cluster, &cookie, Some("ann"));
             let user = (number % 2 == 0).then_some("ann");
             if user.is_none() {
-                logout(&replica(1), &cookie).await;
+                logout_behind_proxy(cluster, number + 1, &cookie).await;
                 assert_everywhere(cluster, &cookie, None);
             }
             sessions.push((cookie, user));
