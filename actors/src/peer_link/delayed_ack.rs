@@ -5,9 +5,13 @@ use std::time::Duration;
 use memberlist_protocol::config::Config;
 use tokio::time::Instant;
 
-/// The longest delay. It covers the gaps between requests if a node spreads its traffic over many peers. A leave may
-/// take this much longer.
-const MAX_DELAY: Duration = Duration::from_millis(20);
+/// The usual delay. A longer delay could fill the queue of a peer that has lower limits than this node.
+const DELAY: Duration = Duration::from_millis(5);
+
+/// The delay for a single short message, which takes next to no room in any queue. It covers the gaps between requests
+/// if a node spreads its traffic over many peers. A leave may take this much longer.
+const LONG_DELAY: Duration = Duration::from_millis(20);
+const MAX_BYTES_FOR_LONG_DELAY: usize = 1024;
 
 /// The number of unacknowledged messages, and their total size in bytes, at which the delay ends.
 const MAX_COUNT: usize = 256;
@@ -22,7 +26,7 @@ const QUEUE_DIVISOR: usize = 8;
 pub(super) struct DelayedAck {
     count: usize,
     bytes: usize,
-    due: Option<Instant>,
+    since: Option<Instant>,
 }
 
 impl DelayedAck {
@@ -30,17 +34,18 @@ impl DelayedAck {
     pub(super) fn add(&mut self, count: usize, bytes: usize) {
         self.count += count;
         self.bytes += bytes;
-        self.due.get_or_insert_with(|| Instant::now() + MAX_DELAY);
+        self.since.get_or_insert_with(Instant::now);
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        self.due
+        let is_short = self.count == 1 && self.bytes <= MAX_BYTES_FOR_LONG_DELAY;
+        Some(self.since? + if is_short { LONG_DELAY } else { DELAY })
     }
 
     /// Returns whether the caller must send the acknowledgement now. `is_sending` tells whether other frames are about to
     /// be sent.
     pub(super) fn take(&mut self, config: &Config, is_sending: bool) -> bool {
-        let Some(due) = self.due else { return false };
+        let Some(due) = self.due() else { return false };
         let is_due = is_sending
             || self.count >= MAX_COUNT.min(config.peer_queue_depth / QUEUE_DIVISOR)
             || self.bytes >= MAX_BYTES.min(config.peer_queue_bytes / QUEUE_DIVISOR)
@@ -66,12 +71,15 @@ mod tests {
         assert!(ack.take(&config, true));
         assert!(!ack.take(&config, true));
 
-        ack.add(1, 1);
-        advance(MAX_DELAY - Duration::from_millis(1)).await;
-        ack.add(1, 1);
-        assert!(!ack.take(&config, false));
-        advance(Duration::from_millis(1)).await;
-        assert!(ack.take(&config, false));
+        let short = MAX_BYTES_FOR_LONG_DELAY;
+        for (bytes, later_messages, delay) in [(short, 0, LONG_DELAY), (short + 1, 0, DELAY), (1, 1, DELAY)] {
+            ack.add(1, bytes);
+            advance(delay - Duration::from_millis(1)).await;
+            ack.add(later_messages, 0);
+            assert!(!ack.take(&config, false));
+            advance(Duration::from_millis(1)).await;
+            assert!(ack.take(&config, false));
+        }
     }
 
     #[tokio::test(start_paused = true)]
