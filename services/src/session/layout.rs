@@ -55,17 +55,22 @@ fn json_text(value: &[u8]) -> Option<&str> {
 struct Fields<'a>(&'a str);
 
 impl<'a> Fields<'a> {
-    #[inline]
+    #[inline(always)]
     fn number(&mut self, prefix: &str) -> Option<u64> {
         let text = self.0.strip_prefix(prefix)?;
-        let (digits, rest) = text.split_at(text.find(',').unwrap_or(text.len()));
-        let number = digits.parse().ok()?;
-        self.0 = rest;
+        let mut number = 0_u64;
+        let mut digits = 0;
+        for digit in text.bytes().take_while(u8::is_ascii_digit) {
+            number = number.checked_mul(10)?.checked_add((digit - b'0').into())?;
+            digits += 1;
+        }
+
+        self.0 = text.get(digits..).filter(|_| digits > 0)?;
         Some(number)
     }
 
     /// Reads Base64, which has no escapes.
-    #[inline]
+    #[inline(always)]
     fn string(&mut self, prefix: &str) -> Option<&'a str> {
         let (string, rest) = self.0.strip_prefix(prefix)?.split_once('"')?;
         self.0 = rest;

@@ -100,6 +100,7 @@ fn raw_record_leaves_other_layouts_to_serde() {
         r#","new":"}""#,
         r#","id":null"#,
         r#","keep_until":18446744073709551616"#,
+        r#","keep_until":"#,
         ".5",
     ] {
         assert!(!is_read(rest), "{rest}");
