@@ -134,7 +134,7 @@ impl<T> LinkSender<T> {
     ///
     /// # Errors
     /// Returns [`SendBufferFull`] and the message if the buffer is full.
-    #[inline]
+    #[inline(always)]
     pub fn push(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
         if !self.has_room(bytes) {
             return Err((SendBufferFull, message));

@@ -122,7 +122,7 @@ impl NodeShared {
     }
 
     /// Checks that a message of `len` bytes can be sent to `handler`. Returns the link and the lane for it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn link_for(
         &self,
         peer: &NodeId,
