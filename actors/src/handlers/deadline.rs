@@ -35,8 +35,8 @@ impl Deadline {
 
 /// Makes a deadline available to [`Deadline::take`] until the returned guard is dropped.
 #[inline]
-pub(super) fn announce(until: Option<Instant>) -> DeadlineGuard {
-    SENDING.set(until.map(Deadline));
+pub(super) fn announce(until: Instant) -> DeadlineGuard {
+    SENDING.set(Some(Deadline(until)));
     DeadlineGuard
 }
 

@@ -49,8 +49,9 @@ impl ExcessBytes {
     /// Updates the total of excess bytes after one queue's size has changed from `before` to `after` bytes.
     #[inline]
     fn note(&self, before: usize, after: usize) {
-        let (before, after) = (before.saturating_sub(PAUSE_BYTES), after.saturating_sub(PAUSE_BYTES));
-        if after != before {
+        if before > PAUSE_BYTES || after > PAUSE_BYTES {
+            let before = before.saturating_sub(PAUSE_BYTES);
+            let after = after.saturating_sub(PAUSE_BYTES);
             self.used.fetch_add(after.wrapping_sub(before), Relaxed);
         }
     }

@@ -396,7 +396,7 @@ impl<T: Handled, C> RequestWindow<T, C> {
         slots.next += 1;
         self.has_deadlines |= until.is_some();
 
-        let sending = deadline::announce(until);
+        let sending = until.map(deadline::announce);
         let request = slot.to.send(message);
         slot.request.as_mut().set(Some(request));
         slot.state = SlotState::Pending;
