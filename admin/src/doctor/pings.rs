@@ -3,6 +3,9 @@
 //! The failure detector probes each peer only every few seconds, so its loss rate is imprecise and stays high
 //! long after a repair. A lost probe therefore only starts a measurement: each periodic check then sends the
 //! peer a series of pings, until enough consecutive pings are answered.
+//!
+//! In a cluster of up to 50 nodes, one series is enough, so a finding about packet loss ends about ten seconds
+//! after the repair. Larger clusters send fewer pings per node, so the finding lasts longer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
