@@ -33,7 +33,7 @@ metadata:
 spec:
   serviceName: memberlist
   replicas: 3
-  # A node with seeds is ready only after it has found a peer, so starting the pods one by one would deadlock.
+  # The pods search for each other at startup, so no pod should wait until another pod is ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels:

@@ -30,19 +30,38 @@ const MAX_REQUESTS: usize = 64;
 
 /// HTTP routes that let operators and the `memberlist` CLI query and change a node.
 ///
+/// Most applications start an [`AdminServer`](crate::AdminServer), and get this handle from
+/// [`AdminServer::admin`](crate::AdminServer::admin). Create an `Admin` yourself only if the routes must be part
+/// of your own actix-web server, for example behind its authentication:
+///
 /// ```no_run
-/// use actix_memberlist::Cluster;
+/// use actix_memberlist::ClusterBuilder;
 /// use actix_memberlist_admin::{Access, Admin};
 /// use actix_web::{App, HttpServer};
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let node = Cluster::builder("a").start().await?;
+/// let node = ClusterBuilder::from_env()?.start().await?;
 /// let (admin, access) = (Admin::new(&node)?, Access::Token(std::env::var("ADMIN_TOKEN")?.parse()?));
 /// let app = move || App::new().service(admin.scope("/cluster", access.clone()));
 /// HttpServer::new(app).bind("127.0.0.1:8080")?.run().await?;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// The CLI then needs the address and the token:
+///
+/// ```sh
+/// MEMBERLIST_TOKEN=$ADMIN_TOKEN memberlist --url http://127.0.0.1:8080/cluster members
+/// ```
+///
+/// # The leave command
+///
+/// In a graceful shutdown, routes on the application's own server stop before the node leaves. `memberlist leave`
+/// therefore returns as soon as the shutdown has begun, and the route responds with status 202. With an
+/// `AdminServer`, the command waits for the leave.
+///
+/// An application that runs no [`GracefulShutdown`](actix_memberlist::GracefulShutdown) keeps running outside the
+/// cluster. It should exit when [`left`](Self::left) returns.
 #[derive(Clone)]
 pub struct Admin(Arc<AdminState>);
 

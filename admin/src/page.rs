@@ -1,4 +1,8 @@
 //! The live page, which is served as one document so that it works under any path prefix.
+//!
+//! Membership changes appear immediately. An open page also runs `doctor`, which queries every member: every 10 s,
+//! every 3 s while there is a problem, and after each membership change. The minimum interval is 1 s, plus 1 s per
+//! 100 members.
 
 use actix_web::HttpResponse;
 

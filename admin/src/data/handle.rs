@@ -27,11 +27,32 @@ use super::exposed_map::ExposedMap;
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let node = ClusterBuilder::from_env()?.start().await?;
 /// let server = AdminServer::start(&node)?;
-/// let flags = node.shared_map_with::<String, bool>("flags", MapOptions::new()).await?;
+/// let options = MapOptions::new().with_readiness_check();
+/// let flags = node.shared_map_with::<String, bool>("flags", options).await?;
 /// server.admin().data().expose_map(&flags);
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Commands and routes
+///
+/// | command of the CLI | route | method |
+/// |---|---|---|
+/// | `maps` | `GET /v1/maps` | `maps` |
+/// | `maps flags`, `maps flags get KEY` | `GET /v1/maps/flags`, with `?key=KEY` | `entries`, `entry` |
+/// | `maps flags set KEY VALUE`, `maps flags delete KEY` | `POST /v1/maps/flags/set`, `../delete`, with `{"key":"beta","value":true}` or only the key | `set_entry`, `delete_entry` |
+/// | `maps flags export`, `maps flags import FILE` | `GET /v1/maps/flags/export`; `POST ../import?replace=false&dry_run=false`, with the file | `export`, `import`, `check_import` |
+/// | `jobs` | `GET /v1/jobs` | `jobs` |
+/// | `jobs run NAME`, `jobs pause NAME --for 2h`, `jobs resume NAME` | `POST /v1/jobs/NAME/run`, `../resume`; `../pause`, with `{"seconds":7200}` or `{}` | `run_job`, `pause_job`, `resume_job` |
+/// | `sessions` | `GET /v1/sessions` | `sessions` |
+/// | `sessions end user=ann` | `POST /v1/sessions/end`, with `{"field":"user","value":"ann"}` | `end_sessions` |
+/// | `rate-limits` | `GET /v1/rate-limits` | `rate_limiters` |
+/// | `rate-limits logins ann` | `GET /v1/rate-limits/logins?key=ann` | `rate_limit` |
+/// | `rate-limits logins ann --reset` | `POST /v1/rate-limits/logins/reset`, with `{"key":"ann"}` | `reset_rate_limit` |
+/// | `actors` | `GET /v1/actors` | `actors` |
+/// | `actors cart user-42` | `GET /v1/actors/cart?key=user-42` | `owner_of` |
+/// | `actors cart user-42 --delete` | `POST /v1/actors/cart/delete`, with `{"key":"user-42"}` | `delete_state` |
+/// | `topics` | `GET /v1/topics` | `topics` |
 pub struct ClusterData {
     pub(super) node: Cluster,
     pub(super) maps: Mutex<BTreeMap<String, Arc<dyn ExposedMap>>>,
