@@ -107,7 +107,8 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     }
 }
 
-/// Joins through the seeds, retrying until the join succeeds.
+/// Joins through the seeds, retrying until the join succeeds. `ClusterBuilder::seeds` retries too, but this
+/// example prints the result of each attempt.
 async fn join(node: &Cluster, seeds: &[Seed], out: Output) {
     let seeds: Vec<_> = seeds.iter().map(Seed::to_string).collect();
     let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();

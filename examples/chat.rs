@@ -29,6 +29,9 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for the last broadcast to spread, and then for the leave message.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+// These messages keep the binary encoding, so that earlier builds of this example can read them. Give a
+// new type `#[peer_message(json)]`, which lets a later release add fields.
+
 /// A line broadcast to all members.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -116,6 +119,7 @@ async fn chat(options: Options) -> Result<(), Error> {
     let screen = Screen { own: options.name.clone() }.start();
     let _subscriptions = (
         node.subscribe(screen.clone().recipient(), Replay::None)?,
+        // Unlike `serve`, this passes the sender, whose name the screen prints.
         node.serve_from::<Say>(screen.clone().recipient())?,
         node.serve_from::<Tell>(screen.clone().recipient())?,
     );

@@ -313,7 +313,8 @@ impl Scenario {
         &self.steps[self.steps.len() - 1]
     }
 
-    /// Joins all nodes concurrently through the first node.
+    /// Joins all nodes concurrently through the first node. The nodes start without `ClusterBuilder::seeds`, so
+    /// that the join can be timed as a step of its own.
     fn join(&self) {
         let seed = self.nodes[0].view().local().addr.to_string();
         for node in &self.nodes[1..] {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use actix_memberlist::channel;
 use actix_memberlist::prelude::*;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -26,20 +26,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let builder = |name| Cluster::builder(name).bind_addr("127.0.0.1:0");
     let strikes = Strikes::default();
     let greeter = handler_fn(async |Greet(name)| format!("hello, {name}"));
-    let ann = builder("ann").strikes(strikes.clone()).serve(greeter).start().await?;
+    let ann = builder("ann").strikes(strikes.clone()).start().await?;
+    ann.serve::<Greet>(greeter)?.detach();
     let member = ann.view().local().clone();
 
-    let peers = [builder("bob").start().await?, builder("carol").start().await?];
-    for peer in &peers {
-        peer.join(&[&member.addr.to_string()]).await?;
-    }
+    let bob = builder("bob").seeds(member.addr).start().await?;
+    let carol = builder("carol").seeds(member.addr).start().await?;
+    let peers = [bob, carol];
 
     // Follow each peer's membership events from the moment when the cluster is complete.
     let mut event_streams = Vec::new();
     for peer in &peers {
         assert!(peer.ready(Until::Members(3), TIMEOUT).await?, "the cluster has not formed");
-        let mut events = Box::pin(peer.events(Replay::Snapshot));
-        let _snapshot = events.next().await;
+        let (subscriber, mut events) = channel();
+        peer.subscribe(subscriber, Replay::Snapshot)?.detach();
+        let _snapshot = events.recv().await;
         event_streams.push(events);
     }
 
@@ -52,7 +53,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let to_ann = peer.peer(&member.id).ok_or("ann is no longer a member")?;
         let response = to_ann.ask(&Greet(name.clone()), TIMEOUT).await?;
 
-        let event = events.next().now_or_never();
+        let event = events.recv().now_or_never().map(|received| received.map(|(event, _)| event));
         assert!(event.is_none(), "{name} noticed {event:?}");
         println!("{name} noticed nothing, and ann responds: {response}");
     }

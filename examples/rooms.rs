@@ -23,6 +23,9 @@ use common::terminal::{printable, read_lines, text};
 
 type Error = Box<dyn std::error::Error>;
 
+// This message keeps the binary encoding, so that earlier builds of this example can read it. Give a
+// new type `#[peer_message(json)]`, which lets a later release add fields.
+
 /// A line published to a room.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]

@@ -28,6 +28,9 @@ type Error = Box<dyn std::error::Error>;
 /// Timeout for one job.
 const JOB_TIMEOUT: Duration = Duration::from_secs(2);
 
+// This message keeps the binary encoding, so that earlier builds of this example can read it. Give a
+// new type `#[peer_message(json)]`, which lets a later release add fields.
+
 /// A request for the sum of the digits of the factorial of a number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(String, u64)")]
@@ -105,6 +108,7 @@ async fn work(options: Options, jobs: u64) -> Result<(), Error> {
     let services = Services::start(&node).await?;
     let worker = services.register::<Job>("worker", Worker(options.name.clone()).start())?;
     if jobs == 0 {
+        // A worker has no HTTP server to drain, so it needs no `GracefulShutdown`.
         node.shutdown_on_signal(Duration::from_secs(5), || async {}).await?;
         return Ok(());
     }

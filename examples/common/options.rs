@@ -1,4 +1,6 @@
 //! Command-line options for examples that run a single node.
+//!
+//! Flags make it easy to start several nodes by hand. A deployed service calls `ClusterBuilder::from_env` instead.
 
 use std::net::Ipv4Addr;
 
@@ -85,6 +87,9 @@ impl Options {
     }
 
     /// Joins the cluster through the seeds, if there are any.
+    ///
+    /// The terminal examples join once, so that a wrong address or key ends them with an error. A service passes
+    /// its seeds to the builder instead, as [`searching`](Self::searching) does.
     pub async fn join(&self, node: &Cluster) -> Result<(), JoinError> {
         if self.seeds.is_empty() {
             return Ok(());

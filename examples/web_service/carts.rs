@@ -22,6 +22,9 @@ const MAX_BYTES: usize = 256 << 10;
 const MAX_CARTS: usize = 200_000;
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 
+// These messages keep the binary encoding, so that earlier builds of this example can read them. Give a
+// new type `#[peer_message(json)]`, which lets a later release add fields.
+
 /// Adds an item. The result is all items, or `None` if the cart is full.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Vec<String>>")]

@@ -25,6 +25,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+// Binary instead of `json`, for the same reason as the messages in carts.rs.
 #[peer_message(kind = "shop.Announcement/1")]
 struct Announcement(String);
 
