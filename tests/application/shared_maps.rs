@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 mod bad_holders;
 mod defaults;
 mod expiry;
+mod failures;
 mod faulty_holders;
 mod flush;
 mod holders;

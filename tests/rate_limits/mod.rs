@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 mod campaign;
 mod late_owners;
+mod losses;
 mod resets;
 
 const BURST: u32 = 12;
@@ -334,6 +335,7 @@ fn each_side_of_a_partition_admits_at_most_one_burst() {
         };
         let (least, most) = flood_during(&cluster, partition, secs(60)).await;
         assert!(least >= BURST && most <= 2 * BURST, "{least} to {most}");
+        assert!(most > BURST, "both sides should allow requests");
     });
 }
 

@@ -27,6 +27,27 @@ async fn acknowledged_changes_survive_a_crash_and_writes_resume(cluster: TestClu
     assert_everywhere(&cluster, &new, Some("joe"));
 }
 
+#[cluster_test(seeds = 3)]
+async fn acknowledged_changes_survive_the_loss_of_a_machine_with_two_replicas(cluster: TestCluster) {
+    let [a, b, c, _, _] = start(&cluster).await;
+    let ended = login(&b, "bob").await;
+    logout(&b, &ended).await;
+    let kept = login(&a, "ann").await;
+
+    for replica in &cluster.replicas()[..2] {
+        cluster.network().unplug(replica.addr());
+    }
+    cluster.kill(0).await;
+    cluster.kill(0).await;
+    assert_everywhere(&cluster, &kept, Some("ann"));
+    let new = login(&c, "joe").await;
+
+    cluster.run_for(SETTLE).await;
+    assert_everywhere(&cluster, &kept, Some("ann"));
+    assert_everywhere(&cluster, &ended, None);
+    assert_everywhere(&cluster, &new, Some("joe"));
+}
+
 /// A logout of `tower-sessions` makes two writes, and these replicas leave without draining their requests. A replica
 /// that begins to leave between the writes responds with status 503, and a proxy then tries another replica.
 async fn logout_behind_proxy(cluster: &TestCluster, number: usize, cookie: &str) {

@@ -1,0 +1,68 @@
+//! Which writes survive a crash, the loss of a machine, and a stop of all replicas.
+
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::{Cluster, MapOptions, SharedMap, cluster_test};
+use memberlist_tests::secs;
+
+use super::open_with;
+
+type Numbers = SharedMap<u32, u32>;
+
+async fn app(node: Cluster) -> Numbers {
+    open_with(&node, MapOptions::new().with_readiness_check()).await
+}
+
+/// Starts the replicas, and flushes the entry `(1, 1)` on replica 0.
+async fn start_and_write(cluster: &TestCluster, replicas: usize) {
+    cluster.start(replicas, app).await;
+    cluster.run_for(secs(5)).await;
+
+    let map: Numbers = cluster.app(0);
+    map.insert(1, 1).unwrap();
+    assert!(map.flush(secs(1)).await.is_complete());
+}
+
+#[track_caller]
+fn assert_everywhere(cluster: &TestCluster, expected: &[(u32, u32)]) {
+    for replica in cluster.replicas() {
+        assert_eq!(replica.app::<Numbers>().to_vec(), expected);
+    }
+}
+
+#[cluster_test]
+async fn flushed_write_survives_a_crash_of_its_writer(cluster: TestCluster) {
+    start_and_write(&cluster, 3).await;
+
+    cluster.kill(0).await;
+    assert_everywhere(&cluster, &[(1, 1)]);
+
+    cluster.run_for(secs(120)).await;
+    cluster.start(1, app).await;
+    assert_everywhere(&cluster, &[(1, 1)]);
+}
+
+#[cluster_test]
+async fn loss_of_a_machine_keeps_flushed_writes_and_loses_unsent_writes(cluster: TestCluster) {
+    start_and_write(&cluster, 5).await;
+
+    for replica in &cluster.replicas()[..2] {
+        cluster.network().unplug(replica.addr());
+    }
+    cluster.app::<Numbers>(0).insert(2, 2).unwrap();
+    cluster.kill(0).await;
+    cluster.kill(0).await;
+
+    cluster.run_for(secs(120)).await;
+    assert_everywhere(&cluster, &[(1, 1)]);
+}
+
+#[cluster_test]
+async fn stop_of_all_replicas_loses_a_map_without_a_file(cluster: TestCluster) {
+    start_and_write(&cluster, 2).await;
+
+    assert!(cluster.terminate(0, secs(10)).await.lost_maps.is_empty());
+    assert_eq!(cluster.terminate(0, secs(10)).await.lost_maps, ["map"]);
+
+    cluster.start(2, app).await;
+    assert_everywhere(&cluster, &[]);
+}
