@@ -67,8 +67,8 @@ impl Services {
     /// replicas that start a limiter with this name.
     ///
     /// The allowance returns evenly: with 100 requests a minute, a key gains one request every 0.6 s. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md) lists the
-    /// guarantees.
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md) has
+    /// more examples.
     ///
     /// ```
     /// # use {actix_memberlist_services::Services, std::time::Duration};
@@ -107,6 +107,14 @@ impl RateLimiterBuilder {
     ///
     /// A key is stored only until its whole burst is available again. If the limiter is full, it forgets the keys
     /// with the least usage, but never a key whose requests are being refused.
+    ///
+    /// A key takes 16 to 32 bytes on its owner, whatever its length, and as much on each replica that
+    /// remembers its refusal. The default needs at most 16 MiB on each replica. While owners do not answer, a
+    /// replica can need twice that in addition.
+    ///
+    /// The keys are hashed to 1,024 slots of equal capacity, and the limiter logs a warning when a slot
+    /// forgets keys. If refused keys fill a slot, its other keys share one limit until there is room again.
+    /// The hash is public, so a client can aim at a slot. Raise `max_keys` to make that more expensive.
     pub fn max_keys(self, keys: usize) -> Self {
         Self { max_keys: keys.clamp(MAX_KEYS.0, MAX_KEYS.1), ..self }
     }
@@ -117,6 +125,29 @@ impl RateLimiterBuilder {
     /// After the timeout, this replica decides from its share of the limit, which is the rate and the burst divided by
     /// the number of replicas. [`whole_burst_without_owner`](Self::whole_burst_without_owner) and
     /// [`refuse_without_owner`](Self::refuse_without_owner) change that. If both are called, the later call applies.
+    ///
+    /// While an owner is stalled, each of its keys can get one extra burst. A key can get more in these
+    /// cases:
+    ///
+    /// - A share always has room for one request whose cost fits into the burst. If that cost times the
+    ///   number of replicas exceeds the burst, the shares add up to more than the limit. The same is true if
+    ///   replicas that are not eligible still receive requests, because only the eligible replicas are
+    ///   counted.
+    /// - If an owner always answers too late, its keys can get up to twice their rate. Raise `timeout` in
+    ///   that case.
+    /// - If two replicas cannot reach each other but both remain members, each keeps deciding from its share
+    ///   for the other's keys, in addition to the owner's limit.
+    ///
+    /// A key can get less than its limit in these cases:
+    ///
+    /// - Retries that are refused without the owner do not use up the key's allowance. A late owner can still
+    ///   count the requests that a replica sent before its first timeout for that key, or that competed for
+    ///   the last request of a share. By default, it can also count an allowed request more than once.
+    /// - For about 0.1 s after a late owner has recovered, a request beyond the replica's share needs two
+    ///   round trips. If they exceed `timeout`, the request is refused, and can still be counted.
+    /// - By default, a used share returns only at the replica's share of the rate. With ten replicas, that
+    ///   takes ten times as long as for the owner's burst, so a second fault in that time finds less than a
+    ///   whole share.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -128,6 +159,9 @@ impl RateLimiterBuilder {
     /// Use this for pages and APIs, where a client sends many requests over one connection, and a short stall of
     /// another replica should refuse none of them. Never use it for logins, because a client that reaches all replicas
     /// then gets one extra burst from each.
+    ///
+    /// A client within its limit that sends at most one burst during a fault is not refused. For the next
+    /// fault, that burst returns at the whole rate, from about 0.1 s after the owner answers in time again.
     #[doc(alias = "fail open")]
     pub fn whole_burst_without_owner(self) -> Self {
         Self { fallback: Fallback::WholeBurst, ..self }

@@ -23,6 +23,17 @@ const LOCAL_NAT64_PREFIX: [u16; 3] = [0x64, 0xff9b, 1];
 /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/rate-limits.md#client-addresses) has
 /// the settings for common platforms.
 ///
+/// The warnings and their fixes are:
+///
+/// - "a request did not come from a listed proxy": Add the proxy's network to `behind`.
+/// - "a listed proxy sent no client address": Make the proxy write the header, or correct `header` or `hops`.
+/// - "a request was forwarded by an unlisted address": Set `hops` or `header`.
+/// - "the address of a client is unknown": List `unix` for a Unix socket. In axum, use `serve_axum`, or
+///   provide `ConnectInfo`.
+///
+/// A health check or a forged header can cause a warning although the settings are correct. There is no
+/// warning if `hops` is too low, or if you use `direct` behind a proxy that sends no `X-Forwarded-For`.
+///
 /// ```
 /// # use actix_memberlist_services::rate_limit::{ClientAddress, InvalidProxy};
 /// let clients = ClientAddress::behind(["10.0.0.0/8"])?;
@@ -131,6 +142,8 @@ impl ClientAddress {
 
     /// Sets the /96 prefix of a translator through which IPv4 clients reach the service. The key of such a client is
     /// its IPv4 address. The well-known prefix `64:ff9b::` always applies.
+    ///
+    /// Within `64:ff9b:1::/48`, the key is the whole IPv6 address by default.
     #[doc(alias = "SIIT")]
     #[must_use]
     pub fn nat64_prefix(self, prefix: Ipv6Addr) -> Self {

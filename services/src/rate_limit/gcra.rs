@@ -11,6 +11,11 @@ use serde::{Deserialize, Serialize};
 pub(super) type Nanos = u64;
 
 /// The result of a [check](super::RateLimiter::check).
+///
+/// Each replica remembers a refusal until its retry time.
+/// A remembered refusal does not know of cheaper requests that other replicas have allowed since, so its
+/// `remaining` and `retry_after` can be optimistic. The same is true of `remaining` for a cost above the
+/// burst, which a replica refuses without asking the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use = "the request is limited only if you act on the decision"]

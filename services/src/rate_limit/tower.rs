@@ -39,6 +39,9 @@ pub struct RateLimitService<S, F> {
 impl RateLimiter {
     /// Returns a layer for tower and axum that responds with status 429 and `Retry-After` to a request beyond the
     /// limit. `key` returns the key of a request, or `None` if the request is not limited.
+    ///
+    /// Use this for a key that is in the request, such as an API token. To limit client addresses in axum,
+    /// use `layer_by_address`.
     pub fn layer<B, F: Fn(&Request<B>) -> Option<String>>(&self, key: F) -> RateLimitLayer<F> {
         RateLimitLayer { limiter: self.clone(), key, headers: None }
     }

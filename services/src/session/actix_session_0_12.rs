@@ -42,7 +42,8 @@ fn from_state(state: State) -> SessionState {
 impl ClusterSessionStore {
     /// Returns a builder for the middleware of `actix-session` 0.12, with the store's TTL and the cluster's cookie key.
     ///
-    /// Prefer [`ClusterSessionMiddleware`], because the plain middleware has these limits:
+    /// Use this only if other code requires the type `SessionMiddleware`. Otherwise, use
+    /// [`ClusterSessionMiddleware`], because the plain middleware has these limits:
     ///
     /// - It cannot change its cookie key. If it was built before the replica learned the key, and the cluster key has
     ///   changed since the first replica started, then its key is wrong. The replica then logs an error, refuses
@@ -59,6 +60,8 @@ impl ClusterSessionStore {
 
     /// Returns a builder like [`middleware`](Self::middleware), with your own cookie key. Pass the same key on every
     /// replica.
+    ///
+    /// Unless other code requires the type `SessionMiddleware`, use [`ClusterSessionMiddleware::cookie_key`].
     pub fn middleware_with_key(&self, key: Key) -> SessionMiddlewareBuilder<Self> {
         self.builder(key, None)
     }

@@ -4,6 +4,10 @@
 //! revocations up to some time, it therefore lists the sessions from before that time that are still valid. On
 //! every replica, an older session that is not on the list has ended. Unlike the revocations, a list does not
 //! grow with the number of logouts.
+//!
+//! A list also lacks the sessions that expired on its side over an hour ago, although the other side has
+//! extended them. A replica that is cut off from all peers therefore postpones the eviction until its budget
+//! is almost full.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::RwLock;

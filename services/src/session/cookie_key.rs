@@ -1,4 +1,8 @@
 //! The cookie key that all replicas agree on.
+//!
+//! `actix-session` encrypts its cookie, which holds only a session key with 178 random bits. The first
+//! replica derives the cookie key from the cluster key, and later replicas adopt that cookie key. A rotation
+//! of the cluster key therefore ends no session.
 
 use std::sync::{Arc, Mutex, Weak};
 

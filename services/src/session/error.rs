@@ -9,6 +9,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). `actix-session` gets it inside an
 /// `anyhow::Error`, and `tower-sessions` gets its message. It never contains a session's key or state.
+///
+/// This library's middlewares respond with status 503 if another replica could serve the request, and with
+/// status 500 otherwise. Errors are logged at most every ten seconds.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {

@@ -12,7 +12,48 @@
 //! [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does, because a node that is leaving refuses writes.
 //!
 //! The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/sessions.md) has an example for
-//! each framework, and describes the guarantees, the capacity, and what happens in deploys, crashes and partitions.
+//! each framework, and describes the capacity. The
+//! [guarantees](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/guarantees.md#sessions)
+//! describe what happens in deploys, crashes and partitions.
+//!
+//! # Concurrent requests
+//!
+//! - An extension of the TTL waits for the other replicas only if it shortens the TTL, or if the session is
+//!   about to expire.
+//! - An extension does not undo a change, unless a partition separates the two for over an hour.
+//! - A logout also ends concurrent renewals.
+//! - A renewal ends the old key. For ten seconds, a request that still has the old key does not overwrite the
+//!   new cookie, unless it renews or ends the session itself. That request never gets a key for the renewed
+//!   state, and a logout with the old key after the renewal has no effect.
+//!
+//! # A replica that lacks a session
+//!
+//! After a pause, in a partition or with an old disk, a replica can get a valid cookie before it has the
+//! session. If the session is under an hour old, the replica first asks its peers, for about a second. After
+//! a failed attempt, the replica does not ask for ten seconds. If the session does not arrive, the request
+//! has an empty session:
+//!
+//! - A request that only reads keeps its cookie, so the user stays logged in.
+//! - A logout ends the session when the copies merge. With axum, it misses a renewal that a copy of the
+//!   cookie gets in the meantime.
+//! - A request that stores something, such as the token of a login form, gets a new session and cookie. The
+//!   user must then log in again.
+//! - `clear` and `remove` have no effect.
+//!
+//! While a member is suspect or dead, the same applies to a session that appears to have expired, because
+//! that member may have extended it. Otherwise, axum removes such a cookie. It also assumes that a missing
+//! session has expired after its first TTL.
+//!
+//! # Without this library's middleware
+//!
+//! Use the framework's own middleware alone only if other code requires its type. An unsynced replica then
+//! waits for ten seconds and responds with status 500. A request in flight during a renewal can log the user
+//! out, and with axum, so can a replica that lacks the session. A login without an earlier session is evicted
+//! first until its cookie comes back. A logout that is not final is only logged.
+//!
+//! If you pass the store to `SessionMiddleware::builder` yourself, or omit the `ClusterSessionLayer`, neither
+//! a logout nor `end_where` ends a concurrent renewal, as with Redis. The same applies if a spawned task
+//! makes the first access to a session of `tower-sessions`, or calls `save` after `cycle_id`.
 
 // Each framework uses only a part of the core.
 #![cfg_attr(not(all(feature = "actix-session-0_12", feature = "tower-sessions-0_15")), allow(dead_code))]

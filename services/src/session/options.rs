@@ -84,14 +84,28 @@ impl SessionOptions {
 
     /// Sets the time after which a session key expires even if it is in use or has a longer TTL. Default: 30 days.
     /// It must be at least [`ttl`](Self::ttl). `renew` and `cycle_id` issue a key with a new lifetime.
+    ///
+    /// The store logs one warning if the TTL of a session exceeds this lifetime.
     #[doc(alias = "absolute timeout")]
     pub fn max_lifetime(self, max_lifetime: Duration) -> Self {
         Self { max_lifetime, ..self }
     }
 
     /// Sets the memory budget for all sessions on each replica, in bytes. Default: 80 MiB. That is enough for about
-    /// 70,000 small sessions that are in use. When the budget is full, the sessions of crawlers are evicted first, and
-    /// the sessions that have been unused for longest are evicted last.
+    /// 70,000 small sessions that are in use. When the budget is full, each replica evicts in this order:
+    ///
+    /// 1. Sessions whose cookie has never come back, such as those of crawlers, oldest first. A login that
+    ///    renews the session is exempt. A sixteenth of the budget stays reserved for these sessions, so that
+    ///    login forms keep working. With 200 crawler sessions a second, a form then lasts about 45 seconds. A
+    ///    store that is already evicting idle users extends that to two minutes, with up to a quarter of the
+    ///    budget.
+    /// 2. Expired sessions, which are otherwise dropped after an hour.
+    /// 3. The sessions that have been unused for longest. A read records the use of its session once an hour,
+    ///    and every 30 seconds once half of the budget is used.
+    ///
+    /// A replica with a smaller budget than its peers evicts only its own copies, and asks a replica with a
+    /// larger budget for the sessions that it lacks. If it has no room for the sessions in use or for the
+    /// revocations when it starts, it stays unready, which stops the rollout.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
@@ -102,7 +116,22 @@ impl SessionOptions {
     /// A logout or a renewal adds a revocation of about 225 bytes. The oldest are evicted before the budget is full, but
     /// none that is younger than an hour. The default is therefore enough for 270,000 logouts and renewals an hour.
     ///
-    /// The rules of `end_where` have an additional quarter of this budget, and at least 1 MiB.
+    /// The rules of `end_where` have an additional quarter of this budget, and at least 1 MiB. The default
+    /// is enough for about 80,000 calls a month.
+    ///
+    /// A logout with `tower-sessions` leaves up to two revocations, and a made-up cookie leaves none. When
+    /// the budget for revocations is full, logins still work. A logout still removes the session from all
+    /// reachable replicas, but responds with status 500, because a request in flight could undo it.
+    ///
+    /// Before a replica evicts revocations, it publishes a list of the older sessions that are still valid. A
+    /// list needs about 2 % of the memory of the sessions, in addition to the budgets.
+    ///
+    /// The default budget keeps at least 230,000 revocations, which is three days at 70,000 logouts and
+    /// renewals a day. The guarantees are weaker if a partition lasts longer than the revocations are kept:
+    ///
+    /// - Users who logged in at the beginning of the partition can be logged out when it heals.
+    /// - A session that one side has logged out stays valid if the other side has renewed it, or if all
+    ///   replicas of the first side have restarted since.
     pub fn max_revocation_bytes(self, max_revocation_bytes: usize) -> Self {
         Self { max_revocation_bytes, ..self }
     }
@@ -128,6 +157,18 @@ impl SessionOptions {
     /// created if necessary. Each replica needs a directory of its own, which several stores may share.
     ///
     /// The files have only hashes of session keys, and only their owner can read them. They are not encrypted.
+    ///
+    /// The revocations and the rules of `end_where` are saved too. [`MapOptions::persist`] describes the
+    /// files.
+    ///
+    /// - A login is on the disk of the replica that has served it, and on the other disks about 100 ms later.
+    /// - A logout is on the disk of every replica that has confirmed it. A replica that was down during the
+    ///   logout, and then starts alone, accepts the session until it meets a peer.
+    /// - **Restoring all disks from a backup revives the sessions that have ended since.** Afterwards, call
+    ///   `end_matching(|_| true)`.
+    /// - If a disk fails, logins continue from memory, and `memberlist doctor` reports the failure. If the
+    ///   disk hangs, each login on that replica waits for ten seconds. On that replica, a logout takes effect
+    ///   but responds with status 500. On the other replicas, one logout or renewal waits for five seconds.
     pub fn persist(self, dir: impl Into<PathBuf>) -> Self {
         Self { place: Place::Directory(dir.into()), ..self }
     }

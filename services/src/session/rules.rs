@@ -1,5 +1,9 @@
 //! The rules that make `end_where` final. A rule ends the matching sessions that the call could not see, unless their
 //! [`Stamp`] shows a later login. All times are microseconds since 1970.
+//!
+//! A rule holds the name of the field and a hash of the value. It is kept for `max_lifetime`, plus the
+//! store's TTL and an hour. Each session has a *stamp*, which records when its fields got their values, and
+//! which rules the replica knew then. Renewals inherit the stamp.
 
 use std::collections::BTreeMap;
 use std::sync::{RwLock, RwLockReadGuard};

@@ -21,6 +21,15 @@ use super::upkeep;
 /// each web framework.
 ///
 /// Open the store once at startup, and clone it for each worker. Like a [`Cluster`], it keeps the node running.
+///
+/// A login, a change or a logout waits for every reachable, synced replica. A replica is unreachable if it is
+/// suspect or dead, or has left a write unconfirmed for five seconds.
+///
+/// - Each write takes one round trip to the slowest replica.
+/// - With a broken link, the first login and the first logout wait for five seconds, and later writes arrive
+///   through a third replica.
+/// - A replica whose clock differs from those of most replicas by over an hour becomes unsynced, and the
+///   other replicas do not wait for it.
 #[derive(Clone)]
 pub struct ClusterSessionStore {
     node: Cluster,
@@ -42,6 +51,9 @@ pub(super) enum Caller {
 
 impl ClusterSessionStore {
     /// Opens the store with the default [`SessionOptions`].
+    ///
+    /// This adds no readiness check, so use it only in tests and tools. In a service, use
+    /// [`open_with`](Self::open_with) and [`SessionOptions::with_readiness_check`].
     ///
     /// # Errors
     /// The same errors as [`open_with`](Self::open_with).
@@ -106,6 +118,15 @@ impl ClusterSessionStore {
     ///
     /// A `field` that starts with `/` is a [JSON pointer](Value::pointer), such as `/axum-login.data/user_id`.
     ///
+    /// The call reads all sessions on the caller's task. It affects logins as follows:
+    ///
+    /// - A renewal in the same request counts as a new login, which a concurrent logout does not end.
+    /// - Two overlapping calls for one user can end each other's login.
+    /// - If a replica has not received the rule yet, as in a partition, the rule also ends a login there in
+    ///   the hour after the call. That user must log in again.
+    /// - A login that changes no value of an existing session does not count as new, so a rule that arrives
+    ///   later ends that session.
+    ///
     /// ```
     /// # use actix_memberlist_services::session::{ClusterSessionStore, SessionError};
     /// # async fn log_out_everywhere(store: &ClusterSessionStore) -> Result<(), SessionError> {
@@ -136,6 +157,8 @@ impl ClusterSessionStore {
     ///
     /// This reads every session on the caller's task, and yields regularly. Unlike [`end_where`](Self::end_where), it
     /// misses the sessions that were evicted, or are only on an unreachable replica.
+    ///
+    /// Use this only for a condition that `end_where` cannot express.
     ///
     /// # Errors
     /// Some matching sessions may remain valid after an error, so call this method again.

@@ -10,6 +10,10 @@
 //! - `save` changes only a valid session. As with Redis, it ignores an ID that is unknown, expired or deleted.
 //! - A `save` with an unchanged state, as with `with_always_save`, only extends the session. It neither waits for the
 //!   other replicas nor undoes a concurrent change.
+//!
+//! An ID of `tower-sessions` has 88 random bits, and encodes its creation time and its first TTL. If you sign
+//! or encrypt the cookie, a session that replaces a missing session keeps the old ID, so always call
+//! `cycle_id` at a login.
 
 use std::time::Duration;
 

@@ -115,6 +115,11 @@ impl ClusterSessionMiddleware {
     }
 
     /// Uses your own cookie key. Pass the same key on every replica.
+    ///
+    /// Use this only if you must manage the key yourself. By default, the first replica derives the cookie
+    /// key from the cluster key, and later replicas adopt it. A replica that has started apart may have
+    /// derived another key. The cookies of up to eight such keys keep working. Without a cluster key, the
+    /// cookie key is not secret, but sessions still cannot be forged.
     pub fn cookie_key(self, key: Key) -> Self {
         Self { own_key: Some(key), ..self }
     }

@@ -24,6 +24,9 @@ use crate::session::store::ClusterSessionStore;
 ///   cookie.
 /// - A replica that has not received a session yet does not remove its cookie.
 /// - A logout also ends the session if a concurrent request gives it a new ID.
+///
+/// Use this layer with a tower server other than axum. With axum, use `ClusterSessionStore::layer`, which
+/// includes it.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ClusterSessionLayer {
