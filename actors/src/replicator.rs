@@ -11,6 +11,13 @@
 //! The actor only schedules work. One scheduling pass over a map is called a *turn*. Network and disk
 //! requests run as tasks, and each task schedules another turn when it finishes. Each turn starts all
 //! outstanding work, so no work is lost if the actor or a task panics.
+//!
+//! The modules describe the parts of the protocol:
+//!
+//! - `search` finds the holders, and `fill` and `blame` decide whether a copy is synced.
+//! - `push` and `broadcasts` send writes, and `pull` repairs differences.
+//! - `clocks` describes the effects of clock skew, and `history` those of old files.
+//! - `eviction` has the additions for the session store.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -44,11 +44,16 @@ impl Cluster {
     /// [`sync_state`](SharedMap::sync_state) is `Unsynced`. A [graceful shutdown](crate::GracefulShutdown)
     /// shortens the wait to one second.
     ///
+    /// Give every replica the same seeds, including the first replica. If a node's only seed is the node
+    /// itself, opening a value waits until three seconds after startup. This delay gives existing peers time
+    /// to find the node if it has just restarted. A node without any seeds assumes that it is the first node
+    /// of the cluster.
+    ///
     /// ```
     /// # use std::time::Duration;
     /// # use actix_memberlist::{Cluster, MapOptions, ShareError};
     /// # async fn example(node: Cluster) -> Result<(), ShareError> {
-    /// let options = MapOptions::new().ttl(Duration::from_secs(1800));
+    /// let options = MapOptions::new().ttl(Duration::from_secs(1800)).with_readiness_check();
     /// let sessions = node.shared_map_with::<String, u64>("sessions", options).await?;
     /// sessions.insert("token".into(), 42)?;
     /// assert_eq!(sessions.get("token"), Some(42));
@@ -132,9 +137,13 @@ impl Cluster {
     /// Opens a replicated map without options. If the map is already open on this node, returns that map with
     /// its existing options.
     ///
-    /// Prefer [`shared_map_with`](Self::shared_map_with). Values opened without options share one size limit,
+    /// Use this in tests, or to get another handle to an open map. Otherwise, use
+    /// [`shared_map_with`](Self::shared_map_with). Values opened without options share one size limit,
     /// [`Config::max_shared_state`](crate::Config::max_shared_state). If another node has such a value open
     /// with incompatible types, this node only logs a warning.
+    ///
+    /// `max_shared_state` is 8 MiB by default. The size of an entry is the size of its key and value, plus 16
+    /// bytes. Writes from peers are accepted up to twice the limit.
     ///
     /// # Errors
     /// - [`ShareError::Name`] if the name is empty or too long.
@@ -150,6 +159,8 @@ impl Cluster {
 
     /// Opens a replicated set without options; see [`shared_map`](Self::shared_map).
     ///
+    /// Use this in tests, and [`shared_set_with`](Self::shared_set_with) in a service.
+    ///
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_set<T: Shareable>(&self, name: &str) -> Result<SharedSet<T>, ShareError> {
@@ -158,6 +169,8 @@ impl Cluster {
 
     /// Opens a replicated single value without options; see [`shared_map`](Self::shared_map).
     ///
+    /// Use this in tests, and [`shared_cell_with`](Self::shared_cell_with) in a service.
+    ///
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_cell<T: Shareable>(&self, name: &str) -> Result<SharedCell<T>, ShareError> {
@@ -165,6 +178,8 @@ impl Cluster {
     }
 
     /// Opens a replicated counter without options; see [`shared_map`](Self::shared_map).
+    ///
+    /// Use this in tests, and [`shared_counter_with`](Self::shared_counter_with) in a service.
     ///
     /// # Errors
     /// Returns the same errors as [`shared_map`](Self::shared_map).

@@ -35,6 +35,8 @@ use crate::supervisor::catch;
 /// more than once and in any order, so [`merge`](Self::merge) must be commutative, associative and
 /// idempotent. To resolve conflicts, store a timestamp or a version in each entry, and keep the newer entry.
 ///
+/// To support deletion, store a tombstone in place of the deleted item.
+///
 /// ```
 /// use std::collections::BTreeMap;
 /// use actix_memberlist::SharedValue;
@@ -82,6 +84,9 @@ pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
 /// [`Config::max_shared_state`](crate::Config::max_shared_state) (8 MiB by default), and to half of
 /// [`Config::max_state_size`](crate::Config::max_state_size). A change that could exceed the limit is
 /// refused.
+///
+/// Each update is broadcast, and the whole value is included in every push/pull (the periodic state exchange
+/// between two nodes). Maps do not count towards the limit, except for one checksum for each open map.
 #[doc(alias = "CRDT")]
 pub struct Shared<T: SharedValue>(Arc<SharedValueState<T>>);
 

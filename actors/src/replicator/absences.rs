@@ -2,6 +2,9 @@
 //!
 //! An entry of an outdated file is dropped if it is older than the last sync and a more recent copy lacks it.
 //! The last sync must therefore not advance while a holder is absent that may return with its own file.
+//!
+//! A holder that has left or failed counts as absent until it returns or `dead_retention` has passed. The
+//! last sync also does not advance while this node is isolated.
 
 use memberlist_protocol::internal::SortedMap;
 use memberlist_protocol::membership::{MemberState, Name, View};

@@ -3,6 +3,10 @@
 //! The copy that is at fault becomes unsynced, so that flushes no longer fail because of it. A refusal alone
 //! proves nothing, because the writer may be the one with the wrong clock or the unusual budget. The synced
 //! holders therefore vote, and at most one side of a disagreement gives way.
+//!
+//! The copy becomes unsynced if more holders have a higher limit, or the writer's clock, than agree with this
+//! copy. In a tie, the copy gives way if its clock was set since it last agreed with a peer. For limits, and
+//! for a clock that never agreed, the copy that was synced later gives way.
 
 use std::cmp::Ordering;
 

@@ -1,6 +1,14 @@
 //! Broadcasts this node's writes to a shared map, instead of sending them to each replica. Broadcasts are
 //! used if many members have the map open. They are also used if any member runs version 0.1.2, because that
 //! version does not announce which maps it has open.
+//!
+//! The first write is sent immediately, and subsequent writes are batched. The batching delay is one
+//! millisecond for each member of the cluster, and at least 10 ms. For a large batch, the delay is
+//! `gossip_interval`. If a broadcast is rejected, the node falls back to sending the writes to each holder
+//! directly.
+//!
+//! With more than 32 other holders, a node learns of a new holder from that holder's announcement. Until the
+//! announcement arrives, the node's `flush` does not wait for the new holder.
 
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};

@@ -1,4 +1,17 @@
 //! Compares this node's wall clock with the clock of another holder of a map.
+//!
+//! A new write overrides the writes that its node has seen, even if their timestamps are from a clock that is
+//! ahead. A node never modifies the timestamps that it receives, because they are part of the map's checksum.
+//! A default has the earliest possible timestamp, so it loses on nodes of every version.
+//!
+//! A write to an unknown key is deferred if it is dated more than an hour in the future. A future-dated write
+//! to an existing key is accepted, so that a node whose own clock is behind still receives removals. A node
+//! that has just opened the map also accepts future-dated writes from a synced holder. It does so only if its
+//! own clock agrees with that holder's clock. The lifetime of such an entry or tombstone is extended by the
+//! amount of the skew.
+//!
+//! If a node's clock is set back by more than the TTL, the node lowers its expiry cutoff and pulls the
+//! entries again.
 
 use memberlist_protocol::membership::NodeId;
 

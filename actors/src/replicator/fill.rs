@@ -4,6 +4,13 @@
 //! A copy therefore becomes synced in three steps. It fetches all entries, asks the other holders to wait for
 //! it from now on, and fetches the writes that they have made in the meantime. One more pull from each holder
 //! performs the last two steps.
+//!
+//! If another synced holder has a lower expiry cutoff, the first step fetches that holder's entries too.
+//! After the TTL was raised, it waits about ten seconds for a holder that does not report its cutoff.
+//!
+//! The last step waits for at most three seconds, so that an unresponsive holder cannot keep a copy unsynced.
+//! Such a holder's flushes are then complete without the new holder, until its writes have gone unconfirmed
+//! for five seconds.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

@@ -4,6 +4,15 @@
 //! period, the tombstones of those entries may have expired too. Entries from such a file are therefore
 //! marked as *provisional*. They stay provisional in every copy that receives them. A comparison with a more
 //! recent copy decides whether they are kept or dropped.
+//!
+//! Provisional entries are never sent to a holder whose copy is more up to date. Provisional entries become
+//! ordinary entries if no more up-to-date holder appears within another period of `dead_retention`.
+//!
+//! Another holder counts as more up to date than the file only if its data has an unbroken history. That is,
+//! the holder's data must derive from a copy that already existed at the file's last sync. A node that
+//! started after that time with an empty map, or alone with an outdated file, may never have seen the file's
+//! entries. Their absence on that node therefore does not cause them to be dropped. If several nodes load old
+//! files of about the same age, the entries and tombstones of those files are merged.
 
 use serde::{Deserialize, Serialize};
 

@@ -93,6 +93,19 @@ impl MapOptions {
 
     /// Sets the time to live: an entry expires this long after its last write. Reading or replicating an
     /// entry does not extend its lifetime. The minimum TTL is one millisecond. Counters cannot have a TTL.
+    ///
+    /// Expiry leaves no tombstone, so a steady stream of short-lived keys uses constant memory.
+    ///
+    /// Give all holders the same TTL. If one holder has more than about 16,000 entries that have expired on
+    /// another, each repair between the two transfers all entries that they have in common. A holder that
+    /// opens the value without a TTL never expires entries, and `memberlist doctor` reports the missing TTL.
+    ///
+    /// You can change the TTL in a deploy. A longer TTL does not bring back entries that have expired on all
+    /// holders. Each node applies its own TTL setting to its copy.
+    ///
+    /// The node also records a cutoff time: all entries written before the cutoff have expired. The cutoff is
+    /// saved in the file of a persistent value. A new holder adopts the lowest cutoff among the synced
+    /// holders, so a canary with a short TTL loses only its own entries.
     #[doc(alias = "expire")]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }
@@ -103,6 +116,11 @@ impl MapOptions {
     /// Local writes that would exceed the budget fail with [`ShareError::Full`](crate::ShareError::Full).
     /// Writes from peers may exceed the budget by 25 %. This margin lets the copies converge when several
     /// nodes fill a map concurrently.
+    ///
+    /// A peer's write beyond that margin is dropped and logged. The copy becomes unsynced if most holders
+    /// have a higher limit. Otherwise the peer's `flush` reports the write as missing.
+    ///
+    /// The default is 80 MiB. A budget of 8 MiB has space for the tombstones of about 250,000 short keys.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { budget: Budget::Own(max_bytes), ..self }
     }
@@ -111,6 +129,29 @@ impl MapOptions {
     ///
     /// The directory must exist, and each node needs a separate file for each map. A map of 1 MiB or
     /// more appends its changes to `PATH.journal`. The files are not encrypted.
+    ///
+    /// - A change is saved to the file within 100 ms, plus the time of the disk write. `flush`, `close` and
+    ///   `leave` wait until the file has been saved.
+    /// - A background thread replaces the file atomically, so a power failure leaves either the old or the
+    ///   new version of the file.
+    /// - A map below 1 MiB rewrites its file for each save. The journal of a larger map is merged into the
+    ///   file when it has half the size of the file, and when the node leaves or starts. Back up both files
+    ///   together.
+    /// - The file contains write times and tombstones, and has a format version and a checksum. It is
+    ///   readable only by its owner.
+    /// - `PATH.lock` prevents a second process from using the file. Names that end in `.new` are temporary
+    ///   files.
+    /// - Opening fails with `ShareError::File` if the file is corrupt, locked or not writable, or if its
+    ///   entries do not fit into the value's memory budget and its margin. Opening also fails if the file was
+    ///   written for a different name, different types or a different cluster label. When opening fails, the
+    ///   file is left unchanged.
+    /// - A failed save is logged, counted, reported by `flush`, and retried. A full disk counts as a failed
+    ///   save even when the value is opened, so the replica starts, and gets the newer entries from its
+    ///   peers.
+    ///
+    /// A file that is older than `dead_retention` may contain entries that have since been removed. The
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/map-replication.md#old-files)
+    /// describes which of them are kept.
     pub fn persist(self, path: impl Into<PathBuf>) -> Self {
         Self { file: Some(File::Disk(path.into())), ..self }
     }

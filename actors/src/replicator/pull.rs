@@ -1,5 +1,30 @@
 //! Fetches missing writes from a peer into this node's copy of a map. This operation is called a pull. It is
 //! used for the initial sync, for repair and for handoff.
+//!
+//! A pull has these steps:
+//!
+//! 1. The node compares the checksum of its copy with the checksum of another holder's copy. If the checksums
+//!    match, the pull is complete after one request.
+//! 2. Otherwise, the node sends a digest of its copy. The digest divides the entries into at most 2,048
+//!    buckets, and contains the sum of the entry hashes in each bucket.
+//! 3. The other holder returns its entries from the buckets whose sums differ, in batches of 256 KiB. Entries
+//!    that have expired on either side are omitted.
+//!
+//! A node starts a pull in these cases:
+//!
+//! - The node opens the map.
+//! - Another holder of the map recovers from a failure.
+//! - A push/pull (the periodic state exchange between two nodes) shows that another holder's copy has a
+//!   different checksum.
+//! - The node has had no push/pull with any holder for `push_pull_interval`. In this case, the node pulls
+//!   from a random holder.
+//! - Another holder asks the node to confirm that it has that holder's entries. A holder asks for this
+//!   confirmation when it leaves the cluster. It also asks if its writes were rejected, or if they were
+//!   evicted from its write log before delivery.
+//!
+//! For each map, a node receives at most three transfers of entries at a time. A transfer is aborted if it
+//! delivers nothing new for 30 seconds, or if it exceeds four times the map's size limit plus 4 MiB. Failed
+//! pulls are retried with backoff.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,5 +1,9 @@
 //! Sends this node's writes directly to each peer that has the map open. Each peer has its own position in
 //! the write log, so a slow peer does not delay the others.
+//!
+//! Writes are sent directly if the map has at most 32 other holders. While a flush is waiting, up to 64
+//! batches of writes are in flight to a slow holder, at least 10 ms apart. Members that have not opened the
+//! map receive nothing. `flush` always contacts each holder directly, so it costs one request per holder.
 
 use std::pin::pin;
 use std::rc::Rc;

@@ -1,5 +1,14 @@
 //! Opens a map: reads its file, finds the members that have the map open, and fetches their entries. Once the
 //! map is open, this module asks each newly joined member whether it also has the map open.
+//!
+//! When a node opens a map, it asks the cluster members, 32 at a time, whether they hold that map. The search
+//! ends when the node finds a holder with a synced copy, or has asked every member. Each holder responds with
+//! a list of the other holders that it knows, and the node contacts those as well. In a cluster of more than
+//! 33 members, the node also broadcasts an announcement that it has opened the map. About three holders
+//! respond to this announcement. If the map has many holders, the node asks at most about 128 members.
+//!
+//! The holders of a map also contact every member that joins the cluster or recovers from a failure. As a
+//! result, holders on different sides of a partition find each other when the partition heals.
 
 use std::convert::Infallible;
 use std::future::pending;

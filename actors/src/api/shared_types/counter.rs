@@ -17,8 +17,11 @@ use crate::replicator::{MapOptions, Replica};
 /// Concurrent additions are all counted, even on both sides of a partition.
 ///
 /// The counter is a [`SharedMap`] with one subtotal for each process that has added to it. A subtotal remains
-/// after its process exits, so memory use grows with every restart. [`clear`](Self::clear) and
-/// [`close`](Self::close) free the subtotals.
+/// after its process exits, so memory use grows with every restart.
+///
+/// A counter stores about 30 encoded bytes for each process that has ever added to it. To free that memory
+/// immediately, `close` the counter on each node, and add its total to a new counter. `clear` frees the
+/// memory only when the tombstones expire.
 #[derive(Clone)]
 pub struct SharedCounter {
     shares: SharedMap<u64, i64>,

@@ -24,9 +24,25 @@ use crate::replicator::Replica;
 ///
 /// Removing a key leaves a tombstone, which is kept for the duration of the map's TTL. If the map has no TTL,
 /// the tombstone is kept for [`Config::dead_retention`](crate::Config::dead_retention). Tombstones count
-/// towards the map's size limit.
+/// towards the map's size limit. Clock skew between nodes shortens a tombstone's lifetime.
 ///
 /// Keys are compared by their encoding, so they must not contain a `HashMap` or a `HashSet`.
+///
+/// # Handoff
+///
+/// `Cluster::leave` rejects further writes to shared values. It then waits for one of the remaining holders
+/// to confirm receipt of all of this node's entries. Actors hand off their work first, and the handlers of
+/// accepted messages finish. The handoff of shared values may then use half of the remaining time. The
+/// leaving node may be the last holder of a value. If the cluster has other members, the node then spends
+/// that time waiting for one of them to open the value.
+///
+/// A non-empty value is lost if no other holder confirms the handoff and the value is not saved to a file.
+/// The node then logs a warning, counts a `lost_map` event, and lists the value's name in
+/// `LeaveReport::lost_maps`. Such a loss has these possible causes:
+///
+/// - All holders stop at the same time.
+/// - The new replicas have not opened the value.
+/// - The memory limits of the new replicas are too low for the value.
 pub struct SharedMap<K, V> {
     pub(in crate::api) replica: Arc<Replica>,
     checks: Checks,
@@ -79,9 +95,9 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// # Errors
     /// The map is unchanged if the call fails.
     /// - [`ShareError::Full`] if the write would exceed the map's size limit.
-    /// - [`ShareError::TooLarge`] if the entry exceeds 1 MiB.
+    /// - [`ShareError::TooLarge`] if the entry exceeds 1 MiB, or a quarter of `max_message_size`.
     /// - [`ShareError::Send`] if the value cannot be encoded or decoded, or the node is leaving or has
-    ///   stopped.
+    ///   stopped. A key or value can be nested at most 128 levels deep.
     /// - [`ShareError::Closed`] after [`close`](Self::close).
     pub fn insert(&self, key: K, value: V) -> Result<(), ShareError> {
         let (key, value) = self.encode_entry(&key, &value)?;
@@ -93,6 +109,9 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// A default loses against every [`insert`](Self::insert) and [`remove`](Self::remove) on any node, even an
     /// earlier one that this node has not received yet. Every replica can therefore call this at startup, whether or
     /// not its copy is synced. If nodes write different defaults concurrently, the same one wins on all nodes.
+    ///
+    /// A default does not replace an existing default. Use `insert` to change the value. A removed key can
+    /// get a default again once its tombstone has expired.
     ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert). Returns [`ShareError::Options`] if the map has a TTL, because
@@ -155,6 +174,9 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     }
 
     /// Subscribes to future changes of the local copy. Each event contains the changed key.
+    ///
+    /// A write that changes nothing produces no event. If you do not need the key, use
+    /// [`watch`](Self::watch).
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> MapEvents<K> {
         MapEvents::new(self.replica.clone())

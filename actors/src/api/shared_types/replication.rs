@@ -28,6 +28,10 @@ macro_rules! replication_methods {
             /// The timeout is `within`. The flush does not wait for a holder that is unreachable, suspect or
             /// unsynced, or that has left writes unconfirmed for five seconds. Writes continue to replicate
             /// after an incomplete or cancelled flush.
+            ///
+            /// A reachable, synced holder that has not confirmed the writes makes the flush incomplete, even
+            /// if the flush has stopped waiting for it. Flushes wait for that holder again once it has caught
+            /// up. A flush does not wait for later writes.
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
                 self.replica().flush(within).await
