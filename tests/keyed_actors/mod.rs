@@ -9,4 +9,5 @@ mod ledger;
 mod lifecycle;
 mod moves;
 mod replaced_hosts;
+mod single_faults;
 mod storage;

@@ -316,3 +316,78 @@ fn unreadable_row_is_reported_and_left_unchanged() {
         assert_eq!(app.attempts().len(), 1);
     });
 }
+
+#[test]
+fn successor_repeats_the_run_of_a_crashed_replica() {
+    in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(20));
+        cluster.start(3, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(10)).await;
+
+        cluster.kill(app.runner(&cluster)).await;
+        sleep(MINUTE * 3).await;
+        assert_eq!(app.history(origin), [(3600, false), (3600, true)]);
+    });
+}
+
+#[test]
+fn successor_repeats_the_run_of_a_lost_machine() {
+    in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(20));
+        cluster.start(5, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(10)).await;
+
+        // The machine has the runner and one more replica. A kill renumbers the later replicas.
+        let runner = app.runner(&cluster);
+        let machine = [runner.max(1), 0];
+        for replica in machine {
+            cluster.network().unplug(cluster.replica(replica).addr());
+        }
+        for replica in machine {
+            cluster.kill(replica).await;
+        }
+
+        sleep(MINUTE * 3).await;
+        assert_eq!(app.history(origin), [(3600, false), (3600, true)]);
+    });
+}
+
+#[test]
+fn both_sides_of_a_partition_run_an_occurrence_unless_the_job_is_fenced() {
+    in_both_modes(Schedule::every(MINUTE * 3), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        cluster.start(5, app.release()).await;
+        sleep(secs(10)).await;
+
+        cluster.partition(&[0, 1], &[2, 3, 4]);
+        sleep_until(&cluster, origin + secs(200)).await;
+        cluster.heal();
+        sleep_until(&cluster, origin + secs(380)).await;
+
+        let sides = if app.lease_store.is_some() { 1 } else { 2 };
+        assert_eq!(app.history(origin), [vec![(180, true); sides], vec![(360, true)]].concat());
+    });
+}
+
+#[test]
+fn stop_of_all_replicas_loses_the_missed_occurrences_unless_the_job_is_fenced() {
+    in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        cluster.start(2, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(10)).await;
+        for _ in 0..2 {
+            cluster.terminate(0, secs(5)).await;
+        }
+
+        skip_to(&cluster, origin + HOUR * 2 + MINUTE * 10).await;
+        cluster.start(2, app.release()).await;
+        sleep(MINUTE).await;
+        skip_to(&cluster, origin + HOUR * 3 + secs(10)).await;
+
+        let hours: &[u64] = if app.lease_store.is_some() { &[1, 2, 3] } else { &[1, 3] };
+        let expected: Vec<_> = hours.iter().map(|hour| (hour * 3600, true)).collect();
+        assert_eq!(app.history(origin), expected);
+    });
+}

@@ -178,3 +178,33 @@ fn write_without_a_quorum_is_not_executed_and_reports_why() {
         assert_eq!(read(&client, "a").await, Ok((1, "x".into())));
     });
 }
+
+#[test]
+fn committed_writes_survive_a_rolling_restart() {
+    paused(async {
+        let mut group: Group = Group::bootstrapped(6, 3).await;
+        for i in 0..3 {
+            assert_eq!(swap(&group.client(), "a", i as u64, "x").await, Ok(true));
+            group.processes[i].node.leave(secs(5)).await.unwrap();
+            group.kill(i).await;
+            group.restart(i).await;
+            group.settle().await;
+        }
+        assert_eq!(read(&group.client(), "a").await, Ok((3, "x".into())));
+    });
+}
+
+#[test]
+fn committed_write_survives_the_loss_of_the_leaders_machine() {
+    paused(async {
+        let mut group: Group = Group::bootstrapped(7, 3).await;
+        let leader = group.leader().await;
+        assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
+
+        group.world.network.unplug(addr(leader));
+        group.kill(leader).await;
+        sleep(secs(30)).await;
+        assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
+        assert_eq!(swap(&group.client(), "a", 1, "y").await, Ok(true));
+    });
+}

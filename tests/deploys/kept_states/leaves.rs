@@ -67,3 +67,27 @@ fn replicas_that_all_stop_count_each_changed_state_exactly_once() {
         assert_eq!((lost(&cluster, "no_successor"), counted_losses(&cluster)), (KEYS as u64, KEYS as u64));
     });
 }
+
+#[test]
+fn rolling_deploy_keeps_all_states() {
+    in_both_modes(async |cluster, lease_store| {
+        start_counted(&cluster, 3, app(&lease_store)).await;
+        cluster.rolling_deploy(app(&lease_store)).await;
+        assert_eq!(all(&cluster, 0, READ).await, [1; KEYS]);
+        assert_eq!(counted_losses(&cluster), 0);
+    });
+}
+
+#[test]
+fn keys_start_afresh_after_a_stop_of_all_replicas() {
+    in_both_modes(async |cluster, lease_store| {
+        start_counted(&cluster, 2, app(&lease_store)).await;
+        cluster.terminate(0, secs(10)).await;
+        assert_eq!(cluster.terminate(0, secs(10)).await.lost_states, KEYS as u64);
+
+        cluster.start(2, app(&lease_store)).await;
+        sleep(secs(3)).await;
+        let counts = all(&cluster, 0, READ).await;
+        assert!(counts.iter().all(|count| [0, MAYBE_LOST].contains(count)), "{counts:?}");
+    });
+}
