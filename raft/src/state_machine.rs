@@ -15,6 +15,24 @@ use serde::de::DeserializeOwned;
 /// produce wrong values, the voter fails to start or the call is refused, and the error names the field.
 ///
 /// Both methods run on the voter's thread and must not block.
+///
+/// # Incompatible types
+///
+/// | Incompatible type | Compared with | Result |
+/// |---|---|---|
+/// | Command | The file, if its log contains a command | `VoterBuilder::start` fails with `VoterError::File`. |
+/// | State | The file, if it contains a snapshot | `VoterBuilder::start` fails with `VoterError::File`. |
+/// | Command or outcome | The leader | `Raft::write` returns `RaftError::Refused`, and has no effect. |
+/// | Query or answer | The leader | `Raft::read` returns `RaftError::Refused`. |
+/// | Command | Another voter | The two voters exchange no entries or votes. The incompatible voter cannot bootstrap or join the group. |
+/// | State | A voter that needs a snapshot | The leader does not send the snapshot. |
+///
+/// A voter that refuses to send data to another voter logs an error, and shows the reason in its status. An
+/// incompatible voter does not count towards the quorum. To recover, redeploy a release that uses the
+/// previous types. A voter that fails to start does not modify its file.
+///
+/// A renamed field is accepted if its position and encoding stay the same. A change in the meaning of a
+/// field, such as from cents to euros, is not detected.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
     /// The name of the Raft group. It must be unique among the cluster's state machines.
     const NAME: &'static str;

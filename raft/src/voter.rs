@@ -153,6 +153,10 @@ impl VoterBuilder {
     ///
     /// The interval must be the same on all voters, and longer than a network round trip plus a disk write. A
     /// follower starts an election after 8 to 10 intervals without a message from the leader.
+    ///
+    /// A follower acknowledges heartbeats while it is flushing earlier entries, so a slow disk on a follower
+    /// delays only writes. If its disk completes no write for 10 s, the follower stops acknowledging
+    /// heartbeats.
     pub fn heartbeat(self, heartbeat: Duration) -> Self {
         Self { timing: Timing { heartbeat }, ..self }
     }
@@ -162,6 +166,10 @@ impl VoterBuilder {
     ///
     /// The size of an entry is the size of its command plus 256 bytes. If twice the size of the last snapshot
     /// exceeds this setting, that larger limit is used instead.
+    ///
+    /// The log can exceed that threshold by up to half a second of writes. If a follower is lagging, the
+    /// leader delays compaction by up to 10 s, and lets the log grow to twice the threshold. If the follower
+    /// still has not caught up, it receives a snapshot instead of the removed entries.
     pub fn log_size(self, bytes: usize) -> Self {
         Self { log_size: bytes, ..self }
     }

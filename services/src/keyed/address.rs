@@ -86,6 +86,11 @@ impl Keyed {
     ///
     /// The future completes when all local actors have stopped. The handle can still send requests
     /// afterwards. [`Cluster::leave`](actix_memberlist::Cluster::leave) hands the keys off automatically.
+    ///
+    /// If a leaving replica has actor states and no other host exists, the replica waits for a new host for
+    /// about two thirds of the leave timeout. If several hosts shut down together, they wait only if a new
+    /// member has joined within the last 30 s. After Ctrl-C in development, a replica neither waits nor logs
+    /// its lost states.
     pub async fn stop_hosting(&self) {
         if let Some(host) = &self.host {
             host.request_stop();
@@ -137,6 +142,10 @@ impl KeyedActor {
     /// actor begins the request after the timeout `within`, which is measured from this call.
     ///
     /// Concurrent requests may be handled in any order. The future requires a tokio runtime with timers.
+    ///
+    /// A request that is still running after its deadline is logged, but not cancelled. Such a request no
+    /// longer counts towards the per-host limits on pending requests, but still counts towards the per-key
+    /// limits.
     ///
     /// # Errors
     /// Returns a [`KeyedError`]. Use [`KeyedError::is_outcome_unknown`] to check whether an actor may have

@@ -93,6 +93,20 @@ pub enum StateOrigin {
 }
 
 /// The reason why a keyed actor is stopped.
+///
+/// Except with [`Lost`](Self::Lost), the actor finishes the requests that it has started, and then `stopping`
+/// and `stopped` are called. An actor can also end without such a reason:
+///
+/// - **`ctx.stop()`:** The actor stops like any other actix actor, which fails its other requests in
+///   progress. With `keep_for`, its state stays. A stop in `started` is a failed start.
+/// - **A panic,** including a panic in a `ResponseFuture`: The actor is dropped, and the requests that it has
+///   started fail with `KeyedError::Unknown`. If the actor had not started any request, the queued requests
+///   fail with the panic message.
+///
+/// When an actor stops, the futures of its handlers are dropped. Any tasks that a `ResponseFuture` has
+/// started with `actix::spawn` are dropped too. All other tasks and threads that the actor has started keep
+/// running. Only fencing can stop them from writing to your storage. The host does not detect a panic in a
+/// spawned task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopReason {
@@ -110,6 +124,10 @@ pub enum StopReason {
     Lost,
     /// The host has many actors, and keeps only this quiet actor's [saved state](crate::KeyedBuilder::keep_state).
     /// The next request restores it.
+    ///
+    /// A host with more than 2,000 actors unloads each further actor that has had no request for a second.
+    /// Except in an eviction, an actor is never unloaded if it has an address, has ever started a timer or a
+    /// future, or uses `resume_after_move`.
     Unloaded,
     /// [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) is about to delete the actor's state.
     Deleted,

@@ -1,4 +1,8 @@
 //! A lease store backed by Kubernetes Lease objects.
+//!
+//! The lease store makes only three kinds of request. It uses `hyper` and rustls, which most applications
+//! already compile. `kube` would add 33 crates and require a newer Rust version. Without the feature, none of
+//! these dependencies is compiled.
 
 mod client;
 mod lease;
@@ -76,6 +80,9 @@ impl KubernetesLeaseStore {
     ///
     /// `credentials` is a directory with the same files as a service account's volume: `token` holds a bearer
     /// token, `ca.crt` the PEM certificates that verify the server, and `namespace` the Leases' namespace.
+    ///
+    /// Use this outside a pod, and [`new`](Self::new) otherwise. The lease store does not read kubeconfig
+    /// files, and does not support client certificates or HTTP proxies.
     ///
     /// # Errors
     /// Returns an error if the URL is not of the form `https://HOST[:PORT]`, a file cannot be used, or

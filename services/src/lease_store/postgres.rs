@@ -46,7 +46,28 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
 /// ```
 ///
 /// The [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/lease-stores.md) lists
-/// the connection options and the timeouts.
+/// the connection options.
+///
+/// # Load on the database
+///
+/// Each call takes one round trip, so a database that is 10 ms away serves about 200 calls per second to a
+/// host. Calls are driven by their callers, so a blocked thread can hold the connections of the clones on
+/// other threads.
+///
+/// | Situation | Result |
+/// |---|---|
+/// | The table or the row is locked. | The server fails the call after 1 s, and the error says that the table is locked. |
+/// | A statement is slow for another reason. | The server fails the call after 1.5 s. The commit has no such limit. |
+/// | The server has not responded for 2 s. | Later calls use a new connection. The call fails after 10 s. |
+/// | The caller cancels a call. | The connection is closed, but counts towards the limit until the server's timeout has passed. |
+/// | Reads of one name overlap. | One read is in flight. All later callers share the next read, so no caller receives a stale result. |
+///
+/// A locked table therefore never costs more than three connections per host. A commit that waits for a
+/// missing synchronous standby keeps its backend until the standby returns. Such a commit holds its row's
+/// lock, so there is at most one for each row.
+///
+/// Each call is one message that runs as one transaction at the isolation level `READ COMMITTED`, whatever
+/// the database's default is. A serialization failure (40001) counts as a lost compare-and-swap.
 #[derive(Clone)]
 pub struct PostgresLeaseStore {
     pool: Arc<Pool>,
@@ -64,6 +85,18 @@ impl PostgresLeaseStore {
     /// # Errors
     /// Returns an error if the connection string is empty or invalid, has an unsupported option, or
     /// names a certificate file that cannot be used. The error never contains the password.
+    ///
+    /// # Differences from libpq
+    ///
+    /// - If a string sets the host twice, as in `postgres://localhost/shop?host=/cloudsql/x`, the lease store
+    ///   tries both hosts in order, and logs a warning. libpq uses only the last one.
+    /// - A string without a host is an error if `PGHOST`, `PGHOSTADDR`, `PGPORT` or `PGSERVICE` is set.
+    /// - `verify-full` without a root file uses the system's roots instead of failing.
+    /// - A missing `sslrootcert` file is an error in every mode except `disable`.
+    /// - A client certificate in `~/.postgresql` is used only if the string names it.
+    /// - Revocation lists (`sslcrl`) are not supported.
+    /// - An X.509 version 1 server certificate cannot be verified against a CA, and fails with
+    ///   `UnsupportedCertVersion`. Issue the certificate again with a subject alternative name.
     pub fn new(connection_string: &str) -> io::Result<Self> {
         let options = read_options(connection_string)?;
         options.tls.check().map_err(invalid)?;
@@ -74,6 +107,8 @@ impl PostgresLeaseStore {
     /// Creates a lease store that uses your own TLS connector, from a crate such as `postgres-native-tls`.
     /// The connector decides which certificates are trusted. A server without TLS is also accepted, unless
     /// the connection string has `sslmode=require`.
+    ///
+    /// Use [`new`](Self::new), unless you need another TLS library than rustls.
     ///
     /// # Errors
     /// Returns the same errors as [`PostgresLeaseStore::new`]. Options that configure the built-in connector,

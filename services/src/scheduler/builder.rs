@@ -65,6 +65,12 @@ fn check_actix_system() -> Result<(), JobError> {
 
 /// A builder that configures and starts a scheduled job. Created by [`Services::schedule`] or
 /// [`Fenced::schedule`].
+///
+/// Without a lease store, each write of the job's record costs one request per replica. In a large cluster, a
+/// job that runs frequently should therefore use a lease store, or be scheduled on only a few replicas.
+///
+/// Several jobs may run on the same replica. The newest replica is preferred for taking over, so a rolling
+/// deploy usually moves the job only once or twice.
 #[must_use = "the job is not scheduled until `start` is awaited"]
 pub struct ScheduleBuilder<S> {
     services: S,
@@ -88,7 +94,7 @@ impl Services {
     ///
     /// Execution is at least once: a run is retried if it fails, or if a crash or a deploy interrupts it.
     /// Each side of a partition may run the job, which [`Fenced::schedule`] prevents. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/scheduled-jobs.md) lists
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/guarantees.md) lists
     /// all guarantees.
     ///
     /// ```
@@ -101,6 +107,25 @@ impl Services {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Partitions
+    ///
+    /// `services.by_majority().schedule(..)` runs the job only where a majority of the members is reachable.
+    /// The job then stops on the minority side once that side has detected the partition.
+    ///
+    /// # Changing a job
+    ///
+    /// When a replica of a release with another schedule takes over the job, it first runs any occurrences
+    /// that are due under the old schedule. The new schedule then takes effect.
+    ///
+    /// Deploy the following changes only in the interval between two occurrences of the job:
+    ///
+    /// - **Replacing a `while_claimed` loop with a scheduled job of the same name.** The loop and the job
+    ///   claim the same name, and both wait for the node to join the cluster. The job therefore never runs
+    ///   concurrently with the loop of the older release. However, the job cannot know which occurrences the
+    ///   loop has already run.
+    /// - **Renaming the job, or adding or removing its lease store.** Each of these changes creates a new
+    ///   job, which runs independently of the old job.
     #[doc(alias = "cron", alias = "periodic", alias = "scheduler")]
     pub fn schedule(&self, name: &str, schedule: Schedule) -> ScheduleBuilder<Self> {
         ScheduleBuilder::new(self.clone(), name, schedule)
@@ -146,6 +171,9 @@ impl<S> ScheduleBuilder<S> {
     /// The first retry is delayed by one second, or by a tenth of the schedule's period if that is shorter.
     /// The delay then doubles with each retry, up to five minutes. Retries end when the next occurrence is
     /// due. After two consecutive failures on one replica, another replica takes over the job.
+    ///
+    /// The first replica does not compete for the job again until that occurrence is completed or skipped. A
+    /// retry that is still running when the next occurrence is due is cancelled.
     pub fn retries(mut self, retries: u32) -> Self {
         self.settings.policy.retries = retries;
         self
@@ -155,6 +183,10 @@ impl<S> ScheduleBuilder<S> {
     /// because the job may have caused the crash, for example by running out of memory.
     ///
     /// After such a crash, no run starts until a second replica is ready, or for one minute.
+    ///
+    /// A replica that is declared dead because of a pause or a partition counts as crashed too. A lost lease
+    /// is an ordinary failure. If the job's period is shorter than the failover after a crash, the
+    /// interrupted occurrence is skipped.
     pub fn crash_retries(mut self, retries: u32) -> Self {
         self.settings.policy.crash_retries = retries;
         self
@@ -166,6 +198,13 @@ impl<S> ScheduleBuilder<S> {
     ///
     /// If a standby replica was running, a delay of up to a minute is not treated as downtime. All
     /// occurrences in that time are run.
+    ///
+    /// That does not apply if the replica that runs them scheduled the job more than 5 s after the delay
+    /// began. If the job falls behind its schedule by more than ten periods or one minute, whichever is
+    /// longer, occurrences are treated as missed.
+    ///
+    /// `catch_up(0)` disables catch-up. If more than 10,000 consecutive occurrences of a cron expression are
+    /// skipped, the reported number of skipped occurrences is an estimate.
     #[doc(alias = "misfire", alias = "backfill")]
     pub fn catch_up(mut self, occurrences: u32) -> Self {
         self.settings.policy.catch_up = occurrences.min(MAX_CATCH_UP);
@@ -199,6 +238,17 @@ impl<S> ScheduleBuilder<S> {
 impl ScheduleBuilder<Services> {
     /// Stores the job's progress record in a file, so that it survives a shutdown of all replicas. The
     /// directory must exist, and each replica needs its own file for each job.
+    ///
+    /// Without a file, the last replica to leave reports the lost record in `LeaveReport::lost_maps`.
+    ///
+    /// After all replicas have stopped, the saved record of some replicas may be out of date. If such a
+    /// replica starts alone, it repeats the latest occurrence, and follows the last pause or resume that it
+    /// knows. When its peers return, the later command wins. A replica that starts during a partition with an
+    /// outdated progress file also counts the occurrences since then as skipped, even if its peers have run
+    /// them.
+    ///
+    /// An owner that cannot save its progress file, for example on a full disk, passes the job on. If no
+    /// replica can save its file, the job keeps running on one of them.
     #[doc(alias = "persist")]
     pub fn progress_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.progress_file = Some(path.into());
@@ -219,6 +269,11 @@ impl ScheduleBuilder<Services> {
     /// With a [progress file](Self::progress_file) or [options](Self::progress_options), this opens the job's
     /// record, and waits up to ten seconds for the node to join the cluster. Otherwise it returns
     /// immediately.
+    ///
+    /// If other code blocks the owner's thread for 30 s, another replica takes over. A run in progress may be
+    /// waiting for that code, so it moves only if you drain the owner. It then counts as failed, and does not
+    /// continue on the blocked replica. With a lease store, the job moves when its lease expires. A replica
+    /// whose thread is blocked takes over no job.
     ///
     /// # Errors
     /// Returns a [`JobError`] in these cases:

@@ -3,6 +3,11 @@
 //!
 //! The record is stored as JSON in the lease store and in map files. Later releases may only add fields with
 //! defaults.
+//!
+//! The record contains the job's creation time, its schedule, the highest completed occurrence, the number of
+//! attempts for the latest occurrence, the recent crashes, the last ten runs, and the latest pause. The
+//! record is written before and after each run. The runs and the pause are merged separately from the rest,
+//! so neither is lost if another copy of the record wins.
 
 use std::cmp::Reverse;
 use std::mem::take;

@@ -60,6 +60,10 @@ impl Run {
     /// A job that cannot finish soon should then return an error. That error is not recorded as a failure,
     /// and the next owner runs the occurrence again. Returning `Ok` or `()` always marks the occurrence as
     /// completed.
+    ///
+    /// A `spawn_blocking` task keeps running even if the job's run is cancelled, and prevents the process
+    /// from exiting. To let the task stop early, pass it a clone of the `Run`, and have it check
+    /// `is_stop_requested`.
     pub fn is_stop_requested(&self) -> bool {
         self.stop.borrow().is_some() || self.stop.has_changed().is_err()
     }

@@ -80,6 +80,9 @@ impl Schedule {
     /// The `cron` crate numbers the days of the week from 1 for Sunday, and always requires both day fields
     /// to match. A job logs a warning if its expression has six fields and would mean something else there.
     ///
+    /// Kubernetes differs if one day field is like `*/2` and the other has a value, as in `0 3 */2 * MON`. It
+    /// selects the days that match either field, whereas this library requires both.
+    ///
     /// # Errors
     ///
     /// Fails if the expression is malformed, names an unknown time zone, or never occurs (`0 0 30 2 *`).

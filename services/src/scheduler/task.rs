@@ -54,6 +54,33 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Dropping the handle unschedules the job on this replica. A run in progress is cancelled at its next
 /// `await`, and another replica repeats it. Call [`detach`](Self::detach) to keep the job for as long as the
 /// node runs.
+///
+/// # Clocks
+///
+/// A job follows the wall clock of the replica that currently owns it.
+///
+/// - If that clock is behind, the replica waits until the clock passes the last recorded occurrence, so no
+///   occurrence is repeated.
+/// - If that clock is ahead, the replica runs the job early, and counts any occurrences that the clock has
+///   jumped over as skipped. If another replica then takes over the job, it waits until its own clock reaches
+///   the last recorded occurrence. This wait lasts up to an hour.
+///
+/// If the time in the job's record is more than an hour ahead of a replica's clock, either the record or the
+/// clock may be wrong. The replica logs a warning and sets `memberlist_schedule_record_ahead`. It then passes
+/// the job to a replica whose clock agrees with the record. If no such replica exists, the replica resets the
+/// record to the current time in these cases:
+///
+/// - The record shows a forward clock jump that skipped over the current time. In this case, the schedule
+///   resumes from the time just before the jump. The occurrences that the jump skipped then run. Occurrences
+///   that ran too early run again at the correct time.
+/// - The record's creation time is in the future, and the record is more than a day ahead of the replica's
+///   clock.
+/// - The record is more than 30 days ahead of the replica's clock.
+///
+/// In all other cases, the replica assumes that its own clock is behind, and waits. If the clocks of all
+/// replicas are far enough behind, the record is reset by mistake. The job then runs according to the
+/// incorrect clocks. When the clocks are corrected, the job continues from the record as it was before the
+/// reset.
 #[must_use = "dropping the handle unschedules the job; call `detach` to keep it"]
 pub struct ScheduledJob {
     name: Arc<str>,

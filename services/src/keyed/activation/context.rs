@@ -47,6 +47,9 @@ pub trait KeyedContext {
     /// handler or in its `ResponseActFuture`. Anywhere else, such as in a timer, a stream, an `ActorResponse` or an
     /// `AtomicResponse`, actix gives no further access to the actor. The last saved state then stays, and the
     /// requests in progress fail with an unknown outcome. Use this method there, and in `StreamHandler::finished`.
+    ///
+    /// actix calls `ctx.stop()` when a stream ends. The host counts a stop that it cannot save as an
+    /// `unsaved_stop`.
     fn save_and_stop(&mut self);
 
     /// Stops the actor and deletes its state. The current request is answered once the backup is deleted too.

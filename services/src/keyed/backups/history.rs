@@ -1,5 +1,7 @@
 //! The versions of a slot's copies. A copy's history shows whether the copy continues another copy, or has
 //! diverged from it.
+//!
+//! A history holds the epochs of the copy's last 16 owners, each with the number of its last change.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,9 @@
 //! Chooses the backup of each slot that this host owns, and sends it the changes. One batch is in flight to
 //! each store, so concurrent requests share its cost.
+//!
+//! The backup of a slot is on the host that rendezvous hashing ranks second, which is the next owner after a
+//! crash. Hosts on the same machine rank last. If a store needs more than half a second, the owner sends the
+//! whole slot to a quicker host, if there is one.
 
 use std::time::{Duration, Instant};
 

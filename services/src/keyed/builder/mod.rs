@@ -80,6 +80,18 @@ impl Services {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Partitions
+    ///
+    /// When the sides of a partition reconnect, a state that only one side has is kept. If both sides have
+    /// the key, the side with more hosts wins, and a paused host loses. [`KeyedBuilder::keep_state`] refines
+    /// these rules. If both sides have used a slot (a shard of keys), all its actors are restarted, so that
+    /// they load their data from storage again.
+    ///
+    /// Best-effort placement provides no fencing token, but a database can generate one. Increment the key's
+    /// token when the actor starts, with `SET token = accounts.token + 1 RETURNING token, balance`, and check
+    /// the token on every write. The stored data then stays correct. During a partition, however, the actors
+    /// on the two sides repeatedly take ownership of the key from each other.
     #[doc(alias = "virtual actor", alias = "best-effort placement")]
     pub fn keyed<A: Actor<Context = Context<A>>>(
         &self,
@@ -109,6 +121,9 @@ impl Services {
     /// `threads` is limited to the range from 1 to 256. If the clock is paused, as in a `TestCluster`, the
     /// actors run on the current thread, because other threads would not share that clock. That thread
     /// then needs an actix system.
+    ///
+    /// If any of the threads hangs, the whole host is taken out of service, as [`KeyedBuilder::start`]
+    /// describes.
     ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
@@ -237,6 +252,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// actor.
     ///
     /// The default is ten minutes. Without [`keep_for`](Self::keep_for), the timeout also ends the actor's state.
+    ///
+    /// Without `keep_for`, an idle actor is stopped even if it has pending timers. A move does not count as
+    /// activity.
     #[doc(alias = "idle timeout", alias = "passivation")]
     pub fn idle(mut self, idle: Duration) -> Self {
         self.idle = Some(idle.clamp(Duration::from_millis(1), MAX_DURATION));
@@ -252,6 +270,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// By default an actor has three seconds. While a caller is still waiting for a result, that default is
     /// extended to at most 30 s. The deadline of a leave shortens the timeout, and so does the remaining
     /// lease in fenced placement. Other keys do not wait for the actor.
+    ///
+    /// A leave allows the actors at least 60 % of its timeout, and their states must be sent within the first
+    /// 75 %. With fenced placement, the remaining lease is between 60 % and 95 % of the lease duration.
     #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.stop_within = Some(limit.min(MAX_DURATION));
@@ -264,6 +285,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// At the limit, a new key replaces a kept state that has never changed. If there is none, its request fails
     /// immediately with [`NotHandled::Start`](crate::NotHandled::Start).
     /// Existing keys keep working, and the host still takes over the keys of its peers. The default is 1,000,000.
+    ///
+    /// Replacing a state also ends the actor and its timers, and is not counted as a lost state. A host also
+    /// evicts a state that has never changed if it cannot read that state.
     pub fn max_keys(mut self, max: usize) -> Self {
         self.max_keys = max;
         self
@@ -274,6 +298,10 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// request also fails if it makes an existing state larger.
     ///
     /// A state counts as its JSON text, its key and 64 more bytes. The default is 256 MiB.
+    ///
+    /// Regardless of this setting, the states of one slot (a shard of keys) are limited to 4 MiB, and to a
+    /// quarter of `max_message_size`. New keys are refused at seven eighths of that. One state may take three
+    /// quarters of what the other states leave of its slot.
     pub fn max_state_bytes(mut self, max: usize) -> Self {
         self.max_state_bytes = max;
         self
@@ -282,6 +310,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Keeps the replica [unready](actix_memberlist::Cluster::add_readiness_check) until the host has taken over its
     /// share of the keys. With [`keep_state`](Self::keep_state), the check also stops the rollout of a release that
     /// can read none of its peers' states. No check is added if the host cannot start.
+    ///
+    /// This is the usual way to add the check. Pass a [`Keyed`] to `add_readiness_check` yourself only if it
+    /// came from [`Services::keys`].
     pub fn with_readiness_check(mut self) -> Self {
         self.has_readiness_check = true;
         self
@@ -307,6 +338,16 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// # Panics
     /// In an actix system, panics if called from a `tokio::spawn` task, as [`Actor::start`] does.
+    ///
+    /// # Blocked threads
+    /// If the actors' thread makes no progress, a watchdog on the node's own thread takes the host out of
+    /// service. The host's keys then move to other hosts, and only the states of `keep_state` survive. With
+    /// fenced placement, the watchdog waits for one lease duration. With best-effort placement, the watchdog
+    /// waits for 5 s with `keep_state` and for 30 s without it, and acts only if another host exists. If the
+    /// hung thread recovers, its old actors are dropped without running again. The node then resumes hosting
+    /// actors.
+    ///
+    /// A leaving replica skips a successor whose thread has been blocked for a second.
     pub fn start(self) -> Result<Keyed, ServicesError> {
         self.start_host(|_, new_body| Runner::Local(new_body)).map(|(keyed, _)| keyed)
     }

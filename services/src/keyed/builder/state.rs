@@ -59,6 +59,50 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # One faulty replica
+    ///
+    /// The following holds while at most one replica is killed, paused, cut off or blocked. For a replica
+    /// that is cut off or paused, it needs three replicas. A replica that is too slow for the failure
+    /// detector counts as cut off.
+    ///
+    /// - No response shows a change that is later lost, except as described under "Partitions".
+    /// - A request that was in flight at the faulty replica can fail, also with an unknown outcome. Other
+    ///   requests for its keys wait until the keys have moved, or until their timeout. Requests to the other
+    ///   replicas succeed.
+    /// - After a failed start, the next actor continues from the last saved state.
+    /// - Backups are restored without requests, as soon as a slot has an owner again. A leaving replica waits
+    ///   until its states have two copies without it, or until its time is up. It gives each last copy to a
+    ///   staying host, and counts the states for which that has failed.
+    ///
+    /// # Partitions
+    ///
+    /// An owner that is cut off from its peers must not acknowledge changes, because the peers take over its
+    /// keys. A host therefore continues without a backup only if its peers have left, do not use
+    /// `keep_state`, or were removed in one of these ways:
+    ///
+    /// - **With fenced placement,** the lease store no longer lists the peers.
+    /// - **With best-effort placement,** the peers were declared dead one after the other. A host that is
+    ///   left alone by the loss of several peers at the same time refuses requests for a minute, and then
+    ///   continues too.
+    ///
+    /// **Two replicas have no majority.** If one of them is paused or unreachable, requests to the other wait
+    /// until the first is declared dead. The survivor then continues alone. If the survivor crashes before
+    /// its peer has returned, the peer continues from its own, older copies.
+    ///
+    /// **With best-effort placement, both sides of a partition can acknowledge changes.** This happens with
+    /// two replicas, if each side has at least two hosts, or after that minute. Replicas that are paused
+    /// together act like one side. When the partition heals, the copies are merged key by key:
+    ///
+    /// - A change that only one side has made is kept. An untouched state loses against any change. A side
+    ///   without a copy of a slot starts its keys afresh, so a change there conflicts with the old state. The
+    ///   same holds for a state that has expired on that side.
+    /// - A key that one side has deleted stays deleted, unless the other side has changed it later and was
+    ///   not the minority. For a state that has not changed within its lifetime, a later read counts too. An
+    ///   overruled deletion is not counted.
+    /// - If both sides have changed a key, the side with the majority wins. A replica that has started alone
+    ///   loses too. Otherwise the later change wins. The other state is counted as lost, with the reason
+    ///   `conflict`.
     #[doc(alias = "backup", alias = "replication")]
     pub fn keep_state(self) -> Self
     where
@@ -72,6 +116,12 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// `save` is called whenever the actor has run, and any difference in its JSON text counts as a change. If `save`
     /// builds a map or a set, use one with a fixed order, such as `BTreeMap`. `restore` is called on a new actor after
     /// the start function, and before [`Actor::started`].
+    ///
+    /// A `HashMap` in the actor is fine, but a new one has another order each time. The host warns when it
+    /// notices that.
+    ///
+    /// The state is written only if its text differs from the text after the restore, or after the last
+    /// write. A default for a missing field is therefore not saved by a read, but a migration is.
     pub fn keep_state_with<S: Serialize + DeserializeOwned + 'static>(
         self,
         save: impl Fn(&A) -> S + 'static,
@@ -98,6 +148,15 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// - An actor that has started a timer, a stream or a future of its own, or whose address is in use, runs until
     ///   its state expires. Any other actor stops after the [idle timeout](Self::idle).
     /// - If the live hosts have different lifetimes, the longest applies.
+    ///
+    /// A shorter lifetime therefore takes effect when its rollout is complete. A host that vanishes without
+    /// leaving still counts for a day, because it may only be cut off.
+    ///
+    /// Even `ctx.notify` counts as a future of the actor.
+    ///
+    /// Without this option, the lifetime is the idle timeout, even if a timer is pending. `ctx.stop()` then
+    /// deletes the state, unless the actor is still starting. A host of version 0.1.4 always behaves that
+    /// way, whatever its peers have set.
     #[doc(alias = "ttl", alias = "expiry", alias = "lifetime")]
     pub fn keep_for(mut self, lifetime: Duration) -> Self {
         self.keep_for = Some(lifetime.clamp(Duration::from_millis(1), MAX_DURATION));
@@ -109,6 +168,8 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// If an earlier release has used `hand_over` with a [`Json`] state, pass that state's `KIND`. The states then
     /// survive the deploy and its rollback. Later releases must keep the `KIND`.
+    ///
+    /// After such a switch, the states are safe from a crash once all replicas run the new release.
     pub fn state_kind(mut self, kind: &'static str) -> Self {
         self.state_kind = kind;
         self
@@ -120,6 +181,9 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Responses then do not wait for the backup. A crash, a panic or a failed save loses the changes of the last
     /// `interval`, although callers have seen them. Unless it has crashed, the host counts such a state as lost, with the
     /// reason `unsaved`. An actor is saved as soon as its key begins to move.
+    ///
+    /// A long pause can lose such changes too. Use plain `keep_state`, unless saving after every request is
+    /// too slow and the application can afford these losses.
     pub fn back_up_every(mut self, interval: Duration) -> Self {
         self.backup_interval = Some(interval.min(MAX_DURATION));
         self
@@ -137,6 +201,27 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// No state survives a crash, a panic, a lost lease or the idle timeout, and the states of one slot (a
     /// shard of keys) are limited to 4 MiB in total. Keep data that must not be lost in durable storage.
+    ///
+    /// # Lost states
+    ///
+    /// A release that becomes ready and then crashes loses the states that it has taken over, after each
+    /// restart. With fenced placement, keys also move between hosts that cannot reach each other, but without
+    /// their states.
+    ///
+    /// `memberlist_keyed_lost_states` has these reasons, besides `no_successor`, `conflict` and
+    /// `host_stopped`:
+    ///
+    /// | Reason | Cause |
+    /// |---|---|
+    /// | `slow_actor` | The actor did not stop in time. |
+    /// | `incompatible` | The receiving release cannot read the state. |
+    /// | `unencodable` | The state cannot be encoded. |
+    /// | `too_large` | The states of the slot exceed 4 MiB, or do not fit into `max_message_size`. |
+    /// | `panic` | The actor panicked. |
+    /// | `failed_start` | The actor could not be restarted on its new host within the idle timeout. |
+    /// | `lost_lease` | The lease store was unavailable, or the process was paused. |
+    ///
+    /// `LeaveReport::lost_states` includes the states that the new host could not read.
     #[doc(alias = "handoff")]
     pub fn hand_over<S: PeerMessage>(
         mut self,
@@ -166,6 +251,43 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// `New` is usually the state type of `keep_state` or `hand_over`. It can also be the `Old` type of
     /// another migration, so conversions can form a chain. If you roll back, the states survive only if the
     /// earlier release can also read the new type.
+    ///
+    /// With `keep_state`, a new field needs only `#[serde(default)]`. A release that does not know the field
+    /// erases it when it changes the state, and logs that. The host cannot detect erased fields inside
+    /// flattened structs, or in untagged or internally tagged enums.
+    ///
+    /// For an old state of `keep_state`, declare `Old` with `json`, and give the new state another
+    /// [`state_kind`](Self::state_kind). For an old state of `hand_over`, keep its declaration as it was.
+    ///
+    /// ```
+    /// # use {actix::prelude::*, actix_memberlist::prelude::*, actix_memberlist_services::prelude::*};
+    /// # use serde::{Deserialize, Serialize};
+    /// /// The state of the previous release, which used the default `state_kind`.
+    /// #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "()")]
+    /// #[peer_message(kind = "services.state/1", json)]
+    /// struct CartV1 {
+    ///     items: Vec<String>,
+    /// }
+    ///
+    /// #[derive(Default, Serialize, Deserialize)]
+    /// struct Cart {
+    ///     amounts: Vec<(String, u32)>,
+    /// }
+    /// # impl Actor for Cart { type Context = Context<Self>; }
+    ///
+    /// # fn example(services: Services) -> Result<(), ServicesError> {
+    /// let carts = services
+    ///     .keyed("cart", async |_key| Ok(Cart::default()))
+    ///     .keep_state()
+    ///     .keep_for(std::time::Duration::from_secs(86_400))
+    ///     .state_kind("shop.Cart/2")
+    ///     .migrate_from(|old: CartV1| Cart { amounts: old.items.into_iter().map(|item| (item, 1)).collect() })
+    ///     .with_readiness_check()
+    ///     .start()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn migrate_from<Old: PeerMessage, New: 'static>(
         mut self,
         convert: impl Fn(Old) -> New + 'static,

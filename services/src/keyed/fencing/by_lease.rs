@@ -1,5 +1,18 @@
 //! Fenced placement: the host reads its slots from the lease store, and takes turns with other hosts to
 //! propose changes.
+//!
+//! Placement depends only on the host list in the lease store, not on gossip.
+//!
+//! - **Changes.** One second after a host publishes or withdraws its offer, one of the hosts in the current
+//!   list proposes a new host list. The hosts take turns to propose, in the order in which they are listed. A
+//!   host takes its turn only if it can reach at least half of the listed hosts.
+//! - **Leaving.** A host that leaves or is drained removes itself from the list without that delay. It also
+//!   removes the hosts that do not respond within half a second, unless they are the majority.
+//! - **Partitions.** The hosts that take turns also rewrite the unchanged list periodically, as a heartbeat.
+//!   Any other host may propose a list only after the heartbeat has stopped for two lease durations. This
+//!   applies to unlisted hosts, and to listed hosts on the minority side of a partition. This rule keeps the
+//!   two sides of a partition from repeatedly taking slots from each other. It does not apply if all listed
+//!   hosts are known to have left or restarted.
 
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};

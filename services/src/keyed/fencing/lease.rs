@@ -6,6 +6,9 @@
 //!
 //! The host sent its call before the lease store changed, and the peer received its response after the
 //! change. Their clocks therefore need not be synchronized.
+//!
+//! The wait lasts 1.02 lease durations, unless the host releases the slot earlier. On Linux, time during
+//! which the machine is suspended counts towards both the lease and the new owner's wait.
 
 use std::time::{Duration, Instant};
 

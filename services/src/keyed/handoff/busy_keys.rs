@@ -3,6 +3,11 @@
 //! The previous owner lists the busy keys in its release, and keeps running their actors, which are then called
 //! stragglers. The new owner serves the slot's other keys. It collects the stragglers' states, and serves each of
 //! the busy keys when the previous owner no longer lists it. The list moves with the slot.
+//!
+//! Further requests for a busy key wait until its actor has stopped. There is one exception. While a busy
+//! actor waits for another keyed actor, it keeps handling the requests of keyed actors, because the other
+//! actor may need its response. A host of version 0.1.3 waits for whole slots, and so does a host that takes
+//! over after a partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,12 @@
 //! Best-effort placement, in which each host computes which slots it owns from the list of ready hosts in its
 //! local registry.
+//!
+//! The new owner of a slot waits until each previous owner has either released the slot or been declared
+//! dead.
+//!
+//! If a host loses contact with its peers, the peers may take over its slots. The host therefore stops
+//! handling new requests. When contact resumes, the host checks with all other hosts before it handles
+//! requests again.
 
 use std::time::{Duration, Instant};
 

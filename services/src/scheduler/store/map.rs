@@ -7,6 +7,11 @@
 //! The local copy may come from an outdated file, so a peer may have a newer value for any of its keys. An owner
 //! therefore removes only the versions that it has read. Version 0.1.4 removes newer versions too, so the latest
 //! pause or resume also has a key of its own, which an outdated file lacks.
+//!
+//! The map is named `schedule/NAME`. When a replica takes over a job, it first reads the job's record from
+//! all reachable holders of the shared map. If this read does not succeed within 5 s, the new owner logs a
+//! warning and continues anyway. When the record arrives later, the owner runs the missed occurrences or
+//! counts them as skipped.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;

@@ -1,5 +1,8 @@
 //! Stores a job's record in a row of the lease store. The job's lease is in a separate row, so saving the
 //! record does not interfere with the lease.
+//!
+//! The rows are `schedule/NAME` and `job/NAME`. Replicas that do not own the job read the record at least
+//! every 15 s.
 
 use std::panic::AssertUnwindSafe;
 
