@@ -101,7 +101,7 @@ fn claim_of_a_partitioned_node_ends_even_if_its_successor_has_released_the_name(
 }
 
 /// Runs one random partition. The seed selects the sides, the duration, and which nodes claim which name
-/// when. Afterwards, the holder must match the rules in `docs/topics-and-names.md`.
+/// when. Afterwards, the holder must match the rules of `Services::claim`.
 async fn partition(seed: u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let n = rng.random_range(2..=7);

@@ -5,6 +5,7 @@ mod bursts;
 mod claims;
 mod departures;
 mod faults;
+mod guarantees;
 mod known;
 mod ledger;
 mod names;
