@@ -16,15 +16,15 @@
 //! | join a cluster | [`ClusterBuilder::seeds`] | [`discover`] for other seed sources; [`Cluster::join`] for a single attempt; a custom [`Resolver`] |
 //! | report readiness | [`Cluster::readiness`] | [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
 //! | list members | [`Cluster::view`] | [`Cluster::why`] for a member's suspicion history |
-//! | follow membership changes | [`Cluster::events`] in async code, [`Cluster::subscribe`] for actors | [`Cluster::subscribe_node`] for events about the local node |
+//! | follow membership changes | [`Cluster::subscribe`] | [`Cluster::events`] for a stream; [`Cluster::subscribe_node`] for events about the local node |
 //! | serve HTTP, and shut down | [`GracefulShutdown`] | [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand off work |
 //!
 //! ## Messages and state
 //!
 //! | task | usual way | when you need more |
 //! |---|---|---|
-//! | define a message | [`PeerMessage`](trait@PeerMessage) | [`Json`] for types that change between releases; [`MessageType`] to test compatibility |
-//! | receive messages | [`Cluster::serve`]; [`Cluster::serve_requests`] for the sender and deadline | [`Cluster::serve_upload`] for streams; [`Services::register`]† for named actors |
+//! | define a message | [`PeerMessage`](trait@PeerMessage) with `#[peer_message(json)]` | bincode for binary data; [`Json`] for shared values that change between releases; [`MessageType`] to test compatibility |
+//! | receive messages | [`Cluster::serve`] | [`Cluster::serve_requests`] for the sender and deadline; [`Cluster::serve_upload`] for streams; [`Services::register`]† for named actors |
 //! | handle messages without an actor | [`handler_fn`] | [`concurrent_handler_fn`], [`channel()`] |
 //! | send to one member | [`Peer::ask`], [`Peer::send`] | [`Peer::cast`] for datagrams; [`Peer::upload`] for streams |
 //! | send to all members | [`Topic::publish`]†; [`Cluster::ask_all`] for queries | [`Cluster::broadcast`] for best-effort notifications; [`Cluster::send_all`] to select the receivers |

@@ -43,6 +43,15 @@ impl Services {
     ///
     /// Several actors may share a name, on one node or on many.
     ///
+    /// Each registered actor has its own queue. A peer that misses the update catches up at the next
+    /// push/pull. If the node leaves and joins again, its actors are registered again as new entries.
+    ///
+    /// An actor under a [supervisor](actix_memberlist::supervisor) keeps its address after a panic, and
+    /// therefore keeps its name.
+    ///
+    /// To change the message type in a rolling deploy, register the actor under the same name for both
+    /// versions. Callers [`find`](Services::find) the new type first, and fall back to the old type.
+    ///
     /// # Errors
     /// Returns a [`ServicesError`] in these cases:
     ///
@@ -86,6 +95,9 @@ impl Services {
     /// [unreachable](Entry::is_unreachable) node is returned only if there is no alternative. The same holds for a node
     /// that has begun to shut down or to leave.
     ///
+    /// The actors on an unreachable node keep their registered names. If the node recovers before it is
+    /// declared dead, its actors receive the messages that were sent in the meantime.
+    ///
     /// # Errors
     /// Returns [`NotFound`] if no actor matches.
     pub fn find<M: PeerMessage>(&self, name: &str) -> Result<Service<M>, NotFound> {
@@ -93,6 +105,8 @@ impl Services {
     }
 
     /// Finds an actor like [`find`](Services::find), using `choice` to select among several matches.
+    ///
+    /// Use this to prefer the nearest or the least loaded actor, and `find` otherwise.
     ///
     /// # Errors
     /// Returns [`NotFound`] if no actor matches.
@@ -108,8 +122,9 @@ impl Services {
     /// Returns an actix [`Recipient`] that forwards messages to the actors registered under `name`, in
     /// round-robin order.
     ///
-    /// This lets code that was written for local actors work with remote actors. All recipients for one name
-    /// forward their messages in the order of sending, unless a type is [at its limit](Cluster::serve).
+    /// This lets code that was written for local actors work with remote actors. Other code should use
+    /// [`find`](Services::find), whose calls return the cause of a failure. All recipients for one name forward
+    /// their messages in the order of sending, unless a type is [at its limit](Cluster::serve).
     ///
     /// `send` returns the actor's result. It fails with `MailboxError::Closed` if no actor matches, if the
     /// message is not delivered, or if no response arrives before the timeout `within`. Messages sent with

@@ -166,6 +166,10 @@ impl Cluster {
 
     /// Returns a snapshot of the membership as this node currently sees it. This is a local read. After a
     /// shutdown, it returns the last view.
+    ///
+    /// The view can be serialized, for example to JSON. `alive_count` includes suspected members, and an
+    /// isolated node can keep its peers in that state for about a minute. To exclude suspected members, use
+    /// `count(MemberState::Alive)`.
     #[doc(alias = "members")]
     pub fn view(&self) -> View {
         self.node().view()
@@ -342,6 +346,10 @@ impl Cluster {
     ///
     /// The node keeps responding to peers until [`Cluster::shutdown`]. Calling `leave` again resends the
     /// leave message. Call [`join`](Cluster::join) to rejoin, and to accept messages again.
+    ///
+    /// An unfinished request has an unknown outcome. The leave does not wait for the subscribers of a topic,
+    /// for expired requests, or for tasks that a handler has spawned. A node accepts its own one-way messages
+    /// throughout, so stop the tasks that send them before you leave.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

@@ -13,8 +13,8 @@ use crate::public_types::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged
 use crate::runtime::NewSubscription;
 
 impl Cluster {
-    /// Subscribes an actor to membership events. This is the usual way to follow the membership from an
-    /// actor. In async code, use [`events`](Self::events).
+    /// Subscribes an actor to membership events. This is the usual way to follow the membership. An
+    /// [async function](crate::handler_fn) can be used instead of an actor.
     ///
     /// The actor first receives the initial events selected by `replay`, followed by live events with
     /// consecutive sequence numbers. If the actor falls behind by more than
@@ -78,7 +78,8 @@ impl Cluster {
         all.push(to);
     }
 
-    /// Returns a stream of membership events. This is the usual way to follow the membership from async code.
+    /// Returns a stream of membership events. Use this if you need a `Stream`, for example in a `select!`
+    /// loop, and [`subscribe`](Self::subscribe) otherwise.
     ///
     /// Ordering and snapshots are the same as for [`Cluster::subscribe`]. The stream ends when the node
     /// stops.

@@ -22,10 +22,21 @@ impl Cluster {
     /// the actor stops. The sender of a lost request receives [`AskError::HandlerGone`](crate::AskError::HandlerGone).
     /// A [leave](Cluster::leave) waits for the queued messages.
     ///
+    /// The node logs a warning with the `KIND` if an actor panics while it has pending messages. It also logs
+    /// a warning if an actor's thread is blocked for several seconds, provided that the actor has handled at
+    /// least one message.
+    ///
     /// # Order
     /// Messages from one sender on the ordered [`Lane`](crate::Lane) enter an actor's mailbox in the order of sending,
     /// whatever their types. The exception is backpressure: while 64 messages or 4 MiB of one type are unfinished,
     /// other types may overtake the further messages of that type. On the other lanes, the order holds within a type.
+    ///
+    /// Other types may also overtake a type that the sender holds back, at the request of the receiver or
+    /// because too many requests await their responses. Without these exceptions, 64 pending `Acquire`
+    /// requests would block the `Release` that they wait for.
+    ///
+    /// The order also holds for registered actors, and for messages to the local node. Each handler function
+    /// and each channel counts as a separate actor. Releases up to 0.1.4 keep the order only within a type.
     ///
     /// # Backpressure
     /// The handler's queue holds 1,024 messages or 4 MiB. In addition, up to 64 messages or 4 MiB are passed
@@ -55,8 +66,8 @@ impl Cluster {
     /// Registers a handler that receives each message with its sender, as a [`FromPeer`]. The sender of a
     /// broadcast is the originating node.
     ///
-    /// [`serve_requests`](Cluster::serve_requests) also provides the deadline. See [`serve`](Cluster::serve)
-    /// for ordering and backpressure.
+    /// Prefer [`serve_requests`](Cluster::serve_requests), which also provides the deadline. See
+    /// [`serve`](Cluster::serve) for ordering and backpressure.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -64,11 +75,57 @@ impl Cluster {
         self.node().register(Registration::messages_from(0, to))
     }
 
-    /// Registers a handler that receives each message with its sender and deadline, as a [`Request`]. This is
-    /// the usual way to find out who sent a message.
+    /// Registers a handler that receives each message with its sender and deadline, as a [`Request`]. Use this
+    /// if the handler needs either of them, and [`serve`](Cluster::serve) otherwise.
     ///
     /// A long-running handler can use the deadline to cancel work once the caller has stopped waiting. See
     /// [`serve`](Cluster::serve) for ordering and backpressure.
+    ///
+    /// ```
+    /// use actix::prelude::*;
+    /// use actix_memberlist::prelude::*;
+    /// use actix_memberlist::{Request, Stopped};
+    /// use serde::{Deserialize, Serialize};
+    /// use tokio::time::timeout_at;
+    ///
+    /// #[derive(Message, PeerMessage, Serialize, Deserialize)]
+    /// #[rtype(result = "Option<u64>")]
+    /// #[peer_message(json, kind = "words.Count/1")]
+    /// struct Count {
+    ///     word: String,
+    /// }
+    ///
+    /// // Stands in for a slow query.
+    /// async fn count(word: String) -> u64 {
+    ///     word.len() as u64
+    /// }
+    ///
+    /// struct Counter;
+    ///
+    /// impl Actor for Counter {
+    ///     type Context = Context<Self>;
+    /// }
+    ///
+    /// impl Handler<Request<Count>> for Counter {
+    ///     type Result = ResponseFuture<Option<u64>>;
+    ///
+    ///     fn handle(&mut self, request: Request<Count>, _: &mut Context<Self>) -> Self::Result {
+    ///         Box::pin(async move {
+    ///             let counting = count(request.msg.word);
+    ///             match request.deadline {
+    ///                 Some(deadline) => timeout_at(deadline.into(), counting).await.ok(),
+    ///                 // Only messages sent with `ask` have a deadline.
+    ///                 None => Some(counting.await),
+    ///             }
+    ///         })
+    ///     }
+    /// }
+    ///
+    /// fn serve_counts(node: &Cluster) -> Result<(), Stopped> {
+    ///     node.serve_requests::<Count>(Counter.start().recipient())?.detach();
+    ///     Ok(())
+    /// }
+    /// ```
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

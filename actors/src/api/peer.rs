@@ -138,6 +138,8 @@ impl Peer {
     /// are sent in quick succession share a packet. A message that may exceed the path MTU is sent over the
     /// link instead.
     ///
+    /// On a network without UDP, the message travels over TCP, and can still be lost.
+    ///
     /// # Errors
     /// The message is not sent if the call fails.
     /// - [`SendError::TooLarge`] if the message exceeds
@@ -184,6 +186,17 @@ impl Peer {
     /// Await the returned [`Sent`] to learn whether the message was delivered. Use [`ask`](Self::ask) if you need
     /// to know that the handler ran.
     ///
+    /// # Queue limits
+    /// The queue for one peer holds [`Config::peer_queue_depth`](crate::Config::peer_queue_depth) messages or
+    /// [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes).
+    ///
+    /// A full queue still accepts messages for a handler that has little in it, up to an eighth of the
+    /// remaining reserve. The reserve is as large as the queue, so the queues can hold up to twice their
+    /// configured sizes. Each topic and each registered actor counts as one handler.
+    ///
+    /// The same rules apply to `total_queue_bytes`, which all peers share, and to the 4,096 requests to one
+    /// peer that may wait for responses.
+    ///
     /// # Errors
     /// The message is not queued if the call fails.
     /// - [`SendError::TooLarge`] if the message exceeds
@@ -226,6 +239,12 @@ impl Peer {
     /// [`serve_requests`](crate::Cluster::serve_requests), and check
     /// [`Request::deadline`](crate::Request::deadline) at the start of the handler.
     ///
+    /// A request can also start late if the peer's machine was suspended, or if a handler blocks the node's
+    /// own thread. Your actors run on that thread only if you use `ClusterBuilder::arbiter`.
+    ///
+    /// The deadline does not cancel a handler that has already started. Soon after its deadline, a request
+    /// stops counting towards the 64 messages that a handler receives at a time.
+    ///
     /// # Errors
     /// - [`AskError::Send`] if the request could not be queued.
     /// - [`AskError::NotSent`] if delivery failed or could not be confirmed.
@@ -251,6 +270,9 @@ impl Peer {
     /// The outer future completes when the request is queued, and returns a second future for the response.
     /// Time spent waiting for capacity counts towards the timeout `within`. If the timeout expires during
     /// that wait, the outer future completes, and the response future fails with `NotSent::Never(Expired)`.
+    ///
+    /// Use this for bulk work, and `ask` otherwise. Like [`send_wait`](Self::send_wait), it fills only half
+    /// of the queue.
     ///
     /// # Errors
     /// The outer future returns any [`SendError`] except `Full`. The response future returns the same errors
@@ -313,6 +335,8 @@ impl Peer {
     /// Each upload uses a dedicated connection. The body is read only as fast as the handler consumes it, and
     /// is dropped once the handler responds. The upload is aborted if the body returns an error or the future
     /// is dropped.
+    ///
+    /// Throughput is limited to about 32 MiB/s while the nodes also exchange small messages.
     ///
     /// # Errors
     /// Returns the same errors as [`ask`](Self::ask), except [`AskError::Timeout`]. In addition:
@@ -478,6 +502,22 @@ fn gone(core: &Core) -> SendError {
 ///
 /// `Ok` means that the message has reached the queue of the peer's handler. The message is still lost if that
 /// handler stops before processing it. [`NotSent::Never`] means that no handler will receive the message.
+///
+/// # If the peer dies
+/// While a peer is unreachable but still a member, messages to it stay queued for up to `link_window` (30 s).
+/// Once the peer is declared dead, the pending messages fail, even if the peer recovers later:
+///
+/// | State of the message | Result |
+/// |---|---|
+/// | Still queued on the sender | `NotSent::Never(PeerDead)`. The message was not executed. |
+/// | Sent, but not acknowledged | `NotSent::Unknown(PeerDead)` or `Unknown(LinkLost)`. The outcome is unknown. |
+///
+/// A pending `ask` fails with the error from the table, wrapped in `AskError::NotSent`. If the request's
+/// deadline expires before the peer is declared dead, the `ask` fails with `Timeout` instead. New calls to
+/// `send` fail immediately with `SendError::Gone`.
+///
+/// If the peer has left or restarted, pending messages fail in the same way, but the reported cause is
+/// `PeerLeft` or `Replaced`.
 #[derive(Debug)]
 pub struct Sent(Outcome);
 

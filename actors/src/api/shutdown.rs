@@ -270,6 +270,12 @@ impl GracefulShutdown {
     ///
     /// Any lost state or abandoned requests are logged, and listed in the report.
     ///
+    /// Use this for a worker, or for a server other than axum and actix-web. The future should await
+    /// [`stop_serving`](Self::stop_serving), and then finish its remaining work. An HTTP server should
+    /// respond with `Connection: close` once `has_begun()` returns `true`. Otherwise clients keep using the
+    /// replica, and a request fails when the server stops. To react to the signal itself, await `begun()` in
+    /// another task.
+    ///
     /// # Errors
     /// - [`ShutdownError::Server`] if the server failed.
     /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.

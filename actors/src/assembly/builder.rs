@@ -55,8 +55,9 @@ impl Cluster {
 /// and set a [preset](Self::config), the [bind address](Self::bind_addr), the encryption [key](Self::key) and
 /// the [seeds](Self::seeds). By default, the node uses the LAN preset and binds to `127.0.0.1:7946`.
 ///
-/// Register subscribers and handlers on the builder, so that they receive everything from startup onwards.
-/// These registrations last until the node or the actor stops.
+/// Most applications register handlers and subscribers on the running node, with [`Cluster::serve`] and
+/// [`Cluster::subscribe`]. Register them on the builder only if they must receive everything from startup
+/// onwards. These registrations last until the node or the actor stops.
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct ClusterBuilder {
     pub(super) plan: StartPlan,
@@ -326,6 +327,32 @@ impl ClusterBuilder {
 
     /// Sets the actor that decides whether to admit new members; see [`Admit`]. By default, all members are
     /// admitted.
+    ///
+    /// ```
+    /// use actix::prelude::*;
+    /// use actix_memberlist::prelude::*;
+    ///
+    /// struct Gate;
+    ///
+    /// impl Actor for Gate {
+    ///     type Context = Context<Self>;
+    /// }
+    ///
+    /// impl Handler<Admit> for Gate {
+    ///     type Result = Result<(), String>;
+    ///
+    ///     fn handle(&mut self, request: Admit, _: &mut Context<Self>) -> Self::Result {
+    ///         match request {
+    ///             Admit::Member(member) if member.tags().contains_key("guest") => Err("no guests".into()),
+    ///             _ => Ok(()),
+    ///         }
+    ///     }
+    /// }
+    ///
+    /// fn with_admission_control(builder: ClusterBuilder) -> ClusterBuilder {
+    ///     builder.admit(Gate.start().recipient())
+    /// }
+    /// ```
     #[doc(alias = "AliveDelegate", alias = "NotifyAlive", alias = "MergeDelegate", alias = "NotifyMerge")]
     pub fn admit(mut self, to: Recipient<Admit>) -> Self {
         self.plan.admit = Some(to);
@@ -343,6 +370,9 @@ impl ClusterBuilder {
     }
 
     /// Subscribes an actor to membership events from startup; see [`Cluster::subscribe`].
+    ///
+    /// Use this if the actor needs each event of the first join. Otherwise use `Cluster::subscribe`, whose
+    /// snapshot includes the effects of the earlier events.
     pub fn subscribe(self, to: Recipient<MemberEvent>, replay: Replay) -> Self {
         self.register(Registration::events(to, replay))
     }
@@ -353,6 +383,9 @@ impl ClusterBuilder {
     }
 
     /// Registers the handler for messages of type `M` from startup; see [`Cluster::serve`].
+    ///
+    /// Use this if a message that arrives right after the join must not fail with `NoHandler`, and
+    /// `Cluster::serve` otherwise.
     pub fn serve<M: PeerMessage>(self, to: Recipient<M>) -> Self {
         self.register(Registration::messages(0, None, to))
     }
@@ -459,6 +492,30 @@ impl ClusterBuilder {
     /// afterwards, and joins any seed that is not yet a member. A node can have up to 16 sources.
     ///
     /// See [`Cluster::join`] for the seed formats.
+    ///
+    /// # Finding the cluster
+    /// The first row that applies decides whether a replica has found its cluster. Its *group* is the replica
+    /// and the members that it sees. Each address of a DNS name counts as one seed. Give every replica the
+    /// same seeds, including its own address.
+    ///
+    /// | Situation | Decision |
+    /// |---|---|
+    /// | The replica has no seeds, has found its cluster before, or was bootstrapped. | found |
+    /// | Peers report that they cannot dial the replica. | refused |
+    /// | A peer has found the cluster. | found |
+    /// | A seed refuses the group, for example because of a wrong key. | refused |
+    /// | The group holds more than half of a list of IP addresses. | found |
+    /// | The group holds more than half of the seeds from DNS. | found after 15 s |
+    /// | The group holds a seed, and all other seeds have closed ports or unknown names. | found after 15 s |
+    /// | A seed accepts connections, but does not complete a join. | keeps searching |
+    /// | The replica has a rejoin file, and no node outside its group responds. | found after 15 s |
+    /// | Any other situation. | gives up after 15 s |
+    ///
+    /// - A replica that is refused, or is still searching, is unready and takes no new work.
+    /// - A replica that has given up is unready and keeps searching, but takes keys and jobs.
+    ///
+    /// New replicas can found a second cluster if DNS omits the running one for 15 s, or if no seed refuses
+    /// them and one of the later rows applies.
     pub fn seeds<D: Discover>(mut self, d: D) -> Self {
         self.plan.sources.push(SeedSource::new(d));
         self

@@ -435,6 +435,22 @@ pub enum Cause {
     #[error("the peer has no handler for the message, or none that accepts it from this address")]
     NoHandler,
     /// The peer's handler uses an incompatible type, and cannot decode the message.
+    ///
+    /// The report of a mismatch depends on how the value was sent:
+    ///
+    /// | Path | Result of a mismatch |
+    /// |---|---|
+    /// | `send`, `ask`, `ask_all`, `upload`, messages to the local node, registered actors | The call fails with `NotSent::Never(Undecodable)`. |
+    /// | `send_all`, a `Recipient` for a peer or a name | The sender also logs the mismatch. |
+    /// | Topics, including retained messages | The publisher gets `Never(Undecodable)`, and subscribers get `Missed`. |
+    /// | Shared maps, sets, cells and counters | Opening with options fails. Without options, the copies do not sync. |
+    /// | `cast` | The sender is not notified. |
+    /// | `broadcast` | Only a large broadcast fails with `Never(Undecodable)`. |
+    /// | `Shared<T>` | The value is not merged. |
+    ///
+    /// If the type of a cast or a broadcast differs in any way from the receiver's type, the receiver first
+    /// fetches the sender's type description over TCP. If the fetch does not succeed within 5 s, the message
+    /// is rejected even if the two types are compatible.
     #[error("the peer cannot decode the message; check that both nodes use compatible types")]
     Undecodable,
     /// The peer could not be reached, or the connection broke.

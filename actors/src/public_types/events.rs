@@ -15,8 +15,7 @@ use crate::public_types::errors::{Cause, JoinError, Refusal};
 /// A change in the cluster's membership, including changes to the local node. Events have consecutive
 /// sequence numbers.
 ///
-/// Subscribe with [`Cluster::events`](crate::Cluster::events) or
-/// [`Cluster::subscribe`](crate::Cluster::subscribe).
+/// Subscribe with [`Cluster::subscribe`](crate::Cluster::subscribe).
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]

@@ -39,6 +39,46 @@ use crate::supervisor::catch;
 /// let differs = MessageType::of::<Pay>().differs_from(&MessageType::of::<NewPay>());
 /// assert_eq!(differs.as_deref(), Some("`from` is written as number 1 and read as number 2"));
 /// ```
+///
+/// # Compatible and incompatible changes
+/// If you change a bincode type without changing its version, a type check protects the handler from
+/// incorrectly decoded values. Before sending the first message of a type, the sender transmits a description
+/// of that type's fields. The receiver compares the description with its own definition of the type.
+///
+/// | Change | Result |
+/// |---|---|
+/// | Fields or variants are reordered. | Rejected |
+/// | A field is added or removed, becomes optional or required, or changes its type. | Rejected |
+/// | An enum gets a new last variant, or a variant at the end of the message gets a new last field. | Accepted, except for messages that use the new variant or field |
+/// | A field or a variant is renamed. | Accepted with a warning |
+/// | An integer of 16 bits or more changes its width. | Accepted with a warning, except for values that do not fit |
+/// | The type is renamed, or a newtype around a field is added or removed. | Accepted |
+///
+/// A rejected message fails with `NotSent::Never(Undecodable)`. The sender and the receiver both log the two
+/// types and the field that differs, and `memberlist doctor` reports them. If a change is accepted with a
+/// warning, the receiver logs the warning.
+///
+/// For `ask`, the result type is also compared before the handler runs. Any added or removed field in the
+/// result is rejected, even inside a `Result`, an `Option` or another enum. A new last variant or a wider
+/// integer is accepted. Upgrade all callers before a handler returns such a value, because an older caller
+/// fails with `AskError::Reply` after the handler has run. For one-way messages, the result type is ignored.
+///
+/// # Data that is not checked
+/// Some data is not covered by the type check, and can be decoded incorrectly if its type changes. Use a new
+/// `KIND` or JSON when you change the type of any of the following:
+///
+/// - values exchanged with older releases of this library, as `docs/upgrading.md` in the repository
+///   describes;
+/// - `Shared<T>` with the HashiCorp wire protocol;
+/// - casts, broadcasts and `Shared<T>` updates whose `KIND` or `KEY` is longer than 58 bytes;
+/// - a broadcast that is queued before the node knows any peer;
+/// - data that you encode to bytes yourself;
+/// - a tuple, if you swap two elements that have the same type;
+/// - tuple elements that follow a `Json` element;
+/// - the nested levels of a recursive type;
+/// - fields that follow a field that the library cannot inspect (inspection deserializes sample values, and a
+///   custom `Deserialize` implementation may reject all of them);
+/// - the most deeply nested parts of a type whose description exceeds 8 KiB.
 #[derive(Clone)]
 #[doc(alias = "schema")]
 pub struct MessageType(Arc<Described>);

@@ -53,6 +53,9 @@ use crate::supervisor::catch;
 /// [`SendError::Encode`](crate::SendError::Encode), which names the cause. To use these features, add
 /// `#[peer_message(json)]`, or wrap the field in [`Json`].
 ///
+/// The same limit applies to `toml::Value`, and to `skip_serializing` without `skip_deserializing`. Values
+/// can be nested up to 128 levels deep.
+///
 /// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. With
 /// either option, encoding 64 KiB takes less than 1 µs, compared with 76 µs for a `Vec<u8>`.
 ///
@@ -63,6 +66,10 @@ pub trait PeerMessage:
     Message<Result: Serialize + DeserializeOwned + Send> + Serialize + DeserializeOwned + Send + 'static
 {
     /// The name of the type on the wire. It must be 1 to 64 bytes long, and the same on all nodes.
+    ///
+    /// Two types on the same node must not share a `KIND`. If they do, `ClusterBuilder::start` or
+    /// `Services::register` fails. `Cluster::serve` instead keeps the type that was registered first, and
+    /// logs both of the conflicting types.
     const KIND: &'static str;
 
     /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
@@ -73,6 +80,10 @@ pub trait PeerMessage:
     ///
     /// Changing the constant requires a new [`KIND`](Self::KIND). It has no effect where the type is a field or
     /// the result of another message, or a value of a shared map.
+    ///
+    /// The type check cannot detect a change of the constant in a struct whose only field is a `Json`. If a
+    /// whole message and its whole result are already wrapped, the attribute can replace both wrappers
+    /// without a new version.
     const IS_JSON: bool = false;
 
     /// Whether this type is an envelope. An envelope is a message that only wraps an already encoded payload.

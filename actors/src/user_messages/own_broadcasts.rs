@@ -70,6 +70,8 @@ impl Broadcast {
 ///
 /// The error `Never(NoHandler)` means that no member has a handler for the broadcast. If a broadcast is sent
 /// in datagrams, rejections are not reported.
+///
+/// Retry a failed broadcast only if it is idempotent, even if `is_outcome_unknown()` returns `false`.
 #[derive(Debug)]
 #[doc(alias = "Spread", alias = "Finished")]
 pub struct BroadcastSent(pub(crate) Outcome);

@@ -165,6 +165,8 @@ impl<M: PeerMessage> Service<M> {
     ///
     /// The future may complete before the actor's last messages have been handled, because registry updates
     /// and messages are delivered independently.
+    ///
+    /// If you need to know that all messages have arrived, have the actor send a final message.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<M> {
         self.services.ended(&self.entry)
     }

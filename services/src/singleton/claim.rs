@@ -17,9 +17,18 @@ impl Services {
     ///
     /// Claims are best-effort. Two actors both get the name if they claim it concurrently, or on opposite
     /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes.
-    /// The losing registration then [ends](Registration::ended). After a partition, the side that could reach
-    /// at least half of the members wins. If the claiming node was paused and another node took over the
-    /// name, that other node wins.
+    /// The losing registration then [ends](Registration::ended). These rules decide which holder wins:
+    ///
+    /// - If one side of the partition had at least half of the members, the holder on that side keeps the
+    ///   name. That holder can be the original holder, or a successor that claimed the name during the
+    ///   partition.
+    /// - If the original holder was isolated or paused, a successor that reached at least half of the members
+    ///   wins, even in a cluster of two nodes. The original holder's state is stale, so it loses the claim
+    ///   even if the successor has already released the name.
+    /// - If no side had at least half of the members, the original holder wins.
+    ///
+    /// A node needs several seconds to detect that it is isolated. Until then, the node counts all previously
+    /// reachable members as being on its side of the partition.
     ///
     /// # Errors
     /// - [`ServicesError::Taken`] if this node knows of another claim to the name.

@@ -73,6 +73,9 @@ impl Services {
     /// # }
     /// ```
     ///
+    /// A seed that closes the connection without responding counts as a rejection of the join, because a peer
+    /// with a different key does so.
+    ///
     /// # Errors
     /// Returns a [`ServicesError`] if the name is invalid, the registry is full or the node stops. Temporary
     /// errors are retried.

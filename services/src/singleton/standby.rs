@@ -64,6 +64,9 @@ impl Services {
     /// All nodes can list the standbys with [`standing_by`](Services::standing_by). Dropping the future
     /// cancels the wait.
     ///
+    /// To replace the current holder, as when a new login ends a user's previous session,
+    /// [`find`](Services::find) the holder and ask it to stop. Then call this method with the new actor.
+    ///
     /// # Errors
     /// Returns the errors of [`register`](Services::register). Temporary errors, such as
     /// [`ServicesError::Taken`], are retried.

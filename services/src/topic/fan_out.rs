@@ -8,6 +8,8 @@
 //!
 //! The thread that has read a message therefore does a constant amount of work, and wakes each other thread once.
 //! A subscriber is always in one of four places: idle or ready in its [`Group`], paused, or taken by a task.
+//!
+//! If a subscribing thread is blocked or has stopped, the node's thread takes over its work in small steps.
 
 use std::collections::BTreeMap;
 use std::iter;

@@ -113,6 +113,15 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// meantime. The replay may include a message from just before the subscription. Use
     /// [`Registration::known`] to wait until all nodes know of the subscription.
     ///
+    /// For this replay, each publisher buffers the messages of the last minute. The buffer holds up to 4,096
+    /// messages or 4 MiB per topic, and 64 MiB in total. Messages that were evicted from a full buffer are
+    /// reported to the subscriber as missed.
+    ///
+    /// # Slow subscribers
+    /// A slow subscriber misses the middle of a burst. Its mailbox holds up to 4,096 messages, or as few as
+    /// 128 if the node has thousands of subscribers for the topic. The node keeps the latest 4,096 messages
+    /// or 16 MiB for it, and reports the messages in between as `Missed`.
+    ///
     /// # Errors
     /// Returns a [`ServicesError`] in these cases:
     ///
@@ -155,6 +164,9 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// 4,096 messages or 4 MiB are retained per topic. When the node's total budget runs low, it evicts the
     /// messages of the topics that have been idle longest. A subscriber receives [`TopicEvent::Missed`] for
     /// evicted messages.
+    ///
+    /// The total budget is 64 MiB. A wrong clock disturbs the merged order by at most one round trip. A new
+    /// subscriber waits up to two seconds for a slow publisher, and receives its messages later otherwise.
     #[must_use]
     #[doc(alias = "retain", alias = "replay")]
     pub fn keep_last(self, count: usize) -> Self {
@@ -189,6 +201,15 @@ impl<M: PeerMessage + Sync> Topic<M> {
     ///
     /// Await the future, or limit the number of pending futures, to avoid such losses. The future takes longer
     /// while a node is still passing earlier messages to its subscribers.
+    ///
+    /// # Backpressure
+    /// While an eighth of a node's subscribers are more than 1,024 messages behind, that node pauses the
+    /// topic's publishers, and `publish` takes longer to complete. Other topics are not affected. A publisher
+    /// may keep a few thousand messages in flight.
+    ///
+    /// A node does not wait for fewer than an eighth of its subscribers. It does not wait for subscribers
+    /// that handle fewer than 5,000 messages a second in total either. If a burst begins before the node has
+    /// seen their speed, they pause the publishers once, for up to 0.2 s.
     ///
     /// # Errors
     /// Nothing is sent if one of these errors is returned:

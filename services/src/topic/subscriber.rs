@@ -21,6 +21,10 @@ pub enum TopicEvent<M: Send + Sync + 'static> {
     ///
     /// `Missed(0)` means that messages may have been lost, and that their number is unknown. A peer that crashes
     /// causes this event, because it may have had messages that it could not send.
+    ///
+    /// All subscribers receive `Missed(0)` when a peer is declared dead, and again when a partition may have
+    /// ended. A peer that leaves causes it only if the peer cannot confirm that its messages have arrived, or
+    /// does not run `Services`.
     Missed(u64),
 }
 

@@ -109,6 +109,10 @@ impl Cluster {
     /// node.add_readiness_check(ReadinessCheck::new("the price list", move || prices.get().is_some()));
     /// # }
     /// ```
+    ///
+    /// On a node that only sends requests to keyed actors, pass `&keyed`. That check passes when the node
+    /// knows a peer that hosts these actors. The check of a Raft `&voter` passes when the voter has caught up
+    /// with a leader.
     pub fn add_readiness_check(&self, check: impl Into<ReadinessCheck>) {
         self.node().checks.add(check.into());
     }

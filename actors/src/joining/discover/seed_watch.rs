@@ -6,6 +6,18 @@
 //!
 //! If a seed crashes and restarts immediately, its peers notice only after a probe has failed. The seed
 //! shortens that delay by joining the sender of the probe.
+//!
+//! - Members start to retry when every seed from a discovery source has left, is suspected or is dead. In
+//!   each retry, a member queries that source again and dials its seeds. Each member's retry interval depends
+//!   on its position when the members are sorted by name. The first three members retry every second, the
+//!   fourth retries every 2 s, the fifth every 3 s, and so on. The whole cluster therefore makes at most
+//!   about 10 connection attempts per second.
+//! - These retries stop after ten minutes. They also stop after ten attempts that reach a seed without making
+//!   it a member again. Only regular discovery (`discover_interval`) then continues.
+//! - If the seed restarts before its crash is detected, peers are still probing its previous instance. The
+//!   restarted seed joins the cluster through the first peer that sends such a probe. That probe can take up
+//!   to three `probe_interval`s to arrive. A node joins in this way only if it has no peers and its own
+//!   address is in its seed list. It does so at most three times, and only in the first 10 s after it starts.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
