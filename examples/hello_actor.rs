@@ -13,6 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// An actix message that can also be sent to another node.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
+#[peer_message(json)]
 struct Greet(String);
 
 type Responses = mpsc::UnboundedSender<Result<String, AskError>>;
@@ -69,6 +70,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (sender, mut responses) = mpsc::unbounded_channel();
     let ann = start_node("ann", sender.clone()).await?;
     let bob = start_node("bob", sender).await?;
+
+    // Unlike `seeds`, `join` lets both nodes register their handlers before they meet.
     bob.join(&[&ann.view().local().addr.to_string()]).await?;
 
     // Each of the two actors gets one response.

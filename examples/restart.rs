@@ -16,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
+#[peer_message(json)]
 struct Greet(String);
 
 #[actix::main]

@@ -12,6 +12,7 @@ use tokio::sync::OnceCell;
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(json)]
 struct Changed {
     key: String,
 }

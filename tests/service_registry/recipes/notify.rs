@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(json)]
 pub struct Notification(pub String);
 
 fn topic_of(services: &Services, user: u64) -> Topic<Notification> {

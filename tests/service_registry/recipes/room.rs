@@ -15,6 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
+#[peer_message(json)]
 pub struct Line {
     pub number: u64,
     pub text: String,
@@ -22,10 +23,12 @@ pub struct Line {
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
+#[peer_message(json)]
 struct Post(String);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Vec<Line>")]
+#[peer_message(json)]
 struct LinesFrom(u64);
 
 #[derive(Default, Serialize, Deserialize)]
