@@ -8,6 +8,7 @@ some_tests() { step .ci/some-tests "$@"; }
 required_programs() {
     case $1 in
     lint) echo actionlint cargo-deny shellcheck ;;
+    packages | nightly-packages) echo curl ;;
     semver) echo cargo-semver-checks ;;
     fuzz | nightly-fuzz) echo c++ ;;
     real-time) echo chromium haproxy kubectl nginx promtool redis-server systemd-analyze ;;
