@@ -44,7 +44,7 @@ const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
 /// keyed actors, is available through [`app`](Self::app). The actors and tasks that the application starts
 /// belong to its replica, and are paused and stopped with that replica.
 ///
-/// Time advances only while all tasks are idle, so a test that simulates minutes takes milliseconds. Test
+/// Time advances only while all tasks are idle, so a test never waits, but it does all periodic work. Test
 /// runs with the same random seed are identical. The application must use `actix::clock` or `tokio::time` to
 /// sleep, and [`Cluster::now`] to read the wall clock.
 ///

@@ -1,118 +1,20 @@
-//! Checks that the documentation's links resolve, and that the names, tests and settings that it mentions
-//! exist.
+//! Checks that the names, tests and settings that the documentation mentions exist.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use memberlist_full_tests::sources::{root, rust_files};
+
+use super::text::{manual, prose, read, rows, tests};
 
 const README: &str = include_str!("../../../README.md");
 const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
-/// The documents that link to other files.
-const DOCUMENTS: [&str; 46] = [
-    "README.md",
-    "ARCHITECTURE.md",
-    "CONTRIBUTING.md",
-    "SECURITY.md",
-    "docs/README.md",
-    "docs/benchmarks.md",
-    "docs/concepts.md",
-    "docs/config.md",
-    "docs/configuration.md",
-    "docs/deploys.md",
-    "docs/from-memberlist.md",
-    "docs/guide.md",
-    "docs/hashicorp.md",
-    "docs/keyed-actors.md",
-    "docs/keyed-state.md",
-    "docs/kubernetes.md",
-    "docs/lease-stores.md",
-    "docs/map-replication.md",
-    "docs/messages.md",
-    "docs/metrics.md",
-    "docs/networks.md",
-    "docs/on-call.md",
-    "docs/operations.md",
-    "docs/rate-limits.md",
-    "docs/protocol.md",
-    "docs/raft.md",
-    "docs/registers.md",
-    "docs/replacing-redis.md",
-    "docs/scheduled-jobs.md",
-    "docs/security.md",
-    "docs/sessions.md",
-    "docs/shared-values.md",
-    "docs/stability.md",
-    "docs/supervision.md",
-    "docs/testing.md",
-    "docs/topics-and-names.md",
-    "docs/tour.md",
-    "docs/tracing.md",
-    "docs/troubleshooting.md",
-    "docs/upgrading.md",
-    "examples/README.md",
-    "examples/web_service/README.md",
-    "fuzz/README.md",
-    "tests/README.md",
-    "tests/memberlist-map.md",
-    "lab/README.md",
-];
-
-/// The documents that are published with a crate, and therefore cannot use relative links.
-const PACKAGED: [&str; 10] = [
-    "actors/README.md",
-    "actors/CHANGELOG.md",
-    "admin/README.md",
-    "derive/README.md",
-    "raft/CHANGELOG.md",
-    "raft/README.md",
-    "services/CHANGELOG.md",
-    "services/README.md",
-    "src/README.md",
-    "src/CHANGELOG.md",
-];
-
-/// The URL prefixes with which packaged documents link to files in the repository.
-const REPOSITORY: [&str; 2] = [
-    concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/"),
-    concat!(env!("CARGO_PKG_REPOSITORY"), "/tree/main/"),
-];
-
-fn read(path: &Path) -> String {
-    fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
-
 /// Returns the concatenated Rust sources in these directories.
 fn sources(folders: &[&str]) -> String {
     folders.iter().flat_map(|folder| rust_files(&root().join(folder))).map(|path| read(&path)).collect()
-}
-
-/// Returns the names of all tests.
-fn tests(sources: &str) -> HashSet<&str> {
-    let marked =
-        ["#[test]\n", "#[actix_rt::test]\n", "#[actix::test]\n", "#[tokio::test]\n", "\n#[cluster_test"];
-    let after = marked.iter().flat_map(|mark| sources.split(mark).skip(1));
-    after.filter_map(|rest| rest.split_once("fn ")?.1.split_once('(')).map(|(name, _)| name).collect()
-}
-
-/// Returns the text without its code blocks.
-fn prose(text: &str) -> String {
-    text.split("```").step_by(2).collect()
-}
-
-/// Returns the targets of a document's links.
-fn links(text: &str) -> Vec<String> {
-    let targets = prose(text);
-    let targets = targets.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
-    targets.map(|(target, _)| target.to_owned()).collect()
-}
-
-fn is_web(link: &str) -> bool {
-    link.starts_with("https://")
 }
 
 /// Returns the first code block in `language`.
@@ -120,48 +22,6 @@ fn first_block<'a>(text: &'a str, language: &str) -> &'a str {
     let start = text.find(&format!("```{language}\n")).expect("a block");
     let end = text[start + 3..].find("```").expect("its end");
     &text[start..start + 3 + end]
-}
-
-/// Returns the anchor that GitHub generates for a heading.
-fn anchor(heading: &str) -> String {
-    let kept = heading.trim().to_lowercase().replace(' ', "-");
-    kept.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
-}
-
-#[test]
-fn document_links_resolve() {
-    let mut count = 0;
-    for document in DOCUMENTS {
-        let path = root().join(document);
-        for link in links(&read(&path)).into_iter().filter(|link| !is_web(link)) {
-            let (file, part) = link.split_once('#').unwrap_or((&link, ""));
-            let target = if file.is_empty() { path.clone() } else { path.with_file_name("").join(file) };
-            assert!(target.exists(), "{document}: {link}");
-            if !part.is_empty() {
-                let text = prose(&read(&target));
-                let headings = text.lines().filter(|line| line.starts_with('#'));
-                let mut anchors = headings.map(|line| anchor(line.trim_start_matches('#')));
-                assert!(anchors.any(|anchor| anchor == part), "{document}: {link}");
-            }
-            count += 1;
-        }
-    }
-    assert!(count > 50, "{count}");
-}
-
-#[test]
-fn packaged_documents_link_to_the_web_and_to_existing_files() {
-    let mut count = 0;
-    for document in PACKAGED {
-        for link in links(&read(&root().join(document))) {
-            assert!(is_web(&link), "{document}: {link} leads nowhere on a registry's page");
-            if let Some(file) = REPOSITORY.iter().find_map(|base| link.strip_prefix(base)) {
-                assert!(root().join(file).exists(), "{document}: {link}");
-                count += 1;
-            }
-        }
-    }
-    assert!(count > 5, "{count}");
 }
 
 #[test]
@@ -281,16 +141,6 @@ fn covering() -> Vec<(String, String)> {
     coverage().flat_map(tests).collect()
 }
 
-/// Returns the cells of each table row, without headers and separators.
-fn rows(text: &str) -> Vec<Vec<String>> {
-    let text = text.replace("\\|", "/");
-    let text: Vec<_> = text.lines().collect();
-    let head = |i: usize| text.get(i + 1).is_some_and(|next| next.starts_with("|---"));
-    let row = |i: usize| text[i].starts_with("| ") && !head(i);
-    let cells = |i: usize| text[i].trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
-    (0..text.len()).filter(|i| row(*i)).map(cells).collect()
-}
-
 /// Returns the names of the items, fields, methods and variants that `sources` declares.
 fn declared(sources: &str) -> HashSet<&str> {
     let name = |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
@@ -338,12 +188,6 @@ fn names_in_the_tables_of_features_and_delegates_are_declared() {
     assert!(!is_declared("Cluster::no_such_thing", &names));
 }
 
-/// The pages of the manual.
-fn manual() -> impl Iterator<Item = (&'static str, String)> {
-    let pages = DOCUMENTS.into_iter().filter(|page| page.starts_with("docs/") || *page == "README.md");
-    pages.map(|page| (page, read(&root().join(page))))
-}
-
 #[test]
 fn names_settings_and_metrics_in_the_manual_exist() {
     let sources = sources(&["src", "actors/src", "admin/src", "raft/src", "services/src"]);
@@ -359,7 +203,8 @@ fn names_settings_and_metrics_in_the_manual_exist() {
         "ConflictDelegate",
     ];
     let mut count = 0;
-    for (page, text) in manual() {
+    for page in manual() {
+        let text = read(&root().join(&page));
         for word in quoted(&prose(&text)) {
             let is_path = word.split_once("::").is_some_and(|(first, rest)| {
                 first.starts_with(char::is_uppercase)

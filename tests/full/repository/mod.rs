@@ -2,5 +2,7 @@
 
 mod architecture;
 mod documentation;
+mod links;
 mod operations;
 mod preludes;
+mod text;

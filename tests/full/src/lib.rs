@@ -48,10 +48,6 @@ pub struct SharedValues;
 pub struct KeyedActors;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/deploys.md")]
-pub struct Deploys;
-
-#[cfg(doctest)]
 #[doc = include_str!("../../../docs/scheduled-jobs.md")]
 pub struct ScheduledJobs;
 

@@ -7,6 +7,88 @@
 //!
 //! Tokio's timers have a resolution of one millisecond. Deliveries that are due within the same millisecond
 //! happen at the end of that millisecond, in order of their due times.
+//!
+//! To test an application, use a `TestCluster`, which has such a network. Create the network yourself only if
+//! a test must build its own nodes:
+//!
+//! ```
+//! use std::net::SocketAddr;
+//! use std::time::Duration;
+//!
+//! use actix::{Arbiter, System};
+//! use actix_memberlist::network::memory::MemoryNetwork;
+//! use actix_memberlist::prelude::*;
+//!
+//! async fn start_node(network: &MemoryNetwork, index: u8) -> Cluster {
+//!     Cluster::builder(format!("n{index}"))
+//!         .config(Config::lan())
+//!         .network(network.clone())
+//!         .plaintext()
+//!         .bind_addr(SocketAddr::from(([10, 0, 0, index], 7946)))
+//!         .arbiter(Arbiter::current())
+//!         .rng_seed(index.into())
+//!         .start()
+//!         .await
+//!         .expect("the node should start")
+//! }
+//!
+//! fn paused_runtime() -> tokio::runtime::Runtime {
+//!     tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
+//! }
+//!
+//! fn unplugged_host_is_declared_dead() {
+//!     System::with_tokio_rt(paused_runtime).block_on(async {
+//!         let network = MemoryNetwork::new(42);
+//!         let a = start_node(&network, 1).await;
+//!         let b = start_node(&network, 2).await;
+//!         let c = start_node(&network, 3).await;
+//!         for node in [&b, &c] {
+//!             node.join(&["10.0.0.1"]).await.expect("the node should join");
+//!         }
+//!         let timeout = Duration::from_secs(60);
+//!         assert!(a.ready(Until::Members(3), timeout).await.unwrap());
+//!
+//!         network.unplug(c.view().local().addr);
+//!
+//!         let has_dead_member = |view: &View| view.count(MemberState::Dead) == 1;
+//!         assert!(a.ready(has_dead_member, timeout).await.unwrap());
+//!     });
+//! }
+//! # unplugged_host_is_declared_dead();
+//! ```
+//!
+//! [`MemoryNetwork`] can drop, delay and block the traffic between any two addresses. It can also simulate
+//! faults of a whole host:
+//!
+//! | Fault and its reversal | Simulates |
+//! |---|---|
+//! | `stop`, `continue_process` | a process that is suspended with SIGSTOP |
+//! | `freeze`, `thaw` | a virtual machine during a migration |
+//! | `unplug`, `plug_in` | a running host behind a failed switch |
+//! | `starve` | a process that is short of CPU time, and reads its traffic late |
+//! | `pause`, `resume` | a process whose timers run, but which cannot read or send |
+//!
+//! If no node is running at an address, the simulated network refuses connections to that address.
+//!
+//! If you wrap `MemoryNetwork` in your own `Network`, forward `Network::note_start`. Otherwise, a node that
+//! restarts with the same `rng_seed` does not become a new instance.
+//!
+//! # Firewalls and proxies
+//!
+//! These methods put a middlebox in front of one host. `heal` does not remove middleboxes; pass `None` or
+//! `false` instead.
+//!
+//! | Method | New connections, in both directions | Open connections | Datagrams |
+//! |---|---|---|---|
+//! | `set_firewall` with `Firewall::Icmp` | Fail with `HostUnreachable` | Stall | Dropped |
+//! | `set_firewall` with `Firewall::TcpReset` | Refused | Reset when either end writes or closes | Dropped |
+//! | `set_udp_blocked` | Not affected | Not affected | Dropped |
+//! | `set_sidecar` with `Sidecar::Running` | Always accepted by the proxy | Not affected | Not affected |
+//! | `set_sidecar` with `Sidecar::Stopped` | Refused | Closed with a FIN | Not affected |
+//! | `set_idle_timeout` | Not affected | Reset when idle for the given time | Not affected |
+//!
+//! The sidecar imitates a service-mesh proxy such as Istio's, but has no connect timeout, retries or mutual
+//! TLS.
 
 use std::net::SocketAddr;
 use std::ops::Range;

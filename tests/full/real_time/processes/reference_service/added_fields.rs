@@ -26,7 +26,7 @@ struct Receipt {
     points: Option<u32>,
 }
 
-/// The stored state of a cart, as docs/deploys.md predicts it.
+/// The stored state of a cart, as docs/keyed-state.md predicts it.
 #[derive(Default)]
 struct Cart {
     items: Vec<u32>,
