@@ -41,7 +41,8 @@ impl fmt::Debug for Services {
 impl Services {
     /// Registers an actor under `name` as a handler for messages of type `M`.
     ///
-    /// Several actors may share a name, on one node or on many.
+    /// Several actors may share a name, on one node or on many. If an actor stops, its entry is removed within
+    /// half a second.
     ///
     /// Each registered actor has its own queue. A peer that misses the update catches up at the next
     /// push/pull. If the node leaves and joins again, its actors are registered again as new entries.

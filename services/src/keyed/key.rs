@@ -127,7 +127,7 @@ pub enum StopReason {
     ///
     /// A host with more than 2,000 actors unloads each further actor that has had no request for a second.
     /// Except in an eviction, an actor is never unloaded if it has an address, has ever started a timer or a
-    /// future, or uses `resume_after_move`.
+    /// future, has ever waited in an async handler, or uses `resume_after_move`.
     Unloaded,
     /// [`KeyedActor::delete_state`](crate::KeyedActor::delete_state) is about to delete the actor's state.
     Deleted,
