@@ -6,6 +6,7 @@ mod blocked;
 mod clocks;
 mod commands;
 mod files;
+mod large_futures;
 mod recipes;
 mod runs;
 mod takeover;

@@ -311,7 +311,7 @@ impl ScheduleBuilder<Services> {
     ) -> Result<ScheduledJob, JobError> {
         self.prepare().await?;
         let (thread, runtime) = (job_thread(&self.services.inner)?, CallerRuntime::current());
-        let job = async move |run| runtime.run(async { job(run).await }).await;
+        let job = async move |run| runtime.run(async { Box::pin(job(run)).await }).await;
         call_on(thread, move || self.spawn(job)).await?
     }
 
@@ -338,7 +338,7 @@ impl ScheduleBuilder<Services> {
         mut job: impl AsyncFnMut(Run, FencingToken) -> R + Send + 'static,
     ) -> Result<ScheduledJob, JobError> {
         let (thread, runtime) = (job_thread(&self.services.inner)?, CallerRuntime::current());
-        let job = async move |run, token| runtime.run(async { job(run, token).await }).await;
+        let job = async move |run, token| runtime.run(async { Box::pin(job(run, token)).await }).await;
         let Self { services, settings, .. } = self;
         let start = move || {
             ScheduleBuilder {
@@ -382,7 +382,8 @@ impl ScheduleBuilder<Services> {
         check_actix_system()?;
         let store = Store::Map(self.progress_store());
         task::start(self.settings, Mode::Claim(self.services), store, async move |run, _| {
-            job(run).await.into_result()
+            // Without the box, the layers around the job would multiply its size and overflow the stack.
+            Box::pin(job(run)).await.into_result()
         })
     }
 }
@@ -420,7 +421,8 @@ impl ScheduleBuilder<Fenced> {
         check_actix_system()?;
         let store = Store::Row(RowStore::new(self.services.fencing.clone(), &self.settings.name));
         task::start(self.settings, Mode::Lease(self.services), store, async move |run, token| {
-            job(run, token.ok_or("the run has no fencing token")?).await.into_result()
+            let token = token.ok_or("the run has no fencing token")?;
+            Box::pin(job(run, token)).await.into_result()
         })
     }
 }

@@ -91,11 +91,14 @@ impl Services {
             let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
             // A graceful leave waits until this guard is dropped, which happens after the job is dropped.
             let _running = NodeJobs::of(&self.inner).running.subscribe();
+
+            // Without the box, the layers around the job would multiply its size and overflow the stack.
+            let work = async { Box::pin(job()).await };
             tokio::select! {
                 biased;
                 _ = leave.changed() => {}
                 () = outranked(&self.inner, |state| competitors(state, name)) => {}
-                outcome = self.while_held(&claim, runs.run(async { job().await })) => match outcome? {
+                outcome = self.while_held(&claim, runs.run(work)) => match outcome? {
                     Some(Ok(result)) => return Ok(result),
                     Some(Err(backoff)) => delay = backoff,
                     None => {}

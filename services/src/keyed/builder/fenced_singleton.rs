@@ -172,7 +172,9 @@ impl Fenced {
         let mut runs = JobRuns::new(&self.inner, name)?;
         let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
         loop {
-            match candidate.take_turn(async |token| runs.run(async { job(token).await }).await).await? {
+            // Without the box, the layers around the job would multiply its size and overflow the stack.
+            let turn = async |token| runs.run(async { Box::pin(job(token)).await }).await;
+            match candidate.take_turn(turn).await? {
                 Some(Ok(result)) => return Ok((result, candidate)),
                 Some(Err(backoff)) => {
                     drop(candidate);
