@@ -277,6 +277,33 @@ fn subscriber_is_notified_of_a_possible_loss_after_the_loss_of_a_machine() {
 }
 
 #[test]
+fn last_subscriber_receives_every_message_while_its_peers_are_replaced() {
+    with_replicas(async |cluster| {
+        let received = subscribe(&cluster, REPLICAS - 1);
+
+        // Each publisher has only just started, or is about to leave.
+        let mut prices = 0..;
+        for _ in 1..REPLICAS {
+            cluster.start(1, start).await;
+            for publisher in [REPLICAS, 0] {
+                let topic = cluster.app::<App>(publisher).services.topic::<Price>("prices");
+                prices.by_ref().take(20).for_each(|price| drop(topic.publish(&Price(price)).unwrap()));
+            }
+            cluster.terminate(0, secs(30)).await;
+        }
+        cluster.run_for(SETTLING_TIME).await;
+
+        let price_of = |event| match event {
+            Received::Price(_, price) => price,
+            other => panic!("unexpected event: {other:?}"),
+        };
+        let mut received: Vec<_> = received.take().into_iter().map(price_of).collect();
+        received.sort_unstable();
+        assert_eq!(received, Vec::from_iter(0..prices.start));
+    });
+}
+
+#[test]
 fn retained_messages_are_lost_in_a_deploy_and_in_a_stop_of_all_replicas() {
     for is_rolling in [true, false] {
         with_replicas(async |cluster| {
