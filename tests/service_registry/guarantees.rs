@@ -50,6 +50,7 @@ async fn start(node: Cluster) -> App {
     services.register::<Quote>("desk", Desk(0).start()).unwrap().detach();
 
     let app = App { services, events, started, singleton: Rc::default() };
+    #[expect(clippy::disallowed_methods, reason = "the task belongs to the replica")]
     actix::spawn(run_singleton(app.clone()));
     app
 }
