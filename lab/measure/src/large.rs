@@ -3,7 +3,7 @@
 //!
 //! With `--real`, the peers are real nodes too, which shows how accurate the simulation is. `--gone` adds
 //! members that have left, as days of churn would. The node first gossips those departures, which takes up to
-//! 15 minutes.
+//! 20 minutes.
 //!
 //! | Result | Meaning |
 //! |---|---|
