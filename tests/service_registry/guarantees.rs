@@ -195,6 +195,7 @@ fn members_are_reported_as_dead_after_a_crash_or_the_loss_of_a_machine() {
             let mut lost = ids(&cluster);
             failure.inject(&cluster, 0).await;
             lost.retain(|id| !ids(&cluster).contains(id));
+            assert!((1..=2).contains(&lost.len()), "{failure:?}: {lost:?}");
 
             for app in apps(&cluster) {
                 let (dead, left) = departures(&app);
@@ -261,6 +262,7 @@ fn unfinished_messages_are_lost_in_a_stop_of_all_replicas() {
 
         let reports = restart_all(&cluster).await;
         assert_eq!(reports.iter().map(|report| report.unhandled).sum::<u64>(), 100);
+        assert_eq!(apps(&cluster).len(), REPLICAS);
         assert!(apps(&cluster).iter().all(|app| app.started.load(Relaxed) == 0));
     });
 }

@@ -88,6 +88,7 @@ fn keys_start_afresh_after_a_stop_of_all_replicas() {
         cluster.start(2, app(&lease_store)).await;
         sleep(secs(3)).await;
         let counts = all(&cluster, 0, READ).await;
+        assert_eq!(counts.len(), KEYS);
         assert!(counts.iter().all(|count| [0, MAYBE_LOST].contains(count)), "{counts:?}");
     });
 }
