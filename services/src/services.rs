@@ -157,6 +157,8 @@ impl Services {
     ///
     /// A pattern is either an exact name or a prefix followed by `*`, such as `"desk/*"`.
     ///
+    /// A watcher that falls more than 1,024 events behind receives a new snapshot instead of those events.
+    ///
     /// # Errors
     /// - [`ServicesError::Text`] if the pattern is invalid.
     /// - [`ServicesError::ActorStopped`] if the watcher has stopped.
