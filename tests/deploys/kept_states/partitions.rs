@@ -65,6 +65,26 @@ fn two_replicas_both_continue_and_the_later_change_wins() {
 }
 
 #[test]
+fn later_timer_outranks_neither_a_change_nor_a_deletion_on_the_other_side() {
+    for (step, expected) in [(Step::Add(10), 11), (Step::Stop, 0)] {
+        TestCluster::run(1, async |cluster| {
+            start_counted(&cluster, 2, app(&None)).await;
+            cluster.partition(&[0], &[1]);
+            sleep(DETECTION_TIME).await;
+
+            all(&cluster, 1, Step::AddLater(secs(10))).await;
+            sleep(secs(5)).await;
+            all(&cluster, 0, step).await;
+            sleep(secs(10)).await;
+
+            heal(&cluster).await;
+            assert_eq!(all(&cluster, 1, READ).await, [expected; KEYS]);
+            assert_eq!(lost(&cluster, "conflict"), KEYS as u64);
+        });
+    }
+}
+
+#[test]
 fn unplugged_replica_does_not_expire_the_keys_that_the_others_keep_using() {
     TestCluster::run(1, async |cluster| {
         start_counted(&cluster, 3, app_with(&None, |counters| counters.keep_state().idle(secs(60)))).await;

@@ -17,7 +17,13 @@ struct KeyOutcome {
 
 /// Returns the order in which two changes win a conflict. Two replicas have no majority, so the later change wins.
 fn rank(entry: &Entry) -> impl Ord {
-    (!entry.is_from_minority, entry.last_change)
+    (!entry.is_from_minority, change_time(entry), entry.last_change)
+}
+
+/// Returns the time that counts for the entry's last change, which is no later than its last request. Timers keep
+/// firing on a replica that is cut off, and their changes must not outrank what callers have done on the other side.
+fn change_time(entry: &Entry) -> Option<Instant> {
+    entry.last_change.map(|at| at.min(entry.last_request))
 }
 
 impl SlotCopy {
@@ -104,7 +110,7 @@ impl SlotCopy {
 
         // A copy does not record which of its keys it has deleted. A state whose last change is older than its lifetime
         // may have expired here for lack of requests, so a later request on the other side keeps it.
-        let last_use = entry.last_change.filter(|at| *at > expired_before).unwrap_or(entry.last_request);
+        let last_use = change_time(entry).filter(|at| *at > expired_before).unwrap_or(entry.last_request);
         let is_deleted = self.last_stop.is_some_and(|at| last_use <= at + TIME_TOLERANCE);
         is_deleted || entry.is_from_minority || entry.last_request <= expired_before
     }

@@ -99,10 +99,13 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///   same holds for a state that has expired on that side.
     /// - A key that one side has deleted stays deleted, unless the other side has changed it later and was
     ///   not the minority. For a state that has not changed within its lifetime, a later read counts too. An
-    ///   overruled deletion is not counted.
+    ///   overruled deletion is not counted. If the state was still untouched when the partition began, any
+    ///   change on the other side overrules the deletion.
     /// - If both sides have changed a key, the side with the majority wins. A replica that has started alone
     ///   loses too. Otherwise the later change wins. The other state is counted as lost, with the reason
     ///   `conflict`.
+    /// - In both rules, a change after the key's last request, such as that of a timer, has the time of that
+    ///   request.
     #[doc(alias = "backup", alias = "replication")]
     pub fn keep_state(self) -> Self
     where
