@@ -2,6 +2,12 @@
 //!
 //! No cart and no login is lost, and no stopped cart comes back. The only requests that may fail are those in
 //! flight at a replica that crashes, hangs or has an outage. A replica that never becomes ready runs no job.
+//!
+//! If one of only two replicas is cut off, the limits of a partition apply:
+//!
+//! - The replica gets no requests, but its timers change carts, and those changes can be counted as lost.
+//! - A stopped cart can come back if its timer has made its first change.
+//! - Requests in flight while the copies merge can have an unknown outcome.
 
 use std::cell::{Cell, RefCell};
 use std::panic::catch_unwind;
@@ -24,6 +30,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::campaign::KEYS;
+use super::ledger::UnknownOutcome;
 use super::logins::{self, Logins};
 use super::outages::{Outage, Traffic, roll};
 use super::service::{fail_startup, healthy, never_ready, serve};
@@ -108,6 +115,11 @@ impl Scenario {
     /// An outage also costs the logins and the jobs on its replica, so such a scenario has only the carts.
     fn has_outage(&self) -> bool {
         matches!(self.release, NewRelease::Interrupted(..))
+    }
+
+    /// Returns whether the outage can be a partition without a majority.
+    fn may_split(&self) -> bool {
+        self.replicas == 2 && matches!(self.release, NewRelease::Interrupted(Outage::Unplugged(_), _))
     }
 
     fn crashes_or_hangs(&self) -> bool {
@@ -248,14 +260,16 @@ impl Trial {
         sleep(secs(1)).await;
         let (ledger, faulty) = (self.shop.ledger.borrow(), self.traffic.faulty.borrow());
         assert_eq!(lost, 0, "carts were lost, such as {}", ledger.lost_keys[0]);
-        let unexcused = ledger.unknown_outcomes.iter().filter(|request| !request.was_in_flight_at(&faulty));
+
+        let is_excused = |request: &UnknownOutcome| {
+            let met_merge = scenario.may_split() && self.traffic.was_recovering(request.failed_at);
+            met_merge || request.was_in_flight_at(&faulty)
+        };
+        let unexcused = ledger.unknown_outcomes.iter().filter(|request| !is_excused(request));
         let failed: Vec<_> = unexcused.map(|request| &request.text).chain(&ledger.failed_requests).collect();
         assert!(failed.is_empty(), "{} requests failed, such as {}", failed.len(), failed[0]);
-        // A replica that is cut off from its only peer continues alone. It gets no requests, but its timers
-        // change carts, and those changes are counted as lost.
-        let may_split = scenario.replicas == 2
-            && matches!(scenario.release, NewRelease::Interrupted(Outage::Unplugged(_), _));
-        assert!(counted == 0 || may_split && !scenario.is_fenced, "{counted} states were counted as lost");
+        assert!(counted == 0 || ledger.may_diverge, "{counted} states were counted as lost");
+
         let replicas = self.cluster.replicas();
         let stats: Vec<_> = replicas.iter().map(|replica| replica.app::<Keyed>().stats().unwrap()).collect();
         let (keys, backups) =
@@ -286,6 +300,7 @@ async fn run(cluster: TestCluster) {
     let (logins, occurrences, bad_replicas, traffic) = Default::default();
     let shop = Shop::new(scenario.is_fenced);
     shop.ledger.borrow_mut().has_backups = true;
+    shop.ledger.borrow_mut().may_diverge = scenario.may_split() && !scenario.is_fenced;
     shop.has_no_job.set(scenario.has_outage());
     let trial = Rc::new(Trial { cluster: cluster.clone(), shop, logins, occurrences, bad_replicas, traffic });
     cluster.start(scenario.replicas, trial.healthy_release()).await;

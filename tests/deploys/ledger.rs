@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use actix_memberlist::NodeId;
+use tokio::time::Instant;
 
 /// A cart that was created without a predecessor's state. Its number stays the same when it moves.
 pub struct CartRecord {
@@ -18,6 +19,9 @@ pub struct CartRecord {
     /// response to that request.
     pub may_be_closed: bool,
     pub closed: Option<u64>,
+    /// Whether the timer has made the cart's first change in a run whose sides may diverge. The other side may
+    /// have had only the untouched state, whose deletion does not outrank that change.
+    pub may_come_back: bool,
 }
 
 /// A failed request that an actor may have handled.
@@ -27,12 +31,15 @@ pub struct UnknownOutcome {
     pub hosts: Vec<NodeId>,
     /// Whether the request was at a replica that was then declared dead. It may have been redirected there.
     pub is_host_dead: bool,
+    pub failed_at: Instant,
 }
 
 #[derive(Default)]
 pub struct Ledger {
     /// Whether the carts have backups. A crash may then repeat a timer, and lose a cart that no caller has seen.
     pub has_backups: bool,
+    /// Whether an outage can leave two sides that both change carts.
+    pub may_diverge: bool,
     pub carts: Vec<CartRecord>,
     pub running_jobs: u32,
     pub job_starts: u32,
@@ -58,7 +65,7 @@ impl Ledger {
         let cart = &mut self.carts[number as usize];
         cart.is_seen = true;
         cart.items.extend(items);
-        if cart.closed.is_some_and(|closed| closed <= request) {
+        if cart.closed.is_some_and(|closed| closed <= request) && !cart.may_come_back {
             self.violations.push(format!("{} has come back after it was stopped", cart.key));
         }
     }
@@ -74,6 +81,10 @@ impl Ledger {
                 }
                 continue;
             };
+            if cart.closed.is_some() && cart.may_come_back {
+                continue;
+            }
+
             let count = |item: &u64| actual.iter().filter(|other| *other == item).count();
             for item in items.iter().chain(actual).filter(|item| count(item) != 1) {
                 self.violations.push(format!("item {item} is {} times in {key}", count(item)));

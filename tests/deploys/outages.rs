@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,13 +15,16 @@ use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::campaign::KEYS;
 use super::shop::{Shop, Work};
 
 /// The requests go to few keys, so that one key's requests overlap.
 const HOT_KEYS: usize = 4;
+
+/// A host that has found its peers again waits for up to two seconds, and a slow request takes up to 1.5 seconds.
+const MERGE_TIME: Duration = ms(3500);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Outage {
@@ -41,6 +45,8 @@ pub struct Traffic {
     in_flight: RefCell<Vec<(SocketAddr, AbortHandle)>>,
     /// The replicas that have had an outage, or run a release that crashes or hangs.
     pub faulty: RefCell<Vec<NodeId>>,
+    /// The time from the end of the outage until the copies have merged.
+    recovery: RefCell<Option<Range<Instant>>>,
 }
 
 impl Traffic {
@@ -92,6 +98,8 @@ impl Traffic {
                 cluster.heal();
             }
         }
+        let outage_end = Instant::now();
+
         // Until the replica has found its peers again, requests to it would make the outage a partition.
         let has_rejoined = || {
             let (replicas, own) = (cluster.replicas(), victim.node().view());
@@ -107,6 +115,11 @@ impl Traffic {
             sleep(ms(100)).await;
         }
         self.unreachable.set(None);
+        self.recovery.replace(Some(outage_end..Instant::now() + MERGE_TIME));
+    }
+
+    pub fn was_recovering(&self, at: Instant) -> bool {
+        self.recovery.borrow().as_ref().is_some_and(|recovery| recovery.contains(&at))
     }
 }
 

@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::ledger::{CartRecord, Ledger, UnknownOutcome};
 
@@ -253,6 +253,7 @@ impl Shop {
                         text: format!("{key}: {error}"),
                         hosts,
                         is_host_dead,
+                        failed_at: Instant::now(),
                     });
                 }
                 Err(error) => ledger.failed_requests.push(format!("{key}: {error}")),
@@ -327,6 +328,16 @@ impl Cart {
         self.state().clone()
     }
 
+    fn fire_alarm(&mut self) {
+        self.state().alarm = 0;
+
+        let Saved { number, items, .. } = self.save();
+        let ledger = &mut *self.shop.ledger.borrow_mut();
+        let record = &mut ledger.carts[number as usize];
+        record.alarms += 1;
+        record.may_come_back |= ledger.may_diverge && items.is_empty();
+    }
+
     fn restore(&mut self, saved: Saved) {
         let mut ledger = self.shop.ledger.borrow_mut();
         if ledger.carts.get(saved.number as usize).is_some_and(|cart| cart.key == *self.key) {
@@ -354,17 +365,14 @@ impl Actor for Cart {
                 is_seen: false,
                 may_be_closed: false,
                 closed: None,
+                may_come_back: false,
             });
             let alarm = alarm_due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
             Saved { number, alarm, items: Vec::new() }
         });
         if saved.alarm > 0 {
             let due = SystemTime::UNIX_EPOCH + ms(saved.alarm);
-            ctx.run_later(due.duration_since(now).unwrap_or_default(), |cart, _| {
-                cart.state().alarm = 0;
-                let number = cart.state().number;
-                cart.shop.ledger.borrow_mut().carts[number as usize].alarms += 1;
-            });
+            ctx.run_later(due.duration_since(now).unwrap_or_default(), |cart, _| cart.fire_alarm());
         }
     }
 }
