@@ -1,12 +1,12 @@
 //! The usage of a key is lost with its owner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
 use memberlist_tests::secs;
 
-use super::{BURST, YEAR, allowance, app, check_all, start};
+use super::{BURST, YEAR, allowance, app, check_all, flood_during, start};
 
 #[cluster_test]
 async fn loss_of_a_machine_gives_only_its_keys_one_extra_burst(cluster: TestCluster) {
@@ -21,9 +21,30 @@ async fn loss_of_a_machine_gives_only_its_keys_one_extra_burst(cluster: TestClus
     }
     cluster.kill(0).await;
     cluster.kill(0).await;
+
+    // The flood begins before the failure is detected, and ends after the keys have moved.
+    assert_eq!(flood_during(&cluster, async {}, secs(20)).await, (0, BURST));
+    assert_eq!(cluster.node(0).view().alive_count(), 3);
+}
+
+#[cluster_test]
+async fn each_side_of_a_partition_allows_the_whole_limit(cluster: TestCluster) {
+    start(&cluster, 4, app(BURST, YEAR, |builder| builder)).await;
+    cluster.partition(&[0, 1], &[2, 3]);
     cluster.run_for(secs(120)).await;
 
-    assert_eq!(allowance(&cluster).await, (0, BURST));
+    for side in [[0, 1], [2, 3]] {
+        let limiters = side.map(|replica| cluster.app(replica));
+        let mut allowed = BTreeMap::new();
+        for _ in 0..BURST {
+            check_all(&limiters, &mut allowed).await;
+        }
+        assert_eq!(BTreeSet::from_iter(allowed.into_values()), BTreeSet::from([BURST]), "{side:?}");
+    }
+
+    cluster.heal();
+    cluster.run_for(secs(60)).await;
+    assert_eq!(allowance(&cluster).await, (0, 0));
 }
 
 #[cluster_test]

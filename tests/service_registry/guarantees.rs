@@ -12,8 +12,9 @@ use actix_memberlist::{
     AskError, Cluster, LeaveReport, MemberEvent, NodeId, Replay, SendError, concurrent_handler_fn,
 };
 use actix_memberlist_services::Services;
+use futures_util::future::join_all;
 use memberlist_tests::recorder::{Records, record};
-use memberlist_tests::secs;
+use memberlist_tests::{ms, secs};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -231,6 +232,46 @@ fn members_find_each_other_after_a_stop_of_all_replicas() {
 }
 
 #[test]
+fn requests_are_finished_or_refused_in_a_deploy() {
+    static STARTED: AtomicUsize = AtomicUsize::new(0);
+
+    async fn release(node: Cluster) {
+        let handler = concurrent_handler_fn(64, async |_: Price| {
+            STARTED.fetch_add(1, Relaxed);
+            sleep(secs(1)).await;
+        });
+        node.serve(handler).unwrap().detach();
+    }
+
+    TestCluster::run(1, async |cluster| {
+        cluster.start(REPLICAS, release).await;
+        cluster.run_for(secs(5)).await;
+        let caller = cluster.node(REPLICAS - 1);
+
+        for _ in 1..REPLICAS {
+            cluster.start(1, release).await;
+            let peer = caller.peer(&ids(&cluster)[0]).unwrap();
+            let ask = async |number| {
+                sleep(ms(100) * number).await;
+                peer.ask(&Price(number), secs(10)).await
+            };
+            let leave = async {
+                sleep(ms(550)).await;
+                cluster.terminate(0, secs(30)).await
+            };
+            let (results, _) = tokio::join!(join_all((0..40).map(ask)), leave);
+
+            let (finished, refused) = results.split_at(STARTED.swap(0, Relaxed));
+            let is_refusal = |result: &Result<(), AskError>| {
+                result.as_ref().is_err_and(|error| !error.is_outcome_unknown())
+            };
+            assert!(!finished.is_empty() && finished.iter().all(Result::is_ok), "{results:?}");
+            assert!(!refused.is_empty() && refused.iter().all(is_refusal), "{results:?}");
+        }
+    });
+}
+
+#[test]
 fn pending_request_fails_after_a_crash_or_the_loss_of_a_machine() {
     for failure in Failure::ALL {
         with_replicas(async |cluster| assert_request_fails(&cluster, failure.inject(&cluster, 0)).await);
@@ -328,6 +369,35 @@ fn retained_messages_are_lost_in_a_deploy_and_in_a_stop_of_all_replicas() {
             assert!(!after.take().iter().any(|event| matches!(event, Received::Price(..))));
         });
     }
+}
+
+#[test]
+fn singleton_moves_without_overlap_in_a_deploy() {
+    static RUNNING: Mutex<()> = Mutex::const_new(());
+    static OVERLAPS: AtomicUsize = AtomicUsize::new(0);
+
+    async fn job() {
+        let running = RUNNING.try_lock();
+        OVERLAPS.fetch_add(usize::from(running.is_err()), Relaxed);
+        std::future::pending::<()>().await;
+    }
+
+    async fn release(node: Cluster) {
+        let services = Services::start(&node).await.unwrap();
+        #[expect(clippy::disallowed_methods, reason = "the task belongs to the replica")]
+        actix::spawn(async move { services.while_claimed("outbox", job).await });
+    }
+
+    TestCluster::run(1, async |cluster| {
+        cluster.start(REPLICAS, release).await;
+        cluster.run_for(SETTLING_TIME).await;
+        assert!(RUNNING.try_lock().is_err(), "no old replica runs the singleton");
+
+        cluster.rolling_deploy(release).await;
+        cluster.run_for(SETTLING_TIME).await;
+        assert_eq!(OVERLAPS.load(Relaxed), 0);
+        assert!(RUNNING.try_lock().is_err(), "no new replica runs the singleton");
+    });
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn follower_returning_from_a_partition_does_not_depose_the_leader() {
 }
 
 #[test]
-fn partitioned_leader_does_not_serve_reads() {
+fn partitioned_leader_serves_no_read_and_no_write() {
     paused(async {
         let group: Group = Group::bootstrapped(2, 3).await;
         let [leader, a, b] = group.roles().await;
@@ -98,6 +98,11 @@ fn partitioned_leader_does_not_serve_reads() {
         assert_eq!(swap(&group.processes[a].raft, "a", 1, "new").await, Ok(true));
         assert_eq!(read(&group.processes[b].raft, "a").await, Ok((2, "new".into())));
         assert_error_contains(read(&stale, "a").await, "leader without a quorum");
+        assert_error_contains(swap(&stale, "a", 1, "stale").await, "not executed");
+
+        group.world.network.plug_in(addr(leader));
+        sleep(secs(60)).await;
+        assert_eq!(read(&stale, "a").await, Ok((2, "new".into())));
     });
 }
 

@@ -1,4 +1,4 @@
-//! Which writes survive a crash, the loss of a machine, and a stop of all replicas.
+//! Which writes survive a crash, the loss of a machine, a partition, and a stop of all replicas.
 
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, MapOptions, SharedMap, cluster_test};
@@ -54,6 +54,23 @@ async fn loss_of_a_machine_keeps_flushed_writes_and_loses_unsent_writes(cluster:
 
     cluster.run_for(secs(120)).await;
     assert_everywhere(&cluster, &[(1, 1)]);
+}
+
+#[cluster_test]
+async fn sides_of_a_partition_differ_and_then_keep_the_last_write(cluster: TestCluster) {
+    start_and_write(&cluster, 4).await;
+    cluster.partition(&[0, 1], &[2, 3]);
+
+    cluster.app::<Numbers>(0).insert(1, 2).unwrap();
+    cluster.run_for(secs(60)).await;
+    cluster.app::<Numbers>(2).insert(1, 3).unwrap();
+    cluster.run_for(secs(60)).await;
+    assert_eq!(cluster.app::<Numbers>(1).to_vec(), [(1, 2)]);
+    assert_eq!(cluster.app::<Numbers>(3).to_vec(), [(1, 3)]);
+
+    cluster.heal();
+    cluster.run_for(secs(60)).await;
+    assert_everywhere(&cluster, &[(1, 3)]);
 }
 
 #[cluster_test]
