@@ -56,3 +56,22 @@ fn replicas_on_one_machine_still_back_each_other_up() {
         assert_eq!(total(&cluster, |stats| stats.backups), KEYS);
     });
 }
+
+#[test]
+fn replicas_that_join_together_wait_for_the_stores_of_the_old_replicas() {
+    // With this seed, a new replica pulls the registry from another new replica that lacks the old replicas' entries.
+    TestCluster::run(3, async |cluster| {
+        start_counted(&cluster, 2, app(&None)).await;
+        let slow = Link { latency: ms(3)..ms(10), ..Link::default() };
+        for replica in cluster.replicas() {
+            cluster.network().set_outward(replica.addr(), Some(slow.clone()));
+        }
+
+        let read_at_startup = async |node| {
+            let counters = app(&None)(node).await;
+            assert_eq!(try_all(&counters, KEYS, READ).await, vec![Ok(1); KEYS]);
+            counters
+        };
+        cluster.start(4, read_at_startup).await;
+    });
+}

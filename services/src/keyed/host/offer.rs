@@ -53,7 +53,7 @@ impl Host {
         let registry = &self.inner.read().registry;
         *self.inner.complete.borrow()
             && registry.members() >= members
-            && registry.unconfirmed().is_empty()
+            && !registry.may_lack_entries()
             && !self.hosts_changed.has_changed().unwrap_or(false)
     }
 

@@ -126,8 +126,7 @@ impl Host {
         let Source::View(by_view) = &self.source else { return false };
         // Nodes that join together may mark their registries complete by syncing with each other, before they
         // have the entries of the cluster.
-        let lacks_entries =
-            || by_view.is_new(clock::now()) && !self.inner.read().registry.unconfirmed().is_empty();
+        let lacks_entries = || by_view.is_new(clock::now()) && self.inner.read().registry.may_lack_entries();
         let join_state = || self.inner.node.upgrade().map(|node| node.join_state());
         let has_just_joined = by_view.is_detached && join_state().is_some_and(|state| state.is_ready())
             || by_view.is_presumed_alone && join_state() == Some(JoinState::Joined);

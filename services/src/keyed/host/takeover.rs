@@ -35,8 +35,7 @@ impl Host {
         let around = Surroundings {
             me: writer_id(&HostId::new(&self.slots.me.node(), server.number())),
             stores: &stores,
-            may_miss_stores: !*self.inner.complete.borrow()
-                || !self.inner.read().registry.unconfirmed().is_empty(),
+            may_miss_stores: !*self.inner.complete.borrow() || self.inner.read().registry.may_lack_entries(),
         };
 
         let mut claims = BTreeMap::<_, Vec<_>>::new();

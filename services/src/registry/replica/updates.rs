@@ -241,6 +241,12 @@ impl Registry {
         present.map(|(id, _)| id.clone()).collect()
     }
 
+    /// Returns whether any current member is unconfirmed or incomplete. A confirmation alone is not enough,
+    /// because it may come from a peer that has just joined too, and that lacks the same entries.
+    pub(crate) fn may_lack_entries(&self) -> bool {
+        self.nodes.values().any(|copy| copy.present && (!copy.is_confirmed || copy.is_incomplete()))
+    }
+
     /// Marks the local copy of a node's entries as up to date. The node's claims may have been hidden as
     /// possibly stale. Each such claim becomes visible, unless it loses to another claim.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
