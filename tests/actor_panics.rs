@@ -380,9 +380,9 @@ impl Fixture {
                 ("FailureDetector", "doubt") | ("NodeState", "suspect") => self.send_suspicion(),
                 // "claimant" follows "claimed" when the victim is declared dead.
                 ("FailureDetector", "claimed" | "claimant") => self.claim(),
-                // Peers send a nack only if the target node pings an unresponsive member before it learns
-                // that the member is dead. The victim alone rarely causes that.
-                ("FailureDetector", "nack") => {
+                // Peers send these responses only if the target node pings an unresponsive member before it
+                // learns that the member is dead. The victim alone rarely causes that.
+                ("FailureDetector", "nack" | "silent_host") => {
                     self.add_unresponsive_member(number);
                     sleep(secs(2)).await;
                 }
