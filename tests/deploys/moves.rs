@@ -212,3 +212,26 @@ async fn old_host_that_stops_hosting_keeps_its_states_for_a_late_successor(clust
     let ((), new) = tokio::join!(old.stop_hosting(), successor);
     assert_eq!(ask_all(&new, 20, &Task::Count).await, vec![Ok(2); 20]);
 }
+
+#[cluster_test]
+async fn new_fenced_host_does_not_redirect_to_a_host_that_resigned_without_knowing_it(cluster: TestCluster) {
+    let lease_store = Some(MemoryLeaseStore::default());
+    cluster.start(2, app(&lease_store)).await;
+    cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
+    sleep(secs(5)).await;
+    ask_all(&cluster.app(0), 50, &Task::Count).await;
+
+    // This change delays the registry's next broadcast by 100 ms. The old host resigns just before then.
+    let _other = cluster.app::<Services>(2).keyed("other", async |_| Ok(Worker::default())).start().unwrap();
+    sleep(ms(10)).await;
+    let workers = app(&lease_store)(cluster.node(2)).await;
+    sleep(ms(70)).await;
+
+    let requests = async {
+        sleep(ms(100)).await;
+        let begin = Instant::now();
+        assert_eq!(ask_all(&workers, 50, &Task::Count).await, vec![Ok(2); 50]);
+        assert!(begin.elapsed() < ms(100), "{:?}", begin.elapsed());
+    };
+    tokio::join!(cluster.terminate(0, secs(5)), requests);
+}

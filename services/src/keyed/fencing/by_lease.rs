@@ -44,6 +44,8 @@ pub(crate) struct ByLease {
     /// version, the host resets this field to 0 and repeats the read.
     peers_number: u64,
     is_proposing: bool,
+    /// Whether this host proposed the current host list, and must therefore notify the other hosts of it.
+    pub(crate) is_list_author: bool,
     /// Whether this host's copy of the placement may be stale. This is the case from a failed write to the
     /// lease store until the next read.
     is_behind: bool,
@@ -67,6 +69,7 @@ impl ByLease {
             next_read: now,
             peers_number: 0,
             is_proposing: false,
+            is_list_author: false,
             is_behind: false,
             starts: 0,
             problem: "the lease store has not answered yet".into(),

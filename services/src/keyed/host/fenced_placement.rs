@@ -15,7 +15,7 @@ use crate::keyed::handoff::leaving::Leaving;
 use crate::keyed::handoff::messages::Release;
 use crate::keyed::reporting::loss::Loss;
 use crate::placement::hashing::HostId;
-use crate::placement::offers::Hosting;
+use crate::placement::offers::{Hosting, Hosts};
 use crate::placement::versions::Placement;
 
 impl Host {
@@ -59,6 +59,15 @@ impl Host {
         self.set_offer((has_lease && has_joined).then_some(lease));
         if has_lease {
             self.propose(node, now, ctx);
+        }
+    }
+
+    /// Notifies the hosts that were still unknown when this host changed the host list. They may have read the
+    /// previous list, and would then redirect requests to a host that is about to stop.
+    pub(super) fn notify_new_hosts(&mut self, before: &Hosts) {
+        if matches!(&self.source, Source::Lease(by_lease) if by_lease.is_list_author) {
+            let new_hosts = self.hosts.all.iter().filter(|host| before.all.binary_search(host).is_err());
+            self.handoffs.notify(new_hosts.cloned());
         }
     }
 
@@ -175,6 +184,7 @@ impl Host {
 
         let Lease { number, ref placement, end, .. } = by_lease.lease;
         if has_other_hosts {
+            by_lease.is_list_author = is_proposal;
             self.slots.apply(number, placement, false, now);
         } else {
             self.slots.renew(number, placement, now);

@@ -317,6 +317,7 @@ impl Host {
         }
         let before = std::mem::replace(&mut self.hosts, hosts);
         self.report_lost_hosts(&before);
+        self.notify_new_hosts(&before);
         if let Some(backups) = &mut self.backups {
             backups.follow_hosts(&self.hosts, &self.slots.me, clock::now());
         }
