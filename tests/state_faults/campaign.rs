@@ -27,6 +27,8 @@ const RECOVERY_TIMEOUT: Duration = secs(150);
 /// How long a cluster must look healthy. A replica can still declare its peers dead just after an outage.
 const STABLE_TIME: Duration = secs(3);
 
+const POLL_INTERVAL: Duration = ms(250);
+
 const SLOTS: usize = 1024;
 
 pub struct Campaign {
@@ -133,18 +135,20 @@ impl Campaign {
 
     /// Replaces the missing replicas, and waits until every slot is served and every state has a backup.
     async fn recover(self: &Rc<Self>) -> Result<(), String> {
-        let deadline = Instant::now() + RECOVERY_TIMEOUT + self.plan.lease.unwrap_or_default() * 4;
+        let began = Instant::now();
+        let deadline = began + RECOVERY_TIMEOUT + self.plan.lease.unwrap_or_default() * 4;
         self.start(self.plan.replicas - self.cluster.replicas().len(), self.release.get()).await;
 
         let mut healthy_since = Instant::now();
         while healthy_since.elapsed() < STABLE_TIME {
-            sleep(ms(250)).await;
+            sleep(POLL_INTERVAL).await;
             match self.problem() {
                 Some(problem) if Instant::now() > deadline => return Err(problem),
                 Some(_) => healthy_since = Instant::now(),
                 None => {}
             }
         }
+        self.ledger.borrow_mut().episode.recovery = Some(began..healthy_since + POLL_INTERVAL);
         Ok(())
     }
 

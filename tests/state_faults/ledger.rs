@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use actix_memberlist::{LeaveReport, NodeId};
 use actix_memberlist_services::KeyedError;
@@ -27,6 +28,8 @@ pub struct Episode {
     /// The replicas that have crashed, or were paused, blocked or cut off.
     pub faulty: Vec<NodeId>,
     pub fault_began: Option<Instant>,
+    /// The time from the end of the fault until the cluster was found healthy.
+    pub recovery: Option<Range<Instant>>,
     /// The replica whose release misreads the carts, or cannot read them.
     pub bad_canary: Option<NodeId>,
     pub leaves: Vec<Leave>,

@@ -21,6 +21,7 @@
 //!
 //! - Its caller is faulty or has left, or the request was in flight at a faulty replica.
 //! - Several replicas are faulty, or no side of a partition has the majority.
+//! - It was in flight while the sides of a partition merged conflicting changes.
 //! - The lease of a faulty replica outlasts the request.
 //! - A round trip is too long for the `lan` preset, so that replicas are declared dead.
 //! - Its actor cannot start, stops, panics, grows too large, or outlasts a short grace period.

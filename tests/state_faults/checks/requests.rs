@@ -78,8 +78,16 @@ impl Evidence<'_> {
                 self.has_hurried_leave()
             }
             KeyedError::Unknown(AskError::Timeout) if waits_for_lease => true,
+            KeyedError::Unknown(AskError::HandlerGone) if self.overlaps_conflicting_merge(request) => true,
             KeyedError::Unknown(_) => was_at_failed_host || self.may_be_interrupted(request),
         }
+    }
+
+    /// Returns whether the request was in flight while the sides of a partition merged conflicting changes.
+    fn overlaps_conflicting_merge(&self, request: &Request) -> bool {
+        let Some(recovery) = &self.episode.recovery else { return false };
+        let has_conflict = self.may_diverge() && self.episode.counted.contains_key("conflict");
+        has_conflict && request.began < recovery.end && recovery.start <= request.ended
     }
 
     /// Returns whether the request's actor may have ended before it could respond.
