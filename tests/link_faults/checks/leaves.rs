@@ -75,7 +75,12 @@ fn check_unhandled(ledger: &Ledger, leave: &Leave, findings: &mut Findings) {
     let may_have_remained = |entry: &&Entry| {
         !entry.is_reported_unexecuted() && !entry.is_finished_by(leave.ended.saturating_sub(TIMER_RESOLUTION))
     };
-    let max = incoming(ledger, leave).filter(may_have_remained).count() + ledger.empty.sent;
+    // A message that the node sends to itself in the last instant of the leave can precede the report.
+    let is_simultaneous = |entry: &&Entry| {
+        entry.from == leave.process && entry.to == leave.process && entry.called == leave.ended
+    };
+    let candidates = incoming(ledger, leave).chain(ledger.entries.iter().filter(is_simultaneous));
+    let max = candidates.filter(may_have_remained).count() + ledger.empty.sent;
     if !(min..=max).contains(&(leave.report.unhandled as usize)) {
         findings.fail(Check::Reports, || format!("{min} to {max} messages were unhandled: {leave:?}"));
     }
