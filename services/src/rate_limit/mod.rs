@@ -27,9 +27,10 @@
 //! - A deploy may change the limit. Each key follows the limit of its current owner, and keeps its number of
 //!   used requests, up to one burst. While a deploy raises the burst, an old replica still refuses a cost
 //!   above its own burst.
-//! - After a crash, the replicas keep to their [shares](RateLimiterBuilder::timeout) until half a second
+//! - After a crash, the replicas keep to their [shares](RateLimiterBuilder::timeout) until one second
 //!   after they have learned of the crash. In that time, they report to the new owner what they have allowed,
-//!   so that no key gets those requests twice.
+//!   so that no key gets those requests twice. If a replica learns of the crash only after that time, a key can
+//!   get that replica's share twice.
 //!
 //! # `RateLimit` headers
 //!

@@ -13,8 +13,9 @@ use crate::registry::state::State;
 const LABEL: &str = "rate limiter";
 
 /// How long the slots of a crashed owner count as orphaned. In this time, all replicas learn of the crash and report
-/// their charges to the new owners.
-const ORPHANED_FOR: Nanos = 500_000_000;
+/// their charges to the new owners. That can take several gossip rounds if the loss of a machine has silenced more
+/// than one member.
+const ORPHANED_FOR: Nanos = 1_000_000_000;
 
 /// How long a new host asks the previous owners of its slots. In this time, they learn of it and transfer their debts.
 const TAKEOVER: Nanos = 500_000_000;
