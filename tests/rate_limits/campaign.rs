@@ -7,14 +7,15 @@
 //! The excuses, each of which the manual states:
 //! - A share has room for at least one request, even if the burst is smaller than the number of replicas.
 //! - A deploy can move a key once for each replica that starts or stops.
+//! - A key moves back to a paused owner that was declared dead.
 //! - Each fault has new clients, because a used burst takes time to return.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use actix_memberlist::Cluster;
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, DeployOrder, TestCluster};
+use actix_memberlist::{Cluster, MemberState};
 use actix_memberlist_services::Services;
 use actix_memberlist_services::rate_limit::RateLimiter;
 use futures_util::future::join_all;
@@ -68,10 +69,9 @@ impl Plan {
     }
 
     /// Returns the number of requests that the manual allows a key in this time.
-    fn bound(self, fault: Fault, replicas: u32, elapsed: Duration) -> u32 {
+    fn bound(self, events: u32, replicas: u32, elapsed: Duration) -> u32 {
         let usual = self.burst + elapsed.div_duration_f64(self.interval).ceil() as u32;
         let extra_burst = if self.has_whole_burst { self.burst * replicas } else { self.burst.max(replicas) };
-        let events = if matches!(fault, Fault::Deploy(_)) { 2 * replicas } else { 1 };
         usual + events * extra_burst
     }
 }
@@ -84,6 +84,7 @@ struct Round<'c> {
     fault: Fault,
     /// The replica that receives no requests, because it is paused.
     absent: Cell<Option<usize>>,
+    was_declared_dead: Cell<bool>,
     is_over: Cell<bool>,
 }
 
@@ -92,6 +93,14 @@ impl Round<'_> {
         let replicas = self.cluster.replicas();
         let is_serving = |number: &usize| replicas[*number].is_ready() && self.absent.get() != Some(*number);
         (0..replicas.len()).filter(is_serving).collect()
+    }
+
+    fn is_declared_dead(&self, victim: usize) -> bool {
+        let id = self.cluster.node(victim).view().local().id.clone();
+        self.serving().into_iter().any(|peer| {
+            let view = self.cluster.node(peer).view();
+            view.get(id.name()).is_none_or(|member| member.state == MemberState::Dead)
+        })
     }
 
     /// Sends concurrent requests to one replica, and returns how many are allowed.
@@ -109,6 +118,7 @@ impl Round<'_> {
             Fault::Pause(duration) => {
                 self.absent.set(Some(victim));
                 cluster.pause(victim, duration).await;
+                self.was_declared_dead.set(self.is_declared_dead(victim));
                 self.absent.set(None);
             }
             Fault::Crash => cluster.kill(victim).await,
@@ -180,7 +190,13 @@ impl Round<'_> {
         let visits = join_all((0..CLIENTS).map(|client| self.visit(client, rng.random())));
         let ((), (allowed, elapsed), refused) = tokio::join!(fault, floods, visits);
 
-        let bound = self.plan.bound(self.fault, serving.len() as u32, elapsed);
+        let replicas = serving.len() as u32;
+        let events = match self.fault {
+            Fault::Deploy(_) => 2 * replicas,
+            Fault::Pause(_) if self.was_declared_dead.get() => 2,
+            _ => 1,
+        };
+        let bound = self.plan.bound(events, replicas, elapsed);
         if allowed.iter().any(|allowed| *allowed > bound) {
             return Err(format!("the floods got {allowed:?} requests (max {bound})"));
         }
@@ -231,6 +247,7 @@ fn run(seed: u64) -> Result<(), String> {
                 number,
                 fault,
                 absent: Cell::new(None),
+                was_declared_dead: Cell::new(false),
                 is_over: Cell::new(false),
             };
             round
