@@ -7,11 +7,11 @@ use actix_memberlist::store::MemoryStore;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{Cluster, Json, MapOptions, SharedMap};
 use actix_memberlist_services::{JobCommandError, Schedule, Services};
-use memberlist_tests::secs;
+use memberlist_tests::{ms, secs};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::app::{App, DAY, HOUR, JOB, MINUTE, in_mode, metrics};
+use super::app::{App, DAY, HOUR, JOB, MINUTE, in_mode, metrics, midnight, skipped, sleep_until};
 
 const MAP: &str = "schedule/billing";
 
@@ -134,6 +134,25 @@ fn entries_of_former_owners_and_pauses_do_not_accumulate() {
             assert_eq!(cluster.node(0).metrics().maps[MAP].entries, entries);
         });
     }
+}
+
+#[test]
+fn skip_is_counted_if_the_owner_crashes_during_the_flush() {
+    in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
+        let due = midnight(&cluster) + 2 * MINUTE;
+        start_all::<3>(&cluster, &app).await;
+        set_paused(&cluster, true).await;
+
+        // One standby receives the skip, while the owner waits for the other standby.
+        sleep_until(&cluster, due - ms(100)).await;
+        cluster.partition(&[0], &[2]);
+        sleep(ms(300)).await;
+        cluster.kill(0).await;
+        cluster.heal();
+
+        sleep(secs(45)).await;
+        assert_eq!(skipped(&cluster), [("paused", 1)]);
+    });
 }
 
 #[test]

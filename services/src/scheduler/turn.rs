@@ -14,10 +14,10 @@ use super::candidate::Mode;
 use super::control::Order;
 use super::job_state::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
-use super::plan::{InForce, Step, Times, next_step, postponed};
+use super::plan::{InForce, Skip, Step, Times, next_step, postponed};
 use super::record::{Record, RunOutcome};
 use super::run::{Run, StopSignal};
-use super::store::Version;
+use super::store::{Store, Version};
 use super::time::{Millis, display, millis};
 use crate::keyed::FencingToken;
 
@@ -208,9 +208,7 @@ impl<'j> Turn<'j> {
             }
             Step::Skip(skip) => {
                 record.skip_until(skip.last);
-                if self.save(version, &mut record).await {
-                    job.monitor.skipped(skip);
-                }
+                self.save_and_count(version, &mut record, Some(skip)).await;
             }
             Step::RecordLostRun => {
                 let (outcome, cause) = match self.has_runner_died(&record)? {
@@ -224,9 +222,7 @@ impl<'j> Turn<'j> {
             }
             Step::CloseGap(skip) => {
                 record.clear_gap();
-                if let (true, Some(skip)) = (self.save(version, &mut record).await, skip) {
-                    job.monitor.skipped(skip);
-                }
+                self.save_and_count(version, &mut record, skip).await;
             }
             Step::Undo(jump) => self.reset(version, record.undo(jump)).await,
             Step::ChangeSchedule(since) => {
@@ -281,6 +277,18 @@ impl<'j> Turn<'j> {
                 Err(error) => self.job.monitor.store_failed(&error),
             }
             sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Saves the job's record, and counts the occurrences that it skips.
+    async fn save_and_count(&self, version: Version, record: &mut Record, skip: Option<Skip>) {
+        let count = || skip.into_iter().for_each(|skip| self.job.monitor.skipped(skip));
+        if matches!(self.job.store, Store::Map(_)) {
+            // A write to a shared map takes effect immediately, and the turn may end during the flush.
+            count();
+            self.save(version, record).await;
+        } else if self.save(version, record).await {
+            count();
         }
     }
 
