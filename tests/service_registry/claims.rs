@@ -100,6 +100,26 @@ fn claim_of_a_partitioned_node_ends_even_if_its_successor_has_released_the_name(
     });
 }
 
+#[test]
+fn claim_reaches_all_nodes_promptly_after_a_partition_into_three_sides() {
+    for seed in 0..4 {
+        with_cluster(seed, 5, async |world, nodes| {
+            sleep(secs(10)).await;
+            cut(&world, &[0, 1, 2, 0, 2]);
+            sleep(secs(10)).await;
+            let _held = [0, 1, 2].map(|by| claim(&nodes[by], &format!("side/{by}"), by).unwrap());
+            sleep(secs(10)).await;
+
+            world.network.heal();
+            until_all_are_alive(&world, "").await;
+            sleep(secs(2)).await;
+            for by in 0..3 {
+                assert!(holder(&nodes, &format!("side/{by}"), &format!("seed {seed}")).is_some());
+            }
+        });
+    }
+}
+
 /// Runs one random partition. The seed selects the sides, the duration, and which nodes claim which name
 /// when. Afterwards, the holder must match the rules of `Services::claim`.
 async fn partition(seed: u64) {

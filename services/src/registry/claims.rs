@@ -158,6 +158,11 @@ impl Reachability {
         }
     }
 
+    /// Returns when a peer last responded to a ping.
+    pub(crate) fn last_answer(&self, member: &NodeId) -> Option<Instant> {
+        self.answers.get(member).copied()
+    }
+
     /// Drops the response times of members that are no longer known.
     pub(crate) fn forget(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         self.answers.retain(|id, _| is_known(id));

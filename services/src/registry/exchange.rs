@@ -4,7 +4,7 @@
 //!   register, drop ──► changes ──► broadcast ──► apply ──┬─► done
 //!                                                        └─► gap in the sequence: pull from the sender
 //!   push/pull ──► digest of versions by node ──► the peer is ahead: pull from the peer
-//!   a member returns ──► pull from a returned member
+//!   a member returns ──► pull from a returned member, and announce the version if it may have missed a change
 //! ```
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -185,6 +185,9 @@ fn broadcast_page(inner: &Inner) -> bool {
         return false;
     }
     let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
+    if state.registry.version(&state.id) >= state.unsent {
+        state.last_broadcast = Some(now());
+    }
     // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
     (state.unsent, state.announces) = (first + changes.len() as u64, false);
     let has_more = state.is_unsent();
@@ -194,6 +197,16 @@ fn broadcast_page(inner: &Inner) -> bool {
     // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
     let _ = broadcast_now(&node, &Changes { first, changes });
     has_more
+}
+
+/// Broadcasts the version of the local entries if a member that has returned may have missed a change. The member
+/// pulls from only one peer, which may have missed the same change.
+fn announce_if_missed(inner: &Inner, returned: &NodeId) {
+    let mut state = inner.write();
+    if state.last_broadcast > state.reachability.last_answer(returned) {
+        state.announces = true;
+        inner.finish(state, Vec::new());
+    }
 }
 
 #[derive(Default)]
@@ -453,6 +466,7 @@ impl Handler<MemberEvent> for Exchange {
         {
             let since = self.away.take().map_or(since, |(_, known)| known.min(since));
             self.away = Some((member.id.clone(), since));
+            announce_if_missed(&inner, &member.id);
         }
         let was_alone = inner.read().registry.members() <= 1;
         // Until the startup is over, there are no subscribers.

@@ -97,6 +97,8 @@ pub(crate) struct State {
     /// Whether to send the next registry broadcast even if there are no changes to report, so that peers
     /// learn of this node.
     pub(crate) announces: bool,
+    /// When this node last broadcast a change to its entries.
+    pub(crate) last_broadcast: Option<Instant>,
     /// Whether the node has stopped.
     pub(crate) closed: bool,
     pub(crate) reachability: Reachability,
@@ -129,6 +131,7 @@ impl State {
             own: BTreeMap::new(),
             unsent: 1,
             announces: false,
+            last_broadcast: None,
             closed: false,
             reachability: Reachability::new(view, now()),
             ended_claims: EndedClaims::default(),
