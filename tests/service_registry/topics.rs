@@ -97,6 +97,31 @@ fn subscriber_is_notified_of_every_lost_message_including_the_last() {
 }
 
 #[test]
+fn subscriber_is_not_notified_of_received_messages_when_their_publisher_rejoins() {
+    with_cluster(12, 2, async |world, nodes| {
+        let topic: Topic<Price> = nodes[1].topic("prices");
+        let (recorder, received) = subscriber();
+        let _here = nodes[0].topic::<Price>("prices").subscribe(recorder).unwrap();
+        sleep(PROPAGATION_DELAY).await;
+
+        // One of the joins coincides with the retry of the notice, which happens every 250 ms.
+        let start = tokio::time::Instant::now();
+        for round in 1..=250 {
+            topic.publish(&Price(1)).unwrap().await;
+            world.nodes[1].leave(secs(2)).await.unwrap();
+            drop(topic.publish(&Price(2)).unwrap());
+            tokio::time::sleep_until(start + ms(3001 * round)).await;
+            world.join([1]).await;
+            sleep(PROPAGATION_DELAY).await;
+
+            let mut events = received.take();
+            events.retain(|event| *event != Received::Missed(0));
+            assert_eq!(events, [price(1, 1), Received::Missed(1)], "round {round}");
+        }
+    });
+}
+
+#[test]
 fn subscriber_misses_nothing_if_its_unreachable_node_recovers_in_time() {
     with_cluster(19, 4, async |world, nodes| {
         let topic: Topic<Price> = nodes[0].topic("prices");

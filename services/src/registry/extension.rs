@@ -20,7 +20,7 @@ pub(crate) trait Extension: Any + Send + Sync {
     fn on_member(&self, _transition: &Transition) {}
 
     /// Called when this node has left and joined again as a new instance.
-    fn on_new_instance(&self) {}
+    fn on_new_instance(&self, _own: &NodeId) {}
 
     /// Called every few seconds, so that the feature can drop state that is no longer needed.
     fn forget_unused(&self) {}

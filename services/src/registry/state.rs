@@ -246,7 +246,7 @@ impl State {
             }
         }
         (self.unsent, self.announces) = (1, true);
-        self.extensions.iter().for_each(|extension| extension.on_new_instance());
+        self.extensions.iter().for_each(|extension| extension.on_new_instance(&id));
         let ((), removed) = self.change(|registry, events| registry.rename(&before, &id, now(), events));
         self.report(&Transition::Reconnected);
         removed

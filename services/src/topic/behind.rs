@@ -31,7 +31,7 @@ pub(super) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) -> Option<Se
     let (mut tasks, mut last_notice) = (Vec::new(), None);
     for i in 0..state.to.len() {
         let to = &mut state.to[i];
-        if !to.is_present {
+        if !to.is_present || publisher.common.awaits_new_instance(node, &to.node) {
             continue;
         }
         if let Some(behind) = &mut to.behind {
@@ -135,8 +135,13 @@ impl CatchUpTask {
     /// - The hub has caught up.
     /// - The hub's node is no longer a member.
     /// - A message cannot be queued.
+    /// - This node is between two instances.
     fn send_some(&self, node: &Cluster) -> Option<Sent> {
         let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
+        if self.0.common.awaits_new_instance(node, id) {
+            return None;
+        }
+
         let state = &mut *guard;
         let at = state.to.iter().position(|to| to.is_present && to.node == *id && to.hub == *hub)?;
         let mut next = state.to[at].behind.as_ref()?.next?;

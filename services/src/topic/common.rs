@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use actix_memberlist::NodeId;
 use actix_memberlist::internal::{LogLimiter, lock};
+use actix_memberlist::{Cluster, MemberState, NodeId};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -21,6 +21,8 @@ pub(super) struct Common<P> {
     /// The publishers with a hub that needs a notice or a replay.
     retries: Mutex<VecDeque<Weak<P>>>,
     age_requests: Mutex<BTreeMap<NodeId, Weak<Semaphore>>>,
+    /// The instance of this node for which the hubs' first sequence numbers are valid. `None` until a hub is known.
+    run: Mutex<Option<u64>>,
     started: Instant,
     /// When this node last published to any topic, in whole milliseconds after `started` plus one. Zero until then.
     last_published: AtomicU64,
@@ -35,6 +37,7 @@ impl<P> Default for Common<P> {
             bytes,
             retries,
             age_requests,
+            run: Mutex::default(),
             started: Instant::now(),
             last_published,
             warnings: LogLimiter::new(1, Duration::from_secs(1)),
@@ -43,6 +46,22 @@ impl<P> Default for Common<P> {
 }
 
 impl<P> Common<P> {
+    pub(super) fn set_instance(&self, own: &NodeId) {
+        *lock(&self.run) = Some(own.run());
+    }
+
+    /// Returns whether notices and replays to the node `to` must wait, because this node has left and the publishers
+    /// have not switched to its next instance yet. A join reopens the links before that switch, so a hub would
+    /// attribute the previous instance's messages to the new instance, and report them as missed.
+    pub(super) fn awaits_new_instance(&self, node: &Cluster, to: &NodeId) -> bool {
+        let run = *lock(&self.run);
+        node.with_view(|view| {
+            let own = view.local();
+            let has_rejoined = run.is_some_and(|run| run != own.id.run());
+            has_rejoined || own.state == MemberState::Left && own.id != *to
+        })
+    }
+
     /// Returns the time since this node last published, rounded down, or `None` if it never has.
     pub(super) fn idle(&self) -> Option<Duration> {
         let last = self.last_published.load(Relaxed);

@@ -99,8 +99,8 @@ impl Extension for NodeTopics {
         lock(&self.departures).apply(transition, now());
     }
 
-    fn on_new_instance(&self) {
-        self.publishers().become_instance();
+    fn on_new_instance(&self, own: &NodeId) {
+        self.publishers().become_instance(own);
     }
 
     fn forget_unused(&self) {

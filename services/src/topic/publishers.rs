@@ -95,7 +95,7 @@ impl Publishers {
     /// Updates the publishers after this node has rejoined as a new instance. From the peers' point of view,
     /// the new instance has published nothing yet. Peers are notified of the messages that were lost while
     /// the node was not a member.
-    pub(super) fn become_instance(&mut self) {
+    pub(super) fn become_instance(&mut self, own: &NodeId) {
         for publisher in self.all.values() {
             publisher.retry_later();
             let mut state = publisher.lock();
@@ -109,10 +109,12 @@ impl Publishers {
                 }
             }
         }
+        self.common.set_instance(own);
     }
 
     /// Handles the opening or closing of a hub. `own` is the ID of this node.
     pub(super) fn apply(&mut self, event: &Event, own: &NodeId) {
+        self.common.set_instance(own);
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
         if entry.label() == RETAINS_LABEL {
             self.topic_hubs =
