@@ -17,31 +17,30 @@ use actix_memberlist::internal::{
 };
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
-    AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, MemberEvent, Merge, NodeId, NotSent,
-    PeerMessage, Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
+    AskError, BeforeLeave, Cause, Cluster, Export, MemberEvent, Merge, NodeId, NotSent, PeerMessage, Pinged,
+    Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
 };
 use serde::{Deserialize, Serialize};
 
 use super::entry::Ended;
 use super::inner::Inner;
-use super::replica::{Change, Event as Happened, NodeVersion, Registry, Transition, Update};
+use super::replica::{Event as Happened, NodeVersion, Registry, Transition, Update};
 use super::stopping;
 
+mod broadcast;
 mod known;
 mod past_claims;
 #[cfg(test)]
 pub(crate) mod released;
 mod upkeep;
 
+use self::broadcast::{Changes, announce_if_missed, broadcast_changes};
 pub use self::known::NotKnown;
 use self::past_claims::PullClaims;
 use self::upkeep::yield_after;
 
 /// The interval between two ticks, in which the replication actor does its periodic work.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The minimum time between two broadcasts. Local changes are batched in the meantime.
-const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum time that startup waits for the registry entries of peers, in ticks.
 const STARTUP_TICKS: u32 = 12;
@@ -55,15 +54,6 @@ const MAX_JOIN_TIME: Duration = Duration::from_secs(5);
 
 /// The timeout for a registry replication request to a peer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A broadcast of changes to the sender's registry entries. The first change has version `first`.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
-#[rtype(result = "()")]
-#[peer_message(kind = "services.changes/1")]
-pub(crate) struct Changes {
-    first: u64,
-    changes: Vec<Change>,
-}
 
 /// A request for the registry updates that the sender is missing. The request covers the nodes listed in
 /// `known`, or all nodes if `of_all` is set.
@@ -160,53 +150,6 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
         node.share(exchange.clone())?.detach();
     }
     Ok(())
-}
-
-/// Broadcasts local changes. The first change is sent immediately, and changes that follow shortly afterwards
-/// are batched.
-async fn broadcast_changes(inner: Arc<Inner>) {
-    // A panic may have interrupted the previous run of this task.
-    if inner.read().is_unsent() {
-        inner.changed.notify_one();
-    }
-    loop {
-        inner.changed.notified().await;
-        while broadcast_page(&inner) {
-            tokio::task::yield_now().await;
-        }
-        tokio::time::sleep(BROADCAST_INTERVAL).await;
-    }
-}
-
-/// Broadcasts the next page of local changes, if there are any. Returns whether more changes remain.
-fn broadcast_page(inner: &Inner) -> bool {
-    let mut state = inner.write();
-    if !state.is_unsent() {
-        return false;
-    }
-    let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
-    if state.registry.version(&state.id) >= state.unsent {
-        state.last_broadcast = Some(now());
-    }
-    // If the changes have been evicted from the log, the broadcast is empty and carries only the next version.
-    (state.unsent, state.announces) = (first + changes.len() as u64, false);
-    let has_more = state.is_unsent();
-    drop(state);
-    let Some(node) = inner.node.upgrade() else { return false };
-    tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
-    // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
-    let _ = broadcast_now(&node, &Changes { first, changes });
-    has_more
-}
-
-/// Broadcasts the version of the local entries if a member that has returned may have missed a change. The member
-/// pulls from only one peer, which may have missed the same change.
-fn announce_if_missed(inner: &Inner, returned: &NodeId) {
-    let mut state = inner.write();
-    if state.last_broadcast > state.reachability.last_answer(returned) {
-        state.announces = true;
-        inner.finish(state, Vec::new());
-    }
 }
 
 #[derive(Default)]
@@ -422,18 +365,6 @@ impl Exchange {
 
     fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Happened>) -> T) -> Option<T> {
         self.inner.upgrade().map(|inner| inner.change(change))
-    }
-}
-
-impl Handler<FromPeer<Changes>> for Exchange {
-    type Result = ();
-    fn handle(&mut self, m: FromPeer<Changes>, ctx: &mut Context<Self>) {
-        let Changes { first, changes } = m.msg;
-        yield_after(changes.len(), ctx);
-        let applied = self.change(|registry, events| registry.apply(&m.from, first, changes, events));
-        if applied == Some(false) {
-            self.pull(None, ctx);
-        }
     }
 }
 
