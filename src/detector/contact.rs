@@ -3,6 +3,9 @@
 //! Peers declare a node dead only after it has been unresponsive for some time. While the last contact is
 //! recent, no peer can have done so. A process pause counts as lost contact: after a pause, the node is out
 //! of contact until a newly sent ping is acknowledged.
+//!
+//! The exception is a flapping node, which is declared dead without delay. It calls [`LastContact::doubt`] when
+//! it learns of the verdict.
 
 use std::time::{Duration, Instant};
 

@@ -151,6 +151,12 @@ impl Members {
         self.leaving
     }
 
+    /// Returns `true` if the local node has recently refuted [so many accusations](Config::flap_limit) that
+    /// its peers may declare it dead without waiting for another refutation.
+    pub fn may_be_flapping(&self, now: Instant) -> bool {
+        self.flaps.may_be_flapping(now)
+    }
+
     /// Returns the configuration.
     pub fn config(&self) -> &Arc<Config> {
         &self.config

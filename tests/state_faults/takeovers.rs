@@ -1,5 +1,7 @@
 //! Takeovers in which the new owner cannot reach the stores in time. The campaign draws these cases only rarely.
 
+use std::collections::BTreeSet;
+
 use actix::prelude::*;
 use actix_memberlist::network::memory::Link;
 use actix_memberlist::testing::TestCluster;
@@ -9,7 +11,7 @@ use futures_util::future::join_all;
 use memberlist_tests::campaign::spawn;
 use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const KEYS: usize = 60;
 
@@ -17,6 +19,10 @@ const KEYS: usize = 60;
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 struct Append(char);
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "String")]
+struct Read;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Note(String);
@@ -34,9 +40,17 @@ impl Handler<Append> for Note {
     }
 }
 
+impl Handler<Read> for Note {
+    type Result = String;
+
+    fn handle(&mut self, _: Read, _: &mut Context<Self>) -> String {
+        self.0.clone()
+    }
+}
+
 async fn app(node: Cluster) -> Keyed {
     let services = Services::start(&node).await.unwrap();
-    let notes = services.keyed("note", async |_| Ok(Note::default())).handles::<Append>();
+    let notes = services.keyed("note", async |_| Ok(Note::default())).handles::<Append>().handles::<Read>();
     notes.keep_state().keep_for(secs(3600)).start().unwrap()
 }
 
@@ -50,23 +64,24 @@ async fn start_and_fill(cluster: &TestCluster, replicas: usize) {
     assert_eq!(append_to_all(cluster.app(0), 'a').await, vec![Ok("a".into()); KEYS]);
 }
 
+fn set_link_of_first(cluster: &TestCluster, link: Option<Link>) {
+    let first = cluster.replica(0).addr();
+    cluster.network().set_outward(first, link.clone());
+    cluster.network().set_inward(first, link);
+}
+
 /// The owner is declared dead now and then, and takes its slots over again before any store has responded.
 #[cluster_test(seeds = 2)]
 async fn slow_owner_does_not_confirm_its_unacknowledged_changes(cluster: TestCluster) {
     start_and_fill(&cluster, 4).await;
-    let owner = cluster.replica(0).addr();
-    let set_link = |link: Option<Link>| {
-        cluster.network().set_outward(owner, link.clone());
-        cluster.network().set_inward(owner, link);
-    };
 
-    set_link(Some(Link { latency: ms(600)..ms(600), ..Link::default() }));
+    set_link_of_first(&cluster, Some(Link { latency: ms(600)..ms(600), ..Link::default() }));
     let mut rounds = Vec::new();
     for (round, letter) in ('A'..='Z').chain('b'..='z').enumerate() {
         rounds.push(spawn(append_to_all(cluster.app(round % 2), letter)));
         sleep(ms(700)).await;
     }
-    set_link(None);
+    set_link_of_first(&cluster, None);
     let rounds = join_all(rounds).await;
     sleep(secs(5)).await;
 
@@ -79,6 +94,34 @@ async fn slow_owner_does_not_confirm_its_unacknowledged_changes(cluster: TestClu
     for replica in cluster.replicas() {
         assert_eq!(replica.app::<Keyed>().stats().unwrap().dropped_states, 0);
     }
+}
+
+/// Flap damping declares the owner dead without a suspicion, although the owner's own probes succeed.
+#[cluster_test(seeds = 1)]
+async fn flapping_owner_answers_no_outdated_read_once_it_learns_of_its_death(cluster: TestCluster) {
+    start_and_fill(&cluster, 6).await;
+    set_link_of_first(&cluster, Some(Link { latency: ms(400)..ms(400), ..Link::default() }));
+    let death = async {
+        while cluster.node(1).view().alive_count() == 6 {
+            sleep(ms(20)).await;
+        }
+    };
+    timeout(secs(300), death).await.expect("the owner should be declared dead");
+
+    let verdict_arrives = sleep(ms(600));
+    assert_eq!(append_to_all(cluster.app(1), 'b').await, vec![Ok("ab".into()); KEYS]);
+    verdict_arrives.await;
+
+    let notes: Keyed = cluster.app(0);
+    let read_all = || join_all((0..KEYS).map(|key| notes.at(&key.to_string()).ask(&Read, secs(2))));
+    for _ in 0..5 {
+        let texts: BTreeSet<_> = read_all().await.into_iter().flatten().collect();
+        assert_eq!(texts, ["ab".to_owned()].into());
+    }
+
+    set_link_of_first(&cluster, None);
+    sleep(secs(60)).await;
+    assert_eq!(read_all().await, vec![Ok("ab".into()); KEYS]);
 }
 
 #[cluster_test(seeds = 3)]

@@ -5,6 +5,8 @@ use std::time::Instant;
 use memberlist_protocol::membership::accusation::AccusationOutcome;
 use memberlist_protocol::membership::{Accusation, Name, NodeId};
 
+use crate::runtime::clock;
+
 use super::NodeState;
 
 impl NodeState {
@@ -23,6 +25,17 @@ impl NodeState {
         let mut state = self.state.borrow_mut();
         if *id == state.members.local().id && !state.members.is_leaving() {
             state.reachability.denied(by, now);
+        }
+    }
+
+    /// Makes a flapping node pause its work after it was declared dead. Its own probes succeed, so it would not
+    /// notice that peers have taken over. Any other node relies on its probes, so that the verdict of a broken
+    /// peer cannot interrupt it.
+    pub(super) fn doubt_contact_if_flapping(&self) {
+        let (node, now) = (&self.node, clock::now());
+        let members = &self.state.borrow().members;
+        if members.may_be_flapping(now) {
+            node.contact.doubt(now, &node.config, members.members().present());
         }
     }
 

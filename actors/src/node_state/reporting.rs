@@ -187,8 +187,9 @@ impl NodeState {
         log!(node, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
-    /// Logs that peers have declared this node dead. Does nothing if `id` is not this node. The message is
-    /// logged once per incarnation, even if this node has already refuted a suspicion in that incarnation.
+    /// Reports to the log and to the contact clock that peers have declared this node dead. Does nothing if
+    /// `id` is not this node. A death is reported once per incarnation, even if this node has already refuted
+    /// a suspicion in that incarnation.
     ///
     /// `accuser` is the member that declared this node dead. It is `None` if the report came from a
     /// push/pull, because a full membership state does not include that information.
@@ -202,6 +203,9 @@ impl NodeState {
             return;
         }
         let (by, evidence) = accuser.unzip();
+        if evidence.is_none_or(Evidence::is_full) {
+            self.doubt_contact_if_flapping();
+        }
         log!(
             node,
             LogLine::DeclaredDead,

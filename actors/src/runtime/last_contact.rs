@@ -47,6 +47,11 @@ impl ContactClock {
         silent
     }
 
+    /// Records that peers have declared this node dead, although they still answer it.
+    pub(crate) fn doubt(&self, now: Instant, config: &Config, members: usize) {
+        lock(&self.last).0.doubt(now, config, members);
+    }
+
     /// Forgets the last contact, so that the time until the next contact does not count as an outage.
     pub(crate) fn forget(&self) {
         *lock(&self.last) = Default::default();

@@ -89,6 +89,9 @@ impl Members {
     pub fn carry_out(&mut self, decision: Decision, now: Instant) -> Vec<MembershipAction> {
         let digest = self.members.digest();
         let mut follow_ups = Vec::new();
+        if decision.refuted {
+            self.flaps.refuted_locally(now);
+        }
         if decision.death_refuted {
             self.suspicions.renew(now);
         }

@@ -21,7 +21,7 @@
 //! small for probation, one of two flapping members, and a process in a crash loop, whose restart may have
 //! fixed the problem.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -122,6 +122,8 @@ pub(super) struct FlapDamping {
     window: Duration,
     limit: usize,
     known: SortedMap<Name, FlapRecord>,
+    /// The times of the local node's last `limit` refutations.
+    own_refutations: VecDeque<Instant>,
     /// The time at which each member's probation ends, by member name.
     probations: Arc<BTreeMap<Name, Instant>>,
     /// The flapping members that were readmitted without probation, each with the end of its report.
@@ -200,6 +202,20 @@ impl FlapDamping {
             flap.refuted.remove(0);
         }
         flap.refuted.push(now);
+    }
+
+    pub(super) fn refuted_locally(&mut self, now: Instant) {
+        self.own_refutations.push_back(now);
+        if self.own_refutations.len() > self.limit {
+            self.own_refutations.pop_front();
+        }
+    }
+
+    /// Returns `true` if peers may consider the local node to be flapping. The window is twice as long as
+    /// theirs, because the refutations and the verdict take time to arrive.
+    pub(super) fn may_be_flapping(&self, now: Instant) -> bool {
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < 2 * self.window;
+        self.own_refutations.len() == self.limit && self.own_refutations.front().is_some_and(is_recent)
     }
 
     /// Returns `true` if the member is flapping. A flapping member should be declared dead as soon as it is
@@ -392,6 +408,23 @@ impl FlapDamping {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn local_node_may_be_flapping_only_after_enough_recent_refutations() {
+        let (mut flaps, start) = (FlapDamping::new(&Config::lan()), Instant::now());
+        let period = 2 * flaps.window;
+        for now in [start, start + period] {
+            for _ in 0..flaps.limit {
+                assert!(!flaps.may_be_flapping(now));
+                flaps.refuted_locally(now);
+            }
+            assert!(flaps.may_be_flapping(now + period - Duration::from_millis(1)));
+        }
+
+        let mut disabled = FlapDamping::default();
+        disabled.refuted_locally(start);
+        assert!(!disabled.may_be_flapping(start) && disabled.own_refutations.is_empty());
+    }
 
     #[test]
     fn flap_records_of_stable_members_are_evicted_first() {
