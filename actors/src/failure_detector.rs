@@ -252,11 +252,11 @@ impl FailureDetector {
                 }
             }
             AfterPing::FallBackToStreams(member) if answer.is_err() => {
-                self.node.note_udp(false);
+                self.udp_check_failed(&member);
                 self.node.command(ToQueue::StreamOnly(Box::new(member)));
             }
             AfterPing::ReportBlockedUdp(member) if answer.is_err() => {
-                self.node.note_udp(false);
+                self.udp_check_failed(&member);
                 self.report_udp_loss(&member);
             }
             AfterPing::FallBackToStreams(_) | AfterPing::ReportBlockedUdp(_) | AfterPing::TestUdp => {}

@@ -77,3 +77,17 @@ fn one_host_that_loses_udp_stays_a_member_and_its_crash_is_detected() {
         });
     }
 }
+
+#[test]
+fn peers_of_two_hosts_without_udp_do_not_fall_back() {
+    paused(async {
+        let world = cluster(Plain, 5, 0).await;
+        for host in [1, 3] {
+            world.network.set_udp_blocked(addr(host), true);
+        }
+        sleep(secs(15)).await;
+
+        let changed = world.wait_until(secs(120), |world| in_fallback(world) != [1, 3]).await;
+        assert!(changed.is_none(), "{:?}", in_fallback(&world));
+    });
+}

@@ -30,7 +30,7 @@ pub(crate) enum AfterPing {
     FallBackToStreams(NodeId),
     /// Reports that UDP to this member is still blocked if the ping is not answered.
     ReportBlockedUdp(NodeId),
-    /// Does nothing. The ping is a datagram, so an answer ends a fallback to streams.
+    /// Does nothing. The ping is a datagram, so an answer prevents or ends a fallback to streams.
     TestUdp,
 }
 

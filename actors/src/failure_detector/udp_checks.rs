@@ -1,6 +1,7 @@
 //! Finds out whether UDP is blocked, and whether it works again.
 
-use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::membership::{MemberState, NodeId};
+use rand::seq::IteratorRandom;
 
 use super::FailureDetector;
 use crate::actor_messages::AfterPing;
@@ -39,6 +40,26 @@ impl FailureDetector {
             if let Some(addr) = addr {
                 self.ping(NodeId::new(name, NodeId::ANY_RUN), addr, AfterPing::TestUdp);
             }
+        }
+    }
+
+    /// Counts an unanswered UDP ping to the member `id` towards a fallback to streams.
+    pub(super) fn udp_check_failed(&self, id: &NodeId) {
+        let node = &self.node;
+        node.note_udp(false);
+        if !node.packet_streams.borrow().is_about_to_fall_back() {
+            return;
+        }
+
+        // The recent probes may all have gone to members whose own UDP is blocked. An ack from any other
+        // member prevents the fallback.
+        let view = node.view();
+        let others = view.all().filter(|member| member.id != *id && member.id != view.local().id);
+        let with_udp =
+            others.filter(|member| member.state == MemberState::Alive && !node.uses_stream(member.addr));
+        let chosen = with_udp.choose(&mut *node.rng.borrow_mut());
+        if let Some(member) = chosen {
+            self.ping(member.id.clone(), member.addr, AfterPing::TestUdp);
         }
     }
 

@@ -71,6 +71,11 @@ impl PacketStreams {
         self.udp_failures >= FALLBACK_AFTER
     }
 
+    /// Returns whether one more failed UDP check would cause the fallback.
+    pub(crate) fn is_about_to_fall_back(&self) -> bool {
+        self.udp_failures == FALLBACK_AFTER - 1
+    }
+
     /// Records whether a ping over UDP was answered. Returns `true` if the node has just fallen back to
     /// streams, or has just returned to UDP.
     ///
