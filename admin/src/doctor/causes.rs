@@ -149,8 +149,9 @@ pub(super) fn drop_side_effects(found: &mut Vec<Located>) {
         match &finding.about {
             // A UDP finding names no peer, so any finding about packet loss or blocked paths explains it.
             Kind::Udp => !is_lossy,
-            // The tests of a network path fail whenever a flapping member is down.
-            Kind::Reach | Kind::Loss if blames_only(&flapping) => false,
+            // The tests of a network path fail whenever a flapping member is down. A finding about a
+            // single path blames both ends.
+            Kind::Reach | Kind::Loss if culprits(located).iter().any(|name| flapping.contains(name)) => false,
             Kind::Unreachable if blames_only(&flapping) => false,
             Kind::Loss => !blames_only(&paused),
             // A node that joined after the refused member was lost knows only that member's address.
@@ -269,6 +270,15 @@ pub(super) mod tests {
         let dead = finding(Kind::Dead, "disk is dead").blaming(&["disk"]);
         let warning = finding(Kind::Log, "the disk is full");
         assert_eq!(remaining([("n1", dead), ("n2", warning)]), ["dead n1", "log n2"]);
+    }
+
+    #[test]
+    fn blocked_path_is_dropped_if_one_of_its_ends_is_flapping() {
+        let flapping = |name| ("n1", finding(Kind::Flapping, "").blaming(&[name]));
+        let path = || ("n3", finding(Kind::Reach, "").blaming(&["n3", "n2"]).involving(&["n2"]));
+        assert_eq!(remaining([path(), flapping("n2")]), ["flapping n1"]);
+        assert_eq!(remaining([path(), flapping("n3")]), ["flapping n1"]);
+        assert_eq!(remaining([path(), flapping("n4")]), ["reach n3", "flapping n1"]);
     }
 
     #[test]
