@@ -79,7 +79,7 @@ pub(crate) async fn all(admin: &AdminState) -> Diagnosis {
 
     let mut found: Vec<_> = failed::of(&admin.node).into_iter().map(here).collect();
     found.extend(failed::unreachable(&admin.node, &view).map(here));
-    found.extend(failed::unseen(reported(&known, |report| &report.failed), &view, &found));
+    found.extend(failed::unseen(reported(&known, |report| &report.failed), &view, &found, known.len()));
     found.extend(unreached(&known));
     found.extend(compare::findings(&known));
     found.extend(views::findings(admin, &known).await);

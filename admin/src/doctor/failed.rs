@@ -1,11 +1,11 @@
 //! Findings about members that are dead, unreachable, or flapping.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
 
-use super::causes::Located;
+use super::causes::{Located, blamed};
 use super::finding::{Finding, Kind, finding, list_names};
 use crate::clock::{now, since};
 
@@ -63,17 +63,21 @@ pub(crate) fn for_report(node: &Cluster) -> Vec<Finding> {
 }
 
 /// Selects the findings of peers that this node cannot make itself: the death of a member that it has never
-/// seen, a partition that began in its absence, and its own crash loop. `own` has the findings from this
-/// node's view.
-pub(super) fn unseen(mut reported: Vec<Located>, view: &View, own: &[Located]) -> Vec<Located> {
+/// seen, a partition that began in its absence, flapping that it has missed, and its own crash loop. `own` has
+/// the findings from this node's view, and `reporting` is the number of reports.
+pub(super) fn unseen(
+    mut reported: Vec<Located>,
+    view: &View,
+    own: &[Located],
+    reporting: usize,
+) -> Vec<Located> {
     let local = view.local().name();
-    let is_on_probation = own.iter().any(|(_, finding)| {
-        finding.about == Kind::Probation && finding.culprits.iter().flatten().any(|name| name == local)
-    });
+    let seen = blamed(own, &[Kind::Cut, Kind::Dead, Kind::Probation, Kind::Flapping]);
+    let flapping = reported_flapping(&reported, reporting);
     let has_partition = own.iter().any(|(_, finding)| finding.about == Kind::Cut);
     let partition = reported_partition(&reported, view).filter(|_| !has_partition);
     reported.retain_mut(|(_, finding)| match (&finding.about, finding.culprits.as_deref()) {
-        (Kind::Flapping, Some([name])) => name == local && !is_on_probation,
+        (Kind::Flapping, Some([name])) => (name == local || flapping.contains(name)) && !seen.contains(name),
         (Kind::Dead, Some([name])) if view.get(name).is_none() => {
             // The usual advice is `memberlist why`, which knows nothing about the member on this node.
             finding.advice =
@@ -84,6 +88,18 @@ pub(super) fn unseen(mut reported: Vec<Located>, view: &View, own: &[Located]) -
         _ => false,
     });
     reported
+}
+
+/// Returns the members that are flapping according to most of the `reporting` nodes. One report is not enough,
+/// because a node with an unstable network sees healthy peers fail.
+fn reported_flapping(reported: &[Located], reporting: usize) -> BTreeSet<String> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for (_, finding) in reported {
+        if let (Kind::Flapping, Some([name])) = (&finding.about, finding.culprits.as_deref()) {
+            *counts.entry(name).or_default() += 1;
+        }
+    }
+    counts.into_iter().filter(|(_, count)| count * 2 > reporting).map(|(name, _)| name.clone()).collect()
 }
 
 /// Returns the members that most peers have lost together, ignoring any report that this node's view
@@ -181,4 +197,16 @@ fn deaths(node: &Cluster, name: &str) -> Vec<Duration> {
         _ => None,
     });
     deaths.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flapping_is_adopted_only_from_most_reports() {
+        let reported = ["n1", "n2"].map(|at| (at.to_owned(), finding(Kind::Flapping, "").blaming(&["n3"])));
+        assert!(reported_flapping(&reported, 3).contains("n3"));
+        assert!(reported_flapping(&reported, 4).is_empty());
+    }
 }

@@ -64,8 +64,10 @@ fn crash_loop_is_reported_between_crashes_by_peers_and_by_the_node_itself() {
             sleep(secs(10)).await;
             site.boot(3).await;
         }
+        // The new process on host 5 has seen none of the crashes.
+        site.restart(5).await;
         sleep(secs(20)).await;
-        for host in [1, 3] {
+        for host in [1, 3, 5] {
             let found: Vec<_> = site.findings(host).await.iter().map(|found| found.identity()).collect();
             assert_eq!(found, ["flapping n3"], "on n{host}");
         }
