@@ -127,7 +127,7 @@ impl Run {
         let mut last_wrong = None;
         for (host, findings) in futures_util::future::join_all(asked).await {
             let found: Vec<_> =
-                findings.iter().map(|finding| truth.expected_identity(finding.identity())).collect();
+                findings.iter().flat_map(|finding| truth.expected_identities(finding.identity())).collect();
             if !Expected::are_met(&truth.findings, &found) && last_wrong.as_ref() != Some(&found) {
                 let lines = findings.iter().map(|finding| format!("\n           {finding}"));
                 self.story.fail(format!("doctor on n{host} finds:{}", lines.collect::<String>()));

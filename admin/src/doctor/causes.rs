@@ -210,6 +210,14 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn certificates_are_merged_only_if_they_expire_together() {
+        let [late, soon] = [29, 2].map(|days| finding(Kind::Certificate, format!("expires in {days} days")));
+        let causes = merged(&[("n1", &late), ("n2", &soon), ("n3", &late)]);
+        let summaries: Vec<_> = causes.iter().map(|cause| &cause.summary).collect();
+        assert_eq!(summaries, ["n1, n3: expires in 29 days", "n2: expires in 2 days"]);
+    }
+
+    #[test]
     fn unverified_senders_are_merged_although_each_node_sees_another_address() {
         let [one, other] = ["from 10.0.0.1", "from 10.0.0.2"].map(|text| finding(Kind::Unverified, text));
         let [cause] = &merged(&[("n1", &one), ("n2", &other)])[..] else { panic!("not merged") };

@@ -80,11 +80,16 @@ impl Truth {
         truth
     }
 
-    /// Returns the identity under which a finding is expected. A flapping host alternates between dead and
+    /// Returns the identities under which a finding is expected. A flapping host alternates between dead and
     /// flapping, because it must be reported as dead while it is down.
-    pub(super) fn expected_identity(&self, found: String) -> String {
+    pub(super) fn expected_identities(&self, found: String) -> Vec<String> {
+        // Certificates that expire together share a finding.
+        if let Some(hosts) = found.strip_prefix("certificate ") {
+            return hosts.split(' ').map(|host| format!("certificate {host}")).collect();
+        }
+
         let host = self.flapping.iter().find(|host| found == format!("dead n{host}"));
-        host.map_or(found, |host| format!("flapping n{host}"))
+        vec![host.map_or(found, |host| format!("flapping n{host}"))]
     }
 
     /// Adjusts the truth to the moment one minute after a repair.
