@@ -233,7 +233,9 @@ impl Kind {
             Self::MapFile => "Check free space and permissions on that disk.",
             Self::MapFull => "Raise max_bytes (max_shared_state for a map without options), or set a TTL.",
             Self::MapDiffers => "Compare budgets, clocks and value types, and check TCP between the nodes.",
-            Self::MapUnsynced => "Check that the node has joined and reaches another holder.",
+            Self::MapUnsynced => {
+                "Check that the node has joined and reaches another holder. Compare their budgets and clocks."
+            }
             Self::MapTtl => "Finish the deploy, or open the map with the same TTL everywhere.",
             Self::RaftVoters => "Add the voters with `memberlist raft add`.",
             Self::Health => "Check the host's CPU usage, steal time and network.",

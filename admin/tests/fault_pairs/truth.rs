@@ -65,6 +65,15 @@ impl Truth {
                 let address = addr(SPARE).ip();
                 truth.findings.push(Expected { identity: format!("refused {address}"), is_required: true });
                 truth.alerts.push(Expected { identity: format!("NodeRefused n{host}"), is_required: true });
+            } else if let (Cause::DifferingCopies([original, copy]), Some(Cause::RollingRestart)) =
+                (cause, other)
+                && copy > original
+            {
+                // The small copy has restarted last. Of two copies with different limits, the newer one gives way.
+                truth.add(cause);
+                truth
+                    .findings
+                    .push(Expected { identity: format!("map_unsynced n{copy}"), is_required: true });
             } else if let (Cause::PacketLoss(host), Some(Cause::BlockedUdpEverywhere)) = (cause, other) {
                 // Loss is measured with datagrams. TCP retransmits what is lost, which can make a report late.
                 truth.findings.push(Expected { identity: format!("silent n{host}"), is_required: false });
