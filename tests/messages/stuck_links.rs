@@ -59,6 +59,16 @@ fn link_closes_only_after_a_minute_without_messages() {
 }
 
 #[test]
+fn large_request_is_not_delayed_after_the_bulk_connection_closed_as_idle() {
+    with_link(async |_, peer, _| {
+        for _ in 0..12 {
+            peer.ask(&work(ms(0), 2 << 20), ms(500)).await.unwrap();
+            sleep(secs(6)).await;
+        }
+    });
+}
+
+#[test]
 fn requests_that_each_fill_the_queue_of_their_handler_keep_succeeding() {
     with_link(async |world, peer, _| {
         world.network.set_default(Link { latency: ms(1)..ms(10), ..Link::default() });

@@ -152,7 +152,13 @@ async fn transfer(
         Carrier::Bulk => tokio::select! {
             biased;
             () = link.stalls.bulk_stalled() => Err(StreamError::Timeout),
-            sent = large_messages::send(stream, link, types, sends_traces) => sent,
+            sent = large_messages::send(stream, link, types, sends_traces) => {
+                if sent.is_ok() {
+                    // An idle connection closes so soon that the backoff would grow as after a failure.
+                    let _ = link.inbox.push_unbounded(ToLink::Alive);
+                }
+                sent
+            }
         },
     }
 }

@@ -17,7 +17,7 @@ messages! {
     /// `None` if connecting failed. Sent by the connection's task.
     "ended" Ended { carrier: Carrier, up: Option<std::time::Instant> },
     /// Resets the backoff. Sent by NodeState if the peer is alive or has a new address, and by a connection's task
-    /// after a timeout.
+    /// after a timeout or after closing an idle bulk connection.
     "alive" Alive,
     /// Reports that the peer is dead or has left the cluster. Sent by NodeState.
     "gone" Gone,
