@@ -78,7 +78,9 @@ pub(super) fn merge(found: &[Located], now: SystemTime) -> Vec<Cause> {
     let mut groups: Vec<(&Located, Vec<&Located>)> = Vec::new();
     let (mut indexes, mut seen) = (BTreeMap::new(), BTreeSet::new());
     for located @ (at, finding) in found {
-        let index = *indexes.entry(finding.cause()).or_insert(groups.len());
+        // A merged finding shows only one text, which could hide the earliest expiry.
+        let expiry = (finding.about == Kind::Certificate).then_some(&finding.text);
+        let index = *indexes.entry((finding.cause(), expiry)).or_insert(groups.len());
         if seen.insert((index, at)) {
             match groups.get_mut(index) {
                 Some((_, others)) => others.push(located),
@@ -215,6 +217,7 @@ pub(super) mod tests {
         let causes = merged(&[("n1", &late), ("n2", &soon), ("n3", &late)]);
         let summaries: Vec<_> = causes.iter().map(|cause| &cause.summary).collect();
         assert_eq!(summaries, ["n1, n3: expires in 29 days", "n2: expires in 2 days"]);
+        assert_eq!(late.cause(), soon.cause(), "a finding keeps its age while the expiry approaches");
     }
 
     #[test]

@@ -103,12 +103,7 @@ impl Finding {
         let has_culprits = self.culprits.as_ref().is_some_and(|culprits| !culprits.is_empty());
         // The same voters can be missing from several groups.
         let is_identified = has_culprits && self.about != Kind::RaftVoters || self.about.has_shared_cause();
-        let topic = match self.about {
-            _ if is_identified => String::new(),
-            // A merged finding shows only one text, which could hide the earliest expiry.
-            Kind::Certificate => self.text.clone(),
-            _ => without_amounts(&self.text),
-        };
+        let topic = if is_identified { String::new() } else { without_amounts(&self.text) };
         (self.about.clone(), self.culprits.clone(), topic)
     }
 }
