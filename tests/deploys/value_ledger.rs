@@ -22,7 +22,8 @@ pub struct CopyRecord {
     pub ttl: Option<Duration>,
     /// Writes before this time had expired on all holders when this copy was filled.
     pub filled_after: Option<SystemTime>,
-    /// The start of the last complete flush.
+    pub last_write: Option<SystemTime>,
+    /// The time of the last write that preceded a complete flush.
     pub flushed_until: Option<SystemTime>,
     pub has_crashed: bool,
     /// For each key, the oldest write that the copy may still show, because it has shown a later state.
@@ -57,6 +58,7 @@ pub struct ValueLedger {
 impl ValueLedger {
     pub fn record(&mut self, writer: usize, key: u32, value: Option<u64>, time: SystemTime) {
         self.writes.entry(key).or_default().push(Write { time, writer, value });
+        self.copies[writer].last_write = Some(time);
     }
 
     pub fn keys(&self) -> Vec<u32> {

@@ -368,7 +368,9 @@ impl Values {
 
     /// Flushes a copy, and then looks the key up on all replicas.
     async fn flush_and_look_up(self: Rc<Self>, value: usize, writer: OpenCopy, key: u32) {
-        let (value, start) = (&self.values[value], self.cluster.now());
+        let value = &self.values[value];
+        // The current time would also cover a write that follows the start of the flush in the same instant.
+        let last_write = value.ledger.borrow().copies[writer.number].last_write;
         let report = writer.handle.flush().await;
         self.story.tell(|| format!("{}: {report:?}", value.ledger.borrow().copies[writer.number].name));
         if !report.is_complete() || !report.unreachable.is_empty() {
@@ -376,7 +378,7 @@ impl Values {
         }
         let mut ledger = value.ledger.borrow_mut();
         let flushed_until = &mut ledger.copies[writer.number].flushed_until;
-        *flushed_until = Some(start).max(*flushed_until);
+        *flushed_until = last_write.max(*flushed_until);
         drop(ledger);
         self.complete_flushes.update(|count| count + 1);
         for copy in value.running() {
