@@ -28,7 +28,7 @@ jobs:
           - fresh
           - msrv
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
         with:
