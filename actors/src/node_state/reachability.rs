@@ -32,7 +32,8 @@ impl NodeState {
     /// notice that peers have taken over. Any other node relies on its probes, so that the verdict of a broken
     /// peer cannot interrupt it.
     pub(super) fn doubt_contact_if_flapping(&self) {
-        let (node, now) = (&self.node, clock::now());
+        let node = &self.node;
+        let now = clock::now();
         let members = &self.state.borrow().members;
         if members.may_be_flapping(now) {
             node.contact.doubt(now, &node.config, members.members().present());

@@ -95,7 +95,9 @@ pub(super) fn unseen(
 fn reported_flapping(reported: &[Located], reporting: usize) -> BTreeSet<String> {
     let mut counts = BTreeMap::<_, usize>::new();
     for (_, finding) in reported {
-        if let (Kind::Flapping, Some([name])) = (&finding.about, finding.culprits.as_deref()) {
+        if finding.about == Kind::Flapping
+            && let Some([name]) = finding.culprits.as_deref()
+        {
             *counts.entry(name).or_default() += 1;
         }
     }

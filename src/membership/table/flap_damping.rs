@@ -411,7 +411,8 @@ mod tests {
 
     #[test]
     fn local_node_may_be_flapping_only_after_enough_recent_refutations() {
-        let (mut flaps, start) = (FlapDamping::new(&Config::lan()), Instant::now());
+        let mut flaps = FlapDamping::new(&Config::lan());
+        let start = Instant::now();
         let period = 2 * flaps.window;
         for now in [start, start + period] {
             for _ in 0..flaps.limit {
