@@ -1,8 +1,9 @@
-//! Rejoin files and their `.peers` files.
+//! Rejoin files and their `.peers` and `.drain` files.
 
 use std::fs;
 use std::net::SocketAddr;
 
+use actix_memberlist::internal::{DRAIN_TAG, change_tags, save_drain};
 use actix_memberlist::store::MemoryStore;
 use actix_memberlist::{Config, Until};
 use memberlist_protocol::snapshot::Snapshot;
@@ -15,6 +16,7 @@ use super::{Files, TIMEOUT, in_real_time, lone_node, wait_until};
 const FORMAT_1: &str = "members";
 const FORMAT_2: &str = "members-relabelled";
 const PEERS: &str = "members.peers";
+const DRAIN: &str = "members.drain";
 
 /// Writes the files of the node `a`, which knows `b` and `c`, and then changes its label from `shop` to `market`.
 async fn write() -> Directory {
@@ -111,6 +113,26 @@ fn peer_files_of_each_release_restore_the_absent_members() {
                 let line = format!("alive 0 {:016x} 1 {} {}\n", member.id.run(), member.addr, member.name());
                 assert!(text.contains(&line), "{line}");
             }
+            node.shutdown().await;
+        }
+    });
+}
+
+#[test]
+fn drain_files_of_each_release_keep_the_node_drained() {
+    in_real_time(async {
+        let current = Directory::new();
+        let node = lone_node().rejoin_file(current.file(FORMAT_1)).start().await.unwrap();
+        change_tags(&node, Vec::new(), Some(true)).await.unwrap();
+        assert!(save_drain(&node).await.unwrap());
+        node.shutdown().await;
+
+        for files in Files::of_all(&current, &[DRAIN]) {
+            assert_eq!(fs::read_to_string(current.file(DRAIN)).unwrap(), files.text(DRAIN));
+
+            let copy = files.copy(&[DRAIN]);
+            let node = lone_node().rejoin_file(copy.file(FORMAT_1)).start().await.unwrap();
+            assert!(node.view().local().tags().contains_key(DRAIN_TAG));
             node.shutdown().await;
         }
     });

@@ -9,16 +9,25 @@ use actix_web::cookie::Cookie;
 use actix_web::test::{TestRequest, call_service, init_service, read_body};
 use actix_web::{App, web};
 use memberlist_tests::directory::Directory;
+use memberlist_tests::secs;
 
 use super::maps::{assert_same_form, written_at};
 use super::{Files, TIMEOUT, in_real_time, lone_node, lone_node_at};
 
 const SESSIONS: &str = "actix-session.sessions";
 const REVOKED: &str = "actix-session.revoked";
-const STORE: [&str; 4] = [SESSIONS, REVOKED, "actix-session.allowed", "actix-session.cookie-key"];
+const COOKIE_KEY: &str = "actix-session.cookie-key";
+const STORE: [&str; 4] = [SESSIONS, REVOKED, "actix-session.allowed", COOKIE_KEY];
 
 /// The cookie of `ann`, who is logged in, and that of `bob`, who has logged out.
 const COOKIES: &str = "cookies.txt";
+
+const RULES: &str = "actix-session.rules";
+
+/// Sessions of `ann` and `bob` that the author of the rules has never seen, and their cookies.
+const UNSEEN_SESSIONS: &str = "unseen.sessions";
+const UNSEEN_COOKIE_KEY: &str = "unseen.cookie-key";
+const UNSEEN_COOKIES: &str = "unseen-cookies.txt";
 
 struct Shop {
     node: Cluster,
@@ -47,6 +56,15 @@ impl Shop {
         let set = |cookie: Cookie<'_>| cookie.stripped().encoded().to_string();
         let cookie = response.response().cookies().next().map(set);
         (String::from_utf8(read_body(response).await.to_vec()).unwrap(), cookie)
+    }
+
+    /// Returns the user of the cookie on each line.
+    async fn users(&self, cookies: &str) -> Vec<String> {
+        let mut users = Vec::new();
+        for cookie in cookies.lines() {
+            users.push(self.request("me", Some(cookie)).await.0);
+        }
+        users
     }
 
     /// Leaving saves all files.
@@ -100,12 +118,46 @@ fn session_files_of_each_release_keep_logins_and_logouts() {
             // With another cluster key, the cookie key can only come from its file.
             let copy = files.copy(&STORE);
             let shop = Shop::start(lone_node_at(written_at(&files.bytes(REVOKED))), 2, &copy).await;
-            let mut users = Vec::new();
-            for cookie in files.text(COOKIES).lines() {
-                users.push(shop.request("me", Some(cookie)).await.0);
-            }
-            assert_eq!(users, ["ann", ""]);
+            assert_eq!(shop.users(&files.text(COOKIES)).await, ["ann", ""]);
             shop.leave().await;
+        }
+    });
+}
+
+async fn write_rules() -> Directory {
+    let unseen = Directory::new();
+    let shop = Shop::start(lone_node(), 1, &unseen).await;
+    let ann = shop.request("ann", None).await.1.unwrap();
+    let bob = shop.request("bob", None).await.1.unwrap();
+    shop.leave().await;
+
+    let written = Directory::new();
+    let sessions = fs::read(unseen.file(SESSIONS)).unwrap();
+    let shop = Shop::start(lone_node_at(written_at(&sessions) + secs(60)), 1, &written).await;
+    assert_eq!(shop.store.end_where("user", "bob").await.unwrap(), 0);
+    shop.leave().await;
+
+    written.write(UNSEEN_SESSIONS, sessions);
+    written.write(UNSEEN_COOKIE_KEY, fs::read(unseen.file(COOKIE_KEY)).unwrap());
+    written.write(UNSEEN_COOKIES, format!("{ann}\n{bob}\n"));
+    written
+}
+
+#[test]
+fn rules_of_each_release_end_the_sessions_that_their_author_never_saw() {
+    in_real_time(async {
+        let current = write_rules().await;
+        for files in Files::of_all(&current, &[RULES, UNSEEN_SESSIONS, UNSEEN_COOKIE_KEY, UNSEEN_COOKIES]) {
+            let rules = files.bytes(RULES);
+            assert_same_form(&fs::read(current.file(RULES)).unwrap(), &rules);
+
+            for (copy, users) in [(Directory::new(), ["ann", "bob"]), (files.copy(&[RULES]), ["ann", ""])] {
+                copy.write(SESSIONS, files.bytes(UNSEEN_SESSIONS));
+                copy.write(COOKIE_KEY, files.bytes(UNSEEN_COOKIE_KEY));
+                let shop = Shop::start(lone_node_at(written_at(&rules)), 1, &copy).await;
+                assert_eq!(shop.users(&files.text(UNSEEN_COOKIES)).await, users);
+                shop.leave().await;
+            }
         }
     });
 }

@@ -1,5 +1,5 @@
 //! Clusters that mix released versions with the current code. `tests/released/run` builds the released
-//! programs and runs these tests. It selects the tests of a release by their module, such as `v0_1_4`.
+//! programs and runs these tests. It selects the tests of a release by their module, such as `v0_1_5`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -34,7 +34,10 @@ macro_rules! since_0_1_3 {
     ($($tests:tt)+) => { tests_against!(v0_1_3, "0.1.3", $($tests)+); since_0_1_4!($($tests)+); };
 }
 macro_rules! since_0_1_4 {
-    ($($tests:tt)+) => { tests_against!(v0_1_4, "0.1.4", $($tests)+); };
+    ($($tests:tt)+) => { tests_against!(v0_1_4, "0.1.4", $($tests)+); since_0_1_5!($($tests)+); };
+}
+macro_rules! since_0_1_5 {
+    ($($tests:tt)+) => { tests_against!(v0_1_5, "0.1.5", $($tests)+); };
 }
 
 mod agents;
