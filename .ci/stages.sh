@@ -53,7 +53,7 @@ stage_virtual() {
 stage_short() {
     [[ $(uname) == Linux ]] || { echo "Skipping the short tests of processes, which require Linux." && return; }
     step cargo build "${optimized[@]}" --example web_service
-    some_tests env PROGRAMS_ARE_BUILT=1 cargo test "${optimized[@]}" --test full reference_service::short::
+    some_tests env PROGRAMS_ARE_BUILT=1 cargo test "${optimized[@]}" --test real_time reference_service::short::
 }
 
 stage_doctests() { some_tests cargo test "${optimized[@]}" --doc; }
@@ -89,7 +89,7 @@ stage_prepare() {
     step tests/released/run build
 }
 
-stage_packages() { step tests/packages/run; }
+stage_packages() { step tests/repository/packages/run; }
 
 stage_pairs() { some_tests cargo test "${optimized[@]}" --test admin fault_pairs::each; }
 
@@ -112,26 +112,26 @@ stage_hosts() {
 
 # The tests start in alphabetical order, so the fifth thread lets the long test of scheduled jobs start early.
 stage_postgres() {
-    some_tests tests/postgres "${slow_tests[@]}" --include-ignored --test-threads 5 accounts:: scheduled_jobs::
-    some_tests tests/postgres "${slow_tests[@]}" --include-ignored --test-threads 5 postgres::
+    some_tests tests/support/scripts/postgres "${slow_tests[@]}" --include-ignored --test-threads 5 accounts:: scheduled_jobs::
+    some_tests tests/support/scripts/postgres "${slow_tests[@]}" --include-ignored --test-threads 5 postgres::
 }
 
 # The test that restarts the API server runs alone, and occupies a thread while it waits for its turn.
-stage_kubernetes() { some_tests tests/kubernetes "${slow_tests[@]}" --include-ignored --test-threads 6 kubernetes::; }
+stage_kubernetes() { some_tests tests/support/scripts/kubernetes "${slow_tests[@]}" --include-ignored --test-threads 6 kubernetes::; }
 
 stage_released() { step tests/released/run latest; }
 
 # load_tests CARGO_TEST..: runs each module in its own process and one test at a time, because they measure the process.
 load_tests() {
     local module
-    for module in $(sed -n 's/^mod \(.*\);$/\1/p' tests/load/main.rs); do
+    for module in $(sed -n 's/^mod \(.*\);$/\1/p' tests/real_time/load/main.rs); do
         some_tests "$@" --test load "$module::" -- --test-threads 1
     done
 }
 
 stage_load() { load_tests cargo test "${optimized[@]}"; }
 
-stage_sockets() { some_tests cargo test --locked -p memberlist-full-tests --test full real_time::sockets::; }
+stage_sockets() { some_tests cargo test --locked -p memberlist-real-time-tests real_time::sockets::; }
 
 stage_msrv() { step .ci/msrv; }
 
@@ -158,7 +158,7 @@ stage_nightly-lint() {
     step env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
 
-stage_nightly-packages() { step tests/packages/run all; }
+stage_nightly-packages() { step tests/repository/packages/run all; }
 
 stage_nightly-released() { step tests/released/run examples older; }
 

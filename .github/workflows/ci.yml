@@ -68,7 +68,7 @@ jobs:
       - uses: actions/setup-go@v6
         if: contains(matrix.stages, 'hosts')
         with:
-          go-version-file: tests/slow/interop/go/go.mod
+          go-version-file: tests/real_time/slow/interop/go/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
         if: matrix.stages == 'lint' || contains(matrix.stages, 'kubernetes')

@@ -4,8 +4,8 @@
 //! ```text
 //! cargo run -p memberlist-accounts -- --chaos --seconds 60
 //! cargo run -p memberlist-accounts -- --chaos --seconds 60 --register raft
-//! tests/postgres cargo run -p memberlist-accounts -- --chaos --seconds 60 --register postgres
-//! tests/kubernetes cargo run -p memberlist-accounts -- --chaos --seconds 60 --register kubernetes
+//! tests/support/scripts/postgres cargo run -p memberlist-accounts -- --chaos --seconds 60 --register postgres
+//! tests/support/scripts/kubernetes cargo run -p memberlist-accounts -- --chaos --seconds 60 --register kubernetes
 //! ```
 //!
 //! This file contains the code that a real service would have: the actor, its startup, and a deposit. An

@@ -98,7 +98,7 @@ impl Options {
             "view" | "kubernetes" | "raft" => None,
             "postgres" => Some(url.or_else(|| std::env::var("DATABASE_URL").ok()).ok_or(
                 "--register postgres requires a server: pass --postgres URL, set DATABASE_URL, or \
-                    prefix the command with tests/postgres to start a temporary server",
+                    prefix the command with tests/support/scripts/postgres to start a temporary server",
             )?),
             _ => return Err("--register: expected view, postgres, kubernetes or raft".into()),
         };
@@ -107,7 +107,7 @@ impl Options {
             let credentials = credentials.or_else(|| std::env::var_os("KUBERNETES_CREDENTIALS"));
             let (url, credentials) = url.zip(credentials).ok_or(
                 "--register kubernetes requires an API server: pass --kubernetes URL and --credentials DIR, or \
-                    prefix the command with tests/kubernetes to start a temporary server",
+                    prefix the command with tests/support/scripts/kubernetes to start a temporary server",
             )?;
             options.kubernetes = Some(Kubernetes { url, credentials: credentials.into() });
         } else if api_server.is_some() || credentials.is_some() {

@@ -1,7 +1,7 @@
 //! Decodes captured messages of HashiCorp's memberlist, and re-encodes them.
 //!
 //! ```text
-//! cargo run -p memberlist-lab --bin wire -- --wire hashicorp < tests/vectors/hashicorp-memberlist-0.6.jsonl
+//! cargo run -p memberlist-lab --bin wire -- --wire hashicorp < tests/support/vectors/hashicorp-memberlist-0.6.jsonl
 //! ```
 //!
 //! Each input line is a JSON object. Only `hex` is required; the other fields may be missing or null.

@@ -1,4 +1,4 @@
-//! Tests against bytes written by Go's memberlist. Complete captures are in `tests/vectors`.
+//! Tests against bytes written by Go's memberlist. Complete captures are in `tests/support/vectors`.
 
 use std::time::Instant;
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use actix_memberlist_services::{KubernetesLeaseStore, LeaseStore};
-use memberlist_full_tests::certificates::Authority;
+use memberlist_tests::certificates::Authority;
 use memberlist_tests::directory::Directory;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};

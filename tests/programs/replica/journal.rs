@@ -1,0 +1,77 @@
+//! Two Raft groups: the register, and a state machine of the application.
+
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use actix_memberlist::Cluster;
+use actix_memberlist_raft::{Raft, RaftRegister, StateMachine, Status, Voter};
+use serde::{Deserialize, Serialize};
+
+use super::{Result, TIMEOUT};
+
+/// The log size in bytes. The log holds about 15 entries, so the files soon contain both a snapshot and a
+/// log.
+const LOG_SIZE: usize = 4096;
+
+/// The Raft heartbeat interval. A vote must arrive within a few intervals, so with a short interval, voters that
+/// wait for the CPU repeat their election forever.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Journal(Vec<u64>);
+
+impl StateMachine for Journal {
+    const NAME: &'static str = "journal";
+    type Command = u64;
+    /// The new length.
+    type Outcome = usize;
+    type Query = ();
+    type Answer = Vec<u64>;
+
+    fn apply(&mut self, number: u64) -> usize {
+        self.0.push(number);
+        self.0.len()
+    }
+
+    fn query(&self, (): ()) -> Vec<u64> {
+        self.0.clone()
+    }
+}
+
+pub struct Groups {
+    pub register: RaftRegister,
+    journal: Raft<Journal>,
+    _voters: [Voter; 2],
+}
+
+impl Groups {
+    /// Starts a voter in each group. `voters` is a comma-separated list of node names.
+    pub async fn start(node: &Cluster, voters: &str, dir: &Path) -> Result<Self> {
+        let register = RaftRegister::new(node, voters.split(','));
+        let journal = Raft::<Journal>::new(node, voters.split(','));
+        let _voters = [
+            register.voter(dir.join("register")).heartbeat(HEARTBEAT).log_size(LOG_SIZE).start().await?,
+            journal.voter(dir.join("journal")).heartbeat(HEARTBEAT).log_size(LOG_SIZE).start().await?,
+        ];
+        Ok(Self { register, journal, _voters })
+    }
+
+    /// Returns the length of the journal after the last write.
+    pub async fn append(&self, numbers: Range<u64>) -> Result<usize> {
+        let mut length = 0;
+        for number in numbers {
+            length = self.journal.write(&number, TIMEOUT).await?;
+        }
+        Ok(length)
+    }
+
+    pub async fn read(&self) -> Result<Vec<u64>> {
+        Ok(self.journal.read(&(), TIMEOUT).await?)
+    }
+
+    pub async fn status(&self) -> [Status; 2] {
+        let timeout = 5 * HEARTBEAT;
+        tokio::join!(self.journal.voters().status(timeout), self.register.voters().status(timeout)).into()
+    }
+}

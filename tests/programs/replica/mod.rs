@@ -1,0 +1,195 @@
+//! One replica of an application that uses shared values, keyed actors, jobs and Raft.
+//!
+//! ```text
+//! replica --name NAME --bind ADDR --config FILE [--join SEED] [--state json] [--idle SECONDS]
+//!     [--voters NAME,NAME,.. --raft-dir DIR]
+//! ```
+//!
+//! The replica reads one JSON command per line, and prints one JSON reply for each. `tests/released/run` also
+//! compiles this program against each release from 0.1.2 on. Code that uses a later API must be excluded
+//! under a feature such as `before_0_1_3`.
+
+use std::error::Error;
+use std::io::BufRead;
+use std::path::Path;
+use std::time::Duration;
+
+use actix_memberlist::Cluster;
+use actix_memberlist_services::Services;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+mod accounts;
+mod jobs;
+mod journal;
+mod sessions;
+mod shared_values;
+mod warnings;
+
+use accounts::Accounts;
+use jobs::Jobs;
+use journal::Groups;
+use sessions::Sessions;
+use shared_values::SharedValues;
+
+use crate::{option, settings};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// Timeout for each request to a peer, long enough for a failover on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(100);
+
+/// The lease duration. Longer than the default, so that an election on a busy machine does not stop the
+/// fenced actors.
+const LEASE: Duration = Duration::from_secs(30);
+
+#[derive(Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case")]
+enum Command {
+    /// Writes to each shared value, and removes the entries of the earlier write labelled `replaces`.
+    WriteShared {
+        label: String,
+        replaces: Option<String>,
+    },
+    ReadShared,
+    Sessions {
+        action: sessions::Action,
+    },
+    /// Deposits 1 in each account.
+    Deposit {
+        accounts: usize,
+    },
+    /// Reads each account without changing it.
+    Balances {
+        accounts: usize,
+    },
+    /// Returns the number of accounts on this node.
+    Keys,
+    /// Asks for accounts whose actors fail to start.
+    AskBroken {
+        accounts: usize,
+    },
+    /// Returns the number of slots of keyed actors that are open on this node.
+    OpenSlots,
+    /// Returns whether the job runs on this node, and its fencing token.
+    Job,
+    /// Appends the numbers `from..to` to the journal, one Raft entry each.
+    Append {
+        from: u64,
+        to: u64,
+    },
+    ReadJournal,
+    /// Returns the status of both Raft groups: first the journal, then the register.
+    RaftStatus,
+    /// Returns the counters of dropped messages.
+    Dropped,
+    /// Leaves the cluster and returns the warnings that the replica has logged.
+    Leave,
+}
+
+struct Replica {
+    node: Cluster,
+    shared: SharedValues,
+    sessions: Sessions,
+    accounts: Accounts,
+    jobs: Jobs,
+    groups: Option<Groups>,
+}
+
+impl Replica {
+    fn groups(&self) -> Result<&Groups> {
+        Ok(self.groups.as_ref().ok_or("this command requires --voters")?)
+    }
+
+    async fn execute(&self, command: Command) -> Result<Value> {
+        Ok(match command {
+            Command::WriteShared { label, replaces } => json!(self.shared.write(label, replaces)?),
+            Command::ReadShared => self.shared.read(),
+            Command::Sessions { action } => self.sessions.execute(&self.node, action).await?,
+            Command::Deposit { accounts } => json!(self.accounts.deposit(accounts).await?),
+            Command::Balances { accounts } => json!(self.accounts.balances(accounts).await?),
+            Command::Keys => json!(self.accounts.keys()),
+            Command::AskBroken { accounts } => json!(self.accounts.ask_broken(accounts).await?),
+            Command::OpenSlots => json!(self.accounts.open_slots()),
+            Command::Job => self.jobs.state(),
+            Command::Append { from, to } => json!(self.groups()?.append(from..to).await?),
+            Command::ReadJournal => json!(self.groups()?.read().await?),
+            Command::RaftStatus => json!(self.groups()?.status().await),
+            Command::Dropped => self
+                .node
+                .metrics()
+                .dropped
+                .into_iter()
+                .map(|(reason, count)| (reason, json!(count)))
+                .collect(),
+            Command::Leave => {
+                self.node.leave(TIMEOUT).await?;
+                json!(warnings::collected())
+            }
+        })
+    }
+}
+
+/// Reads standard input on its own thread, because reading blocks.
+fn input_lines() -> mpsc::UnboundedReceiver<String> {
+    let (sender, lines) = mpsc::unbounded_channel();
+    std::thread::spawn(move || {
+        std::io::stdin().lock().lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line))
+    });
+    lines
+}
+
+#[actix::main]
+pub async fn main() -> Result<()> {
+    warnings::collect();
+    let name = option("--name").ok_or("--name is missing")?;
+    let node = Cluster::builder(&name)
+        .config(settings()?)
+        .bind_addr(option("--bind").ok_or("--bind is missing")?)
+        .seeds(option("--join").unwrap_or_default())
+        .start()
+        .await?;
+    let groups = match option("--voters").zip(option("--raft-dir")) {
+        Some((voters, dir)) => Some(Groups::start(&node, &voters, Path::new(&dir)).await?),
+        None => None,
+    };
+    // With voters, the keyed actors and the job use fenced placement: the Raft register decides where they
+    // run.
+    let services = Services::start(&node).await?;
+    let numbered = groups.as_ref().map(|groups| services.numbered(groups.register.clone()).lease(LEASE));
+    let replica = Replica {
+        shared: SharedValues::open(&node).await?,
+        sessions: Sessions::default(),
+        accounts: Accounts::host(&services, numbered.as_ref(), name)?,
+        jobs: Jobs::default(),
+        groups,
+        node,
+    };
+    println!("{}", json!({ "event": "started", "addr": replica.node.view().local().addr }));
+
+    let commands = async {
+        let mut lines = input_lines();
+        while let Some(line) = lines.recv().await {
+            let command = serde_json::from_str(&line)?;
+            let is_last = matches!(command, Command::Leave);
+            match replica.execute(command).await {
+                Ok(value) => println!("{}", json!({ "event": "reply", "value": value })),
+                Err(error) => println!("{}", json!({ "event": "reply", "error": error.to_string() })),
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(())
+    };
+    // The job ends with an error when the node leaves, which must not cut off the reply to `Leave`.
+    let job = async {
+        replica.jobs.run(&services, numbered.as_ref()).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = commands => result,
+        never = job => never,
+    }
+}

@@ -1,0 +1,46 @@
+//! One shared value of each kind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use actix_memberlist::{Cluster, SharedCell, SharedCounter, SharedMap, SharedSet};
+use serde_json::{Value, json};
+
+use super::Result;
+
+pub struct SharedValues {
+    map: SharedMap<String, usize>,
+    set: SharedSet<String>,
+    cell: SharedCell<String>,
+    counter: SharedCounter,
+}
+
+impl SharedValues {
+    pub async fn open(node: &Cluster) -> Result<Self> {
+        Ok(Self {
+            map: node.shared_map("map").await?,
+            set: node.shared_set("set").await?,
+            cell: node.shared_cell("cell").await?,
+            counter: node.shared_counter("counter").await?,
+        })
+    }
+
+    pub fn write(&self, label: String, replaces: Option<String>) -> Result<()> {
+        if let Some(old) = replaces {
+            self.map.remove(&old)?;
+            self.set.remove(&old)?;
+        }
+        self.map.insert(label.clone(), label.len())?;
+        self.set.insert(label.clone())?;
+        self.cell.set(label)?;
+        Ok(self.counter.add(1)?)
+    }
+
+    pub fn read(&self) -> Value {
+        json!({
+            "map": BTreeMap::from_iter(self.map.to_vec()),
+            "set": BTreeSet::from_iter(self.set.to_vec()),
+            "cell": self.cell.get(),
+            "counter": self.counter.get(),
+        })
+    }
+}

@@ -1,0 +1,185 @@
+//! The example `axum` as processes: after SIGTERM under load its node leaves, and no acknowledged write is lost.
+
+use std::{
+    collections::BTreeSet,
+    io::{BufRead, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use actix_memberlist::Cluster;
+use memberlist_tests::http::{Connection, http};
+use memberlist_tests::loopback::patient;
+use memberlist_tests::process::Process;
+use memberlist_tests::programs;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+/// Timeout for each wait.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The number of times that a service is stopped.
+const STOPS: usize = 20;
+
+/// How long a service gets writes before it is stopped.
+const LOAD: Duration = Duration::from_millis(300);
+
+/// The delay between two writes of each of the four writers.
+const WRITE_INTERVAL: Duration = Duration::from_millis(2);
+
+struct Service {
+    process: Process,
+    /// The node's address.
+    addr: String,
+    /// The web server's address.
+    http: String,
+}
+
+impl Service {
+    fn start(program: &Path, name: &str, seeds: &str) -> Self {
+        let mut command = Command::new(program);
+        command
+            .env("MEMBERLIST_NAME", name)
+            .env("MEMBERLIST_BIND", "127.0.0.1:0")
+            .env("MEMBERLIST_JOIN", seeds)
+            .env("MEMBERLIST_KEY", "000102030405060708090a0b0c0d0e0f")
+            .env("MEMBERLIST_DRAIN_DELAY", "0.5s")
+            .env("HTTP_ADDR", "127.0.0.1:0")
+            .env("NO_COLOR", "1")
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let mut process = Process::spawn(&mut command);
+        let mut lines = BufReader::new(process.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let serving = lines.find(|line| line.contains("serving HTTP")).unwrap_or_default();
+        let http = serving.split(' ').find_map(|field| field.strip_prefix("addr=")).map(str::to_owned);
+        let http = http.unwrap_or_else(|| panic!("{name} ends before it serves"));
+        // Drain the output, so that the process does not block.
+        thread::spawn(move || lines.for_each(drop));
+        let own = members(&http).into_iter().find(|member| member["name"] == name).unwrap();
+        Self { process, addr: own["addr"].as_str().unwrap().to_owned(), http }
+    }
+
+    /// Waits until the service sees `count` live members.
+    fn wait_for_members(&self, count: usize) {
+        wait(|| self.states().iter().filter(|(_, state)| state == "alive").count() == count);
+    }
+
+    fn states(&self) -> Vec<(String, String)> {
+        let text = |value: &Value| value.as_str().unwrap().to_owned();
+        members(&self.http).iter().map(|member| (text(&member["name"]), text(&member["state"]))).collect()
+    }
+
+    fn has_words(&self, paths: &[String]) -> bool {
+        let words: BTreeSet<String> = serde_json::from_str(&http(&self.http, "GET", "/words", "").1).unwrap();
+        paths.iter().all(|path| words.contains(path.trim_start_matches("words/")))
+    }
+}
+
+fn members(http_addr: &str) -> Vec<Value> {
+    let (_, body) = http(http_addr, "GET", "/members", "");
+    let view: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{error}: {body}"));
+    view["members"].as_array().unwrap().clone()
+}
+
+fn wait(mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !done() {
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Writes names until the server stops responding, and returns the acknowledged names. Every second writer
+/// uses keep-alive.
+fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
+    let (mut acknowledged, mut kept) = (Vec::new(), None);
+    for i in 0.. {
+        let name = format!("{path}-{writer}-{i}");
+        let Some(mut connection) = kept.take().or_else(|| Connection::open(http).ok()) else { break };
+        let Ok(response) = connection.request("PUT", &format!("/{name}"), "", "text") else { break };
+        match response.status {
+            204 => acknowledged.push(name),
+            status => assert_eq!(status, 503, "{response:?}"),
+        }
+        kept = Some(connection).filter(|_| writer.is_multiple_of(2));
+        thread::sleep(WRITE_INTERVAL);
+    }
+    acknowledged
+}
+
+#[test]
+fn axum_service_on_plain_tokio_leaves_at_each_stop_and_loses_no_write() {
+    let program = programs::example("axum");
+    let a = Service::start(&program, "a", "");
+    let b = Service::start(&program, "b", &a.addr);
+    a.wait_for_members(2);
+    let mut ends = Vec::new();
+    for i in 0..STOPS {
+        let name = format!("c{i}");
+        let mut c = Service::start(&program, &name, &format!("{},{}", a.addr, b.addr));
+        c.wait_for_members(3);
+        let writers: Vec<_> = (0..4)
+            .map(|writer| {
+                let (http, path) = (c.http.clone(), format!("words/{name}"));
+                thread::spawn(move || write_until_it_stops(&http, writer, &path))
+            })
+            .collect();
+        thread::sleep(LOAD);
+        let start = Instant::now();
+        c.process.signal(Signal::SIGTERM);
+        assert!(c.process.wait().unwrap().success(), "{name}");
+        ends.push(start.elapsed());
+        let acknowledged: Vec<String> =
+            writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
+        assert!(acknowledged.len() > 4, "{name} was not under load: {acknowledged:?}");
+        for other in [&a, &b] {
+            wait(|| other.states().iter().any(|(known, state)| *known == name && state != "alive"));
+            assert!(other.states().contains(&(name.clone(), "left".into())), "{name}: {:?}", other.states());
+            wait(|| other.has_words(&acknowledged));
+        }
+    }
+    ends.sort();
+    println!("stops under load took {ends:?}");
+    // A server waits half a minute for connections that are not closed.
+    assert!(ends[STOPS / 2] < Duration::from_secs(5), "{ends:?}");
+}
+
+/// Sends SIGTERM to this process repeatedly until `done` completes, because the time at which the node
+/// installs its signal handler is unknown.
+async fn terminate_until<T>(done: impl Future<Output = T>) -> T {
+    // Install a handler, so that the signal does not terminate the process.
+    let _listens = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
+    let mut done = std::pin::pin!(done);
+    loop {
+        match tokio::time::timeout(Duration::from_millis(50), &mut done).await {
+            Ok(done) => return done,
+            Err(_) => kill(Pid::this(), Signal::SIGTERM).unwrap(),
+        }
+    }
+}
+
+#[test]
+fn shutdown_stops_waiting_after_a_second_signal_or_when_the_node_stops() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let start = || Cluster::builder("a").config(patient()).bind_addr("127.0.0.1:0").start();
+        let node = start().await.unwrap();
+        let hour = Duration::from_secs(3600);
+        let report =
+            terminate_until(node.shutdown_on_signal(hour, std::future::pending::<()>)).await.unwrap();
+        assert!(report.announced && !node.is_running());
+        let again = node.shutdown_on_signal(hour, std::future::pending::<()>).await;
+        assert!(again.unwrap_err().to_string().contains("stopped"));
+
+        let node = start().await.unwrap();
+        let ended = terminate_until(node.shutdown_on_signal(hour, || node.shutdown())).await;
+        let error = ended.unwrap_err().to_string();
+        assert!(
+            error.contains("stopped"),
+            "expected an error because the node stopped with open requests: {error}"
+        );
+    });
+}

@@ -1,0 +1,195 @@
+//! Registries of a release and of the current code in one cluster.
+//!
+//! Nodes must see the same entries, reach each other's actors, and agree on one holder of a claimed name.
+//! Each topic message must be delivered or reported as missed. Meanwhile nodes leave, are killed, and are
+//! upgraded with their existing files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use memberlist_tests::agents::{Agents, CRASH, DETECTING, NEWS, name};
+use memberlist_tests::directory::Directory;
+use memberlist_tests::programs::{Executable, helper};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::{file, released, wait_for_rejoin_file};
+
+const KEY: &str = "000102030405060708090a0b0c0d0e0f";
+const SPARE_KEY: &str = "101112131415161718191a1b1c1d1e1f";
+
+/// The number of messages that each node publishes per round.
+const MESSAGES_PER_ROUND: usize = 50;
+
+/// How long the nodes must keep agreeing to count as converged.
+const STABLE_PERIOD: Duration = Duration::from_secs(1);
+
+struct Mixed {
+    agents: Agents,
+    released: Executable,
+    /// Whether the release can read the patient settings.
+    is_patient: bool,
+    /// The running nodes, and whether each runs the released version.
+    running: BTreeMap<usize, bool>,
+    dir: Directory,
+    rounds: usize,
+}
+
+impl Mixed {
+    /// Starts a node. A node without a seed reads the key and its peers from its files, unless it is the
+    /// first node.
+    fn start(&mut self, number: usize, old: bool, seed: Option<usize>) {
+        let program = if old { &self.released } else { &helper("registry") };
+        let [keys, members] = ["keys", "members"].map(|what| file(&self.dir, number, what));
+        let mut more =
+            vec!["--keyring-file", keys.to_str().unwrap(), "--rejoin-file", members.to_str().unwrap()];
+        if seed.is_some() || self.running.is_empty() {
+            more.extend(["--key", KEY]);
+        }
+        if !self.is_patient {
+            more.extend(DETECTING);
+        }
+        self.agents.start(number, program, seed, &more);
+        self.running.insert(number, old);
+    }
+
+    /// Returns the entries that each running node printed most recently.
+    fn entries(&mut self) -> BTreeMap<usize, BTreeSet<String>> {
+        let all = self.agents.said(0, "entries").into_iter();
+        let names = |line: Value| serde_json::from_value(line["entries"].clone()).unwrap();
+        let last: BTreeMap<_, _> = all.map(|(number, line)| (number, names(line))).collect();
+        last.into_iter().filter(|(number, _)| self.running.contains_key(number)).collect()
+    }
+
+    /// Makes all nodes claim a name, then waits until they agree on one holder and on the running nodes'
+    /// actors and subscriptions.
+    fn agree(&mut self, when: &str, within: Duration) {
+        let expected: BTreeSet<_> = self
+            .running
+            .keys()
+            .flat_map(|number| ["desk", "news"].map(|entry| format!("{entry}@{}", name(*number))))
+            .collect();
+        let (begin, mut since) = (Instant::now(), None);
+        loop {
+            let entries = self.entries();
+            let leaders =
+                |one: &BTreeSet<String>| -> Vec<String> { one.difference(&expected).cloned().collect() };
+            let one = entries.values().next().cloned().unwrap_or_default();
+            let agreed = entries.len() == self.running.len()
+                && entries.values().all(|other| *other == one)
+                && expected.is_subset(&one)
+                && matches!(&leaders(&one)[..], [leader] if leader.starts_with("leader@"));
+            match since {
+                _ if !agreed => {
+                    since = None;
+                    // Nodes that lost the name or failed to claim it retry.
+                    self.running.keys().for_each(|number| self.agents.tell(*number, "claim"));
+                }
+                None => since = Some(Instant::now()),
+                Some(since) if since.elapsed() >= STABLE_PERIOD => break,
+                Some(_) => {}
+            }
+            assert!(begin.elapsed() < within, "{when}: the nodes do not agree: {entries:#?}");
+            sleep(Duration::from_millis(100));
+        }
+        println!("{when}: agreed after {:?}", begin.elapsed());
+    }
+
+    /// Makes each node ask the actors of all nodes and publish messages. Checks that every node receives each
+    /// message or is notified that it missed the message.
+    fn talk(&mut self) {
+        self.rounds += 1;
+        let (from, round) = (self.agents.now(), self.rounds);
+        let running: Vec<_> = self.running.keys().copied().collect();
+        for number in &running {
+            self.agents.tell(*number, "ask");
+            (0..MESSAGES_PER_ROUND).for_each(|i| self.agents.tell(*number, &format!("news {round} {i:03}")));
+        }
+        let names: Value = running.iter().map(|number| name(*number)).collect();
+        let answered = |line: &Value| line["event"] == "answers" && line["answers"] == names;
+        self.agents.wait("all desks have answered", from, running.clone(), NEWS, answered);
+
+        let begin = Instant::now();
+        loop {
+            let mut heard: BTreeMap<(usize, String), Vec<String>> = BTreeMap::new();
+            for (number, line) in self.agents.said(from, "news") {
+                let text = |field: &str| line[field].as_str().unwrap().to_owned();
+                heard.entry((number, text("from"))).or_default().push(text("text"));
+            }
+            let mut count: BTreeMap<usize, usize> = BTreeMap::new();
+            for ((number, from), texts) in &heard {
+                assert!(texts.is_sorted_by(|one, next| one < next), "{number} from {from}: {texts:?}");
+                *count.entry(*number).or_default() += texts.len();
+            }
+            for (number, line) in self.agents.said(from, "missed") {
+                *count.entry(number).or_default() +=
+                    usize::try_from(line["count"].as_u64().unwrap()).unwrap();
+            }
+            let all = running.len() * MESSAGES_PER_ROUND;
+            if heard.len() == running.len().pow(2) && running.iter().all(|number| count[number] == all) {
+                break;
+            }
+            assert!(
+                begin.elapsed() < NEWS,
+                "expected {all} received or missed messages per node, got {count:?}"
+            );
+            sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// Returns the keys in the node's latest event of this kind.
+    fn keys(&mut self, number: usize, event: &str) -> Value {
+        let mut told = self.agents.said(0, event);
+        told.retain(|(teller, _)| *teller == number);
+        told.pop().expect("the node should have reported its keys").1["keys"].clone()
+    }
+
+    fn leave(&mut self, number: usize) {
+        self.agents.tell(number, "leave");
+        assert!(self.agents.end(number).success());
+        self.running.remove(&number);
+    }
+}
+
+since_0_1_1!(registries_agree_through_upgrades,);
+
+fn registries_agree_through_upgrades(version: &str) {
+    let released = released("registry", version);
+    let (agents, dir) = (Agents::default(), Directory::new());
+    let is_patient = version != "0.1.1";
+    let mut mixed = Mixed { agents, released, is_patient, running: BTreeMap::new(), dir, rounds: 0 };
+
+    // Current nodes join through released nodes, and vice versa.
+    for (number, old, seed) in [(0, true, None), (1, false, Some(0)), (2, true, Some(1)), (3, false, Some(2))]
+    {
+        mixed.start(number, old, seed);
+    }
+    mixed.agree("at first", NEWS);
+    mixed.talk();
+
+    for number in [3, 0] {
+        mixed.leave(number);
+        mixed.agree("after a leave", NEWS);
+        mixed.talk();
+        mixed.start(number, number == 0, Some(1));
+        mixed.agree("after a rejoin", NEWS);
+    }
+
+    // Kill a released node and upgrade it. The upgraded node gets only the paths of its files.
+    let from = mixed.agents.now();
+    mixed.agents.tell(2, &format!("key {SPARE_KEY}"));
+    mixed.agents.wait("the keys are saved", from, [2], NEWS, |line| line["event"] == "keys");
+    let keys = mixed.keys(2, "keys");
+    assert_eq!(keys.as_array().map(Vec::len), Some(2));
+    wait_for_rejoin_file(&file(&mixed.dir, 2, "members"), [0, 1, 3]);
+    mixed.agents.signal(2, Signal::SIGKILL);
+    mixed.agents.end(2);
+    mixed.running.remove(&2);
+    mixed.agree("after a crash", CRASH);
+    mixed.talk();
+    mixed.start(2, false, None);
+    assert_eq!(mixed.keys(2, "started"), keys);
+    mixed.agree("after an upgrade", NEWS);
+    mixed.talk();
+}

@@ -1,0 +1,175 @@
+//! Shared maps, sets, cells and counters in a cluster of a release and the current code.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use memberlist_tests::agents::name;
+use serde_json::{Value, json};
+
+use super::replicas::{REPLICAS, Replicas, Version, poll};
+
+/// What the replicas have written so far.
+#[derive(Default)]
+struct Expected {
+    /// The label of each replica's latest write. Each write removes the label of that replica's previous
+    /// write.
+    labels: BTreeMap<usize, String>,
+    latest: Option<String>,
+    writes: usize,
+}
+
+impl Expected {
+    fn write(&mut self, replicas: &mut Replicas, number: usize) {
+        self.writes += 1;
+        let label = format!("write {} by {number}", self.writes);
+        let replaces = self.labels.insert(number, label.clone());
+        replicas.call(number, json!({ "command": "write_shared", "label": label, "replaces": replaces }));
+        self.latest = Some(label);
+    }
+
+    fn wait_for_all_copies(&self, replicas: &mut Replicas) {
+        let map: BTreeMap<_, _> = self.labels.values().map(|label| (label, label.len())).collect();
+        let set: Vec<_> = map.keys().collect();
+        let expected = json!({ "map": map, "set": set, "cell": self.latest, "counter": self.writes });
+        replicas.wait_until(&format!("all copies are {expected}"), "read_shared", |copies| {
+            copies.iter().all(|copy| *copy == expected)
+        });
+    }
+}
+
+fn shared_values_survive_a_rolling_upgrade_and_a_rollback(release: &'static str) {
+    let (mut replicas, mut expected) = (Replicas::new(release), Expected::default());
+    for number in REPLICAS {
+        replicas.start(number, Version::Released);
+    }
+    for version in [Version::Current, Version::Released] {
+        for number in REPLICAS {
+            // A write immediately before the leave must reach the peers too.
+            expected.write(&mut replicas, number);
+            replicas.leave(number);
+            replicas.start(number, version);
+            expected.wait_for_all_copies(&mut replicas);
+            for writer in REPLICAS {
+                expected.write(&mut replicas, writer);
+                expected.wait_for_all_copies(&mut replicas);
+            }
+        }
+    }
+    replicas.assert_all_messages_were_decoded();
+}
+
+/// The ways to open the map `sessions`.
+#[derive(Clone, Copy, Debug)]
+enum Holder {
+    Released,
+    Current,
+    CurrentWithTtl,
+}
+
+/// The warning that release 0.1.2 logs if no peer confirms a handoff.
+const OLD_HANDOFF_WARNING: &str = "no member has confirmed that it has this shared value";
+
+/// The warning that later versions log if no peer confirms a handoff.
+const HANDOFF_WARNING: &str = "no member confirmed the handoff of a shared value";
+
+fn sessions(replicas: &mut Replicas, number: usize, action: Value) -> Value {
+    replicas.call(number, json!({ "command": "sessions", "action": action }))
+}
+
+fn start_holder(replicas: &mut Replicas, number: usize, holder: Holder) {
+    let (version, open) = match holder {
+        Holder::Released => (Version::Released, "open"),
+        Holder::Current => (Version::Current, "open"),
+        Holder::CurrentWithTtl => (Version::Current, "open_with_ttl"),
+    };
+    replicas.start(number, version);
+    sessions(replicas, number, json!(open));
+}
+
+/// The keys of the map `sessions`. Each write inserts keys at the end, and removes some at the start.
+#[derive(Default)]
+struct Keys(Range<u32>);
+
+impl Keys {
+    fn write(&mut self, replicas: &mut Replicas, number: usize, count: u32) {
+        let Range { start, end } = self.0;
+        self.0 = start + count / 4..end + count;
+        sessions(replicas, number, json!({ "insert": end..self.0.end }));
+        sessions(replicas, number, json!({ "remove": start..self.0.start }));
+    }
+
+    fn is_on(&self, replicas: &mut Replicas, number: usize) -> bool {
+        sessions(replicas, number, json!("read")) == json!(Vec::from_iter(self.0.clone()))
+    }
+}
+
+/// Checks replication between two holders: `first` writes alone, `second` fetches a copy, both write, and
+/// `first` hands the map off.
+fn replicate(release: &'static str, first: Holder, second: Holder) {
+    let (mut replicas, mut keys) = (Replicas::new(release), Keys::default());
+    start_holder(&mut replicas, 0, first);
+    keys.write(&mut replicas, 0, 4_000);
+    start_holder(&mut replicas, 1, second);
+    assert!(keys.is_on(&mut replicas, 1), "{second:?} had an incomplete copy after opening the map");
+
+    for (writer, reader, holder) in [(1, 0, second), (0, 1, first)] {
+        // A few writes travel by gossip, and many over a link.
+        for count in [4, 2_000] {
+            keys.write(&mut replicas, writer, count);
+            let what = format!("{count} writes of {holder:?} have arrived");
+            poll(&what, || keys.is_on(&mut replicas, reader), |has_arrived| *has_arrived);
+
+            if !matches!(holder, Holder::Released) {
+                keys.write(&mut replicas, writer, count);
+                let report = sessions(&mut replicas, writer, json!("flush"));
+                assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(reader)] }));
+                assert!(keys.is_on(&mut replicas, reader), "{count} flushed writes are missing");
+            }
+        }
+    }
+
+    keys.write(&mut replicas, 0, 4_000);
+    let warnings = replicas.leave(0);
+    assert!(!warnings.contains(OLD_HANDOFF_WARNING), "{warnings}");
+    assert!(!warnings.contains(HANDOFF_WARNING), "{warnings}");
+    assert!(keys.is_on(&mut replicas, 1), "the last writes of {first:?} are missing after its leave");
+    replicas.assert_all_messages_were_decoded();
+}
+
+fn map_replicates_from_the_release_to_the_current_code(release: &'static str) {
+    replicate(release, Holder::Released, Holder::Current);
+    replicate(release, Holder::Released, Holder::CurrentWithTtl);
+}
+
+fn map_replicates_from_the_current_code_to_the_release(release: &'static str) {
+    replicate(release, Holder::Current, Holder::Released);
+    replicate(release, Holder::CurrentWithTtl, Holder::Released);
+}
+
+fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened(release: &'static str) {
+    let mut replicas = Replicas::new(release);
+    replicas.start(0, Version::Current);
+    start_holder(&mut replicas, 1, Holder::Released);
+    Keys::default().write(&mut replicas, 1, 4);
+    let warnings = replicas.leave(1);
+    let expected = if release == "0.1.2" { OLD_HANDOFF_WARNING } else { HANDOFF_WARNING };
+    assert!(warnings.contains(expected), "{warnings}");
+}
+
+fn flush_waits_for_a_released_holder_that_has_only_read_the_map(release: &'static str) {
+    let (mut replicas, mut keys) = (Replicas::new(release), Keys::default());
+    start_holder(&mut replicas, 0, Holder::Current);
+    start_holder(&mut replicas, 1, Holder::Released);
+    keys.write(&mut replicas, 0, 4);
+    let report = sessions(&mut replicas, 0, json!("flush"));
+    assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(1)] }));
+    assert!(keys.is_on(&mut replicas, 1));
+}
+
+since_0_1_2!(
+    shared_values_survive_a_rolling_upgrade_and_a_rollback,
+    map_replicates_from_the_release_to_the_current_code,
+    map_replicates_from_the_current_code_to_the_release,
+    current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened,
+    flush_waits_for_a_released_holder_that_has_only_read_the_map,
+);

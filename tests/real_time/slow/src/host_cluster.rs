@@ -1,0 +1,393 @@
+//! A cluster with one agent on each host of a network that can be partitioned, and a record of the agents'
+//! events.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use memberlist_tests::process::{Process, read_lines};
+use serde_json::{Value, json};
+
+use crate::netns::Network;
+use memberlist_tests::programs;
+
+/// Timeout for all agents to start and form a cluster on a slow machine, without network faults.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the command that starts `program`, a build of the `agent` example, on a host. The agent broadcasts
+/// each line of its input. Arguments in `more` override the defaults.
+pub fn agent(network: &Network, host: usize, program: &Path, more: &str) -> Command {
+    let mut command = agent_with_seeds(network, host, program, if host == 1 { &[] } else { &[1] });
+    command.args(more.split_whitespace());
+    command
+}
+
+/// Like [`agent`], but joins through the given hosts.
+pub fn agent_with_seeds(network: &Network, host: usize, program: &Path, seeds: &[usize]) -> Command {
+    let mut command = network.exec(host, program);
+    command.args(["--name", &name(host), "--bind", &network.addr(host)]);
+    command.args(["--profile", "lan", "--json", "--plaintext"]);
+    for seed in seeds {
+        command.args(["--join", &network.addr(*seed)]);
+    }
+    command
+}
+
+/// Returns the command that starts a Serf agent on a host, with Serf's default LAN settings.
+pub fn serf(network: &Network, host: usize, seeds: &[usize]) -> Command {
+    let mut command = network.exec(host, "serf");
+    command.args(["agent", "-node", &name(host), "-bind", &network.addr(host), "-retry-interval", "1s"]);
+    for seed in seeds {
+        command.args(["-retry-join", &network.addr(*seed)]);
+    }
+    command
+}
+
+fn start(mut command: Command, host: usize, lines: &Sender<Line>) -> Process {
+    let hear = || {
+        let lines = lines.clone();
+        move |line| lines.send(Line { host, at: Instant::now(), what: Output::read(line) }).is_ok()
+    };
+    let mut agent = Process::reading(command.stderr(Stdio::piped()), hear());
+    read_lines(agent.stderr.take().unwrap(), hear());
+    agent
+}
+
+pub fn name(host: usize) -> String {
+    format!("host-{host}")
+}
+
+struct Line {
+    host: usize,
+    at: Instant,
+    what: Output,
+}
+
+enum Output {
+    /// An event.
+    Event(Value),
+    /// A log line.
+    Log(String),
+}
+
+impl Output {
+    /// Parses an output line. Events in Serf's log are converted to the format of the `agent` example.
+    fn read(line: String) -> Self {
+        if let Ok(said) = serde_json::from_str(&line) {
+            return Self::Event(said);
+        }
+        let event = |(serfs, ours): (&str, &str)| {
+            let rest = line.split_once(serfs)?.1;
+            let (member, addr) = rest.split_once(' ').unwrap_or((rest, ""));
+            Some(Self::Event(json!({ "event": ours, "member": member, "detail": addr })))
+        };
+        let kinds = [
+            ("serf: EventMemberJoin: ", "joined"),
+            ("serf: EventMemberUpdate: ", "updated"),
+            ("serf: EventMemberLeave: ", "left"),
+            ("serf: EventMemberFailed: ", "dead"),
+        ];
+        kinds.into_iter().find_map(event).unwrap_or(Self::Log(line))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum SeenAs {
+    /// The member is alive.
+    Alive,
+    /// The member is suspected or unreachable.
+    Suspect,
+    /// The member has been declared dead.
+    Dead,
+    /// The member has left.
+    Left,
+}
+
+/// An event about a member, as printed by the agent on one host.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Report {
+    /// The host whose agent printed the event.
+    pub host: usize,
+    /// The member's name.
+    pub member: String,
+    /// The event's detail, such as the evidence for a death.
+    pub detail: String,
+    /// When the event was read.
+    pub at: Instant,
+}
+
+/// The hosts, their agents, and the history of all lines that the agents have printed.
+pub struct Cluster {
+    // The agents are dropped before their hosts.
+    agents: BTreeMap<usize, Process>,
+    /// The hosts.
+    pub network: Network,
+    sender: Sender<Line>,
+    lines: Receiver<Line>,
+    start: Instant,
+    history: Vec<Line>,
+    /// The state of each member, by name, in the view of each host.
+    held: BTreeMap<(usize, String), SeenAs>,
+}
+
+impl Cluster {
+    /// Starts `size` agents and waits until they have formed a cluster.
+    pub fn meet(network: &str, size: usize) -> Self {
+        Self::start(network, size, |_| "").met()
+    }
+
+    /// Starts agents that bind to the wildcard address, and waits until they have formed a cluster.
+    pub fn meet_anywhere(network: &str, size: usize) -> Self {
+        Self::start(network, size, |_| "--bind 0.0.0.0:7946").met()
+    }
+
+    /// Starts `size` agents without waiting for them to join. `more` returns each host's additional
+    /// arguments.
+    pub fn start(network: &str, size: usize, more: impl Fn(usize) -> &'static str) -> Self {
+        let command = |network: &Network, host| agent(network, host, &programs::agent(), more(host));
+        Self::run(Network::build(network, size), command)
+    }
+
+    /// Starts an agent on each host, using the command that `command` returns.
+    pub fn run(network: Network, command: impl Fn(&Network, usize) -> Command) -> Self {
+        let mut cluster = Self::empty(network);
+        for host in 1..=cluster.network.hosts {
+            cluster.add(host, command(&cluster.network, host));
+            // An agent does not print a join that arrives while it starts, so let the seed start first.
+            if host == 1 {
+                cluster.wait("the seed has started", STARTUP_TIMEOUT, Self::has_started);
+            }
+        }
+        cluster
+    }
+
+    /// Returns a cluster in which no agent runs yet.
+    pub fn empty(network: Network) -> Self {
+        let (sender, lines) = mpsc::channel();
+        let (start, history, held) = (Instant::now(), Vec::new(), BTreeMap::new());
+        Self { agents: BTreeMap::new(), network, sender, lines, start, history, held }
+    }
+
+    /// Starts an agent on a host.
+    pub fn add(&mut self, host: usize, command: Command) {
+        self.agents.insert(host, start(command, host, &self.sender));
+    }
+
+    /// Kills a host's agent with SIGKILL. The host no longer counts as a member.
+    pub fn kill(&mut self, host: usize) {
+        self.agents.remove(&host);
+    }
+
+    /// Kills all agents and discards their history.
+    pub fn clear(&mut self) {
+        self.agents.clear();
+        (self.sender, self.lines) = mpsc::channel();
+        self.history.clear();
+        self.held.clear();
+    }
+
+    /// Returns the process of a host's agent.
+    pub fn process(&mut self, host: usize) -> &mut Process {
+        self.agents.get_mut(&host).expect("the host should run an agent")
+    }
+
+    fn met(mut self) -> Self {
+        self.wait("the cluster has formed", STARTUP_TIMEOUT, Cluster::agree);
+        self
+    }
+
+    /// Returns the hosts that run an agent.
+    pub fn all(&self) -> impl Iterator<Item = usize> + Clone + use<> {
+        self.agents.keys().copied().collect::<Vec<_>>().into_iter()
+    }
+
+    /// Returns the hosts that run an agent, except `host`.
+    pub fn others(&self, host: usize) -> impl Iterator<Item = usize> + Clone + use<> {
+        self.all().filter(move |other| *other != host)
+    }
+
+    pub fn hold(&self, who: impl IntoIterator<Item = usize>, whom: usize, held: SeenAs) -> bool {
+        let name = name(whom);
+        who.into_iter()
+            .filter(|who| *who != whom)
+            .all(|who| self.held.get(&(who, name.clone())) == Some(&held))
+    }
+
+    /// Returns whether any agent has finished starting. Serf reports its own join instead of a start.
+    pub fn has_started(&self) -> bool {
+        ["started", "joined"].into_iter().any(|kind| self.events(0, kind).next().is_some())
+    }
+
+    /// Returns whether every agent considers all its peers alive.
+    pub fn agree(&self) -> bool {
+        self.all().all(|host| self.hold(self.all(), host, SeenAs::Alive))
+    }
+
+    /// Runs a `tests/support/scripts/netns` command.
+    pub fn netns(&self, words: &str) {
+        self.network.run(words);
+        eprintln!("{:7.2} s  netns {words}", self.start.elapsed().as_secs_f64());
+    }
+
+    /// Makes each host broadcast a line once per second, five times.
+    pub fn say(&mut self, hosts: &[usize]) {
+        for _ in 0..5 {
+            for host in hosts {
+                writeln!(self.process(*host).input(), "this is host {host}").unwrap();
+            }
+            self.watch(Duration::from_secs(1));
+        }
+    }
+
+    /// Makes each host broadcast a burst of lines, so that packets are full.
+    pub fn broadcast_burst(&mut self, hosts: &[usize], lines: usize) {
+        for host in hosts {
+            let all = format!("this is host {host}, which has much to say\n").repeat(lines);
+            self.process(*host).input().write_all(all.as_bytes()).unwrap();
+        }
+    }
+
+    /// Returns whether any host in `who` has received a broadcast from host `whom` since history position
+    /// `from`.
+    pub fn heard(&self, from: usize, who: impl IntoIterator<Item = usize>, whom: usize) -> bool {
+        who.into_iter().any(|who| self.lines_received(from, who, whom) > 0)
+    }
+
+    /// Returns the number of broadcasts that host `who` has received from host `whom` since history position
+    /// `from`.
+    pub fn lines_received(&self, from: usize, who: usize, whom: usize) -> usize {
+        let whom = name(whom);
+        let heard = |line: &&Line| match &line.what {
+            Output::Event(said) => line.host == who && said["event"] == "broadcast" && said["from"] == *whom,
+            Output::Log(_) => false,
+        };
+        self.history[from..].iter().filter(heard).count()
+    }
+
+    /// Returns whether a line in the host's log contains all of `words`.
+    pub fn logged(&self, host: usize, words: &[&str]) -> bool {
+        self.history.iter().any(|line| match &line.what {
+            Output::Log(text) => line.host == host && words.iter().all(|word| text.contains(word)),
+            Output::Event(_) => false,
+        })
+    }
+
+    /// Waits until `holds` returns true. Panics after `within`.
+    pub fn wait(&mut self, what: &str, within: Duration, holds: impl Fn(&Self) -> bool) {
+        let start = Instant::now();
+        assert!(
+            self.watch_until(within, holds),
+            "timed out after {within:?} waiting until {what}:\n{}",
+            self.format_history()
+        );
+        eprintln!(
+            "{:7.2} s  {what}: after {:.2?} of at most {within:.2?}",
+            self.start.elapsed().as_secs_f64(),
+            start.elapsed()
+        );
+    }
+
+    /// Records output until `holds` returns true. Returns false if that does not happen within `within`.
+    pub fn watch_until(&mut self, within: Duration, holds: impl Fn(&Self) -> bool) -> bool {
+        let deadline = Instant::now() + within;
+        while !holds(self) {
+            if !self.hear(deadline) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns the history position of the next line.
+    pub fn now(&self) -> usize {
+        self.history.len()
+    }
+
+    /// Records output for the given time. Returns the history position at which the recording started.
+    pub fn watch(&mut self, time: Duration) -> usize {
+        let (from, deadline) = (self.history.len(), Instant::now() + time);
+        while self.hear(deadline) {}
+        from
+    }
+
+    /// Appends the next line to the history. Returns false if no line arrives before the deadline.
+    fn hear(&mut self, deadline: Instant) -> bool {
+        let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
+            return false;
+        };
+        if let Output::Event(said) = &line.what {
+            let held = match said["event"].as_str().unwrap_or_default() {
+                "joined" | "refuted" => Some(SeenAs::Alive),
+                "suspected" | "unreachable" => Some(SeenAs::Suspect),
+                "dead" => Some(SeenAs::Dead),
+                "left" => Some(SeenAs::Left),
+                // Member lists are long and not needed here.
+                "members" => return true,
+                // A snapshot means that events were lost, so the tracked states may be wrong.
+                "snapshot" => panic!("host {} could not keep up", line.host),
+                _ => None,
+            };
+            // An event without a member is about the agent itself.
+            if let (Some(held), Some(member)) = (held, said["member"].as_str()) {
+                self.held.insert((line.host, member.to_owned()), held);
+            }
+        }
+        self.history.push(line);
+        true
+    }
+
+    /// Returns the host, member and detail of each event of this kind since history position `from`.
+    pub fn said(&self, from: usize, kind: &str) -> Vec<(usize, &str, &str)> {
+        let of_kind = self.events(from, kind);
+        of_kind
+            .filter_map(|(line, said)| Some((line.host, said["member"].as_str()?, said["detail"].as_str()?)))
+            .collect()
+    }
+
+    /// Returns the events of this kind since history position `from`, earliest first.
+    pub fn reports(&self, from: usize, kind: &str) -> Vec<Report> {
+        let report = |(line, said): (&Line, &Value)| {
+            let (member, detail) = (said["member"].as_str()?.to_owned(), said["detail"].as_str()?.to_owned());
+            Some(Report { host: line.host, member, detail, at: line.at })
+        };
+        let mut reports: Vec<_> = self.events(from, kind).filter_map(report).collect();
+        reports.sort_by_key(|report| report.at);
+        reports
+    }
+
+    fn events(&self, from: usize, kind: &str) -> impl Iterator<Item = (&Line, &Value)> {
+        self.history[from..].iter().filter_map(move |line| match &line.what {
+            Output::Event(said) if said["event"] == kind => Some((line, said)),
+            _ => None,
+        })
+    }
+
+    /// Returns whether any host in `who` has logged that a host in `whom` answers pings only over TCP.
+    pub fn lost_udp(&self, who: &[usize], whom: &[usize]) -> bool {
+        let of = |who: &usize, whom| self.logged(*who, &["check that UDP is not blocked", &name(whom)]);
+        who.iter().any(|who| whom.iter().any(|whom| of(who, *whom)))
+    }
+
+    /// Formats the whole history for an assertion message.
+    pub fn format_history(&self) -> String {
+        self.format_history_since(0)
+    }
+
+    /// Formats the history since position `from`.
+    pub fn format_history_since(&self, from: usize) -> String {
+        let mut text = String::new();
+        for line in &self.history[from..] {
+            let at = line.at.saturating_duration_since(self.start).as_secs_f64();
+            let _ = match &line.what {
+                Output::Event(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
+                Output::Log(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
+            };
+        }
+        text
+    }
+}

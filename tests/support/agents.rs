@@ -1,0 +1,255 @@
+//! A cluster of `agent` example processes. Each agent prints its events as JSON lines, which tests wait for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::process::ExitStatus;
+use std::sync::mpsc;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use crate::loopback::PATIENT_FILE;
+use crate::process::Process;
+use crate::programs::Executable;
+
+/// Time for an update to reach all nodes, and for a process to start or to end. Updates that gossip
+/// misses come by push/pull, every 15 s.
+pub const NEWS: Duration = Duration::from_secs(120);
+
+/// Timeout for all nodes to detect a crash with the `local` preset: 2 x 8 probe intervals of 1 s, a suspicion
+/// of at most 18 s and 4 gossip rounds, doubled for slow machines.
+pub const CRASH: Duration = Duration::from_secs(70);
+
+/// The options of an agent in a test of failure detection.
+pub const DETECTING: [&str; 2] = ["--profile", "local"];
+
+/// Time for a broadcast to finish spreading (ten gossip rounds).
+const ROUNDS: Duration = Duration::from_secs(1);
+
+struct Agent {
+    process: Process,
+    /// The agent's listen address.
+    addr: String,
+}
+
+/// The running agents by number, and their output in order of arrival.
+pub struct Agents {
+    running: BTreeMap<usize, Agent>,
+    lines: Receiver<(usize, Value)>,
+    sender: Sender<(usize, Value)>,
+    read: Vec<(usize, Value)>,
+}
+
+impl Default for Agents {
+    fn default() -> Self {
+        let (sender, lines) = mpsc::channel();
+        Self { running: BTreeMap::new(), lines, sender, read: Vec::new() }
+    }
+}
+
+impl Agents {
+    /// Starts an agent that joins through `seed`, and waits until it listens. Reusing the number of an exited
+    /// agent restarts that node. The agent has long failure timeouts, unless `more` includes [`DETECTING`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if the agent does not start.
+    pub fn start(&mut self, number: usize, program: &Executable, seed: Option<usize>, more: &[&str]) {
+        let from = self.now();
+        let mut command = program.command();
+        command.args(["--name", &name(number), "--json", "--bind", "127.0.0.1:0"]);
+        if !more.contains(&DETECTING[0]) {
+            command.args(["--config", PATIENT_FILE]);
+        }
+        command.args(more);
+        if let Some(seed) = seed {
+            command.args(["--join", &self.running[&seed].addr]);
+        }
+        let lines = self.sender.clone();
+        let process = Process::reading(&mut command, move |line| {
+            let line = serde_json::from_str(&line).unwrap_or_else(|_| panic!("no JSON: {line}"));
+            lines.send((number, line)).is_ok()
+        });
+        self.running.insert(number, Agent { process, addr: String::new() });
+        let started = |line: &Value| line["event"] == "started";
+        self.wait(&format!("{} has started", name(number)), from, [number], NEWS, started);
+        let line = self.read[from..].iter().find(|(agent, line)| *agent == number && started(line));
+        let addr = line
+            .and_then(|(_, line)| line["addr"].as_str())
+            .expect("the agent should print its address")
+            .to_owned();
+        self.running.get_mut(&number).expect("the process should run").addr = addr;
+    }
+
+    /// Sends a signal to an agent.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the agent is not running.
+    pub fn signal(&self, number: usize, signal: Signal) {
+        self.running[&number].process.signal(signal);
+    }
+
+    /// Waits for an agent to exit.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the agent is not running.
+    pub fn end(&mut self, number: usize) -> ExitStatus {
+        self.running
+            .remove(&number)
+            .expect("the process should run")
+            .process
+            .wait()
+            .expect("the test should own the resource")
+    }
+
+    /// Writes a line to an agent's standard input.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the agent is not running.
+    pub fn tell(&mut self, number: usize, line: &str) {
+        let agent = self.running.get_mut(&number).expect("the process should run");
+        writeln!(agent.process.input(), "{line}").expect("the write should succeed");
+    }
+
+    /// Returns the printed events of this kind, starting at line `from` of the combined output.
+    pub fn said(&mut self, from: usize, event: &str) -> Vec<(usize, Value)> {
+        self.now();
+        self.read[from..].iter().filter(|(_, line)| line["event"] == event).cloned().collect()
+    }
+
+    /// Repeats a broadcast until each agent in `to` has received it, because a single broadcast may miss some
+    /// nodes.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an agent does not receive the broadcast in time.
+    pub fn broadcast(&mut self, speaker: usize, text: &str, to: impl IntoIterator<Item = usize>) {
+        let (from, deadline) = (self.now(), Instant::now() + NEWS);
+        let heard = |line: &Value| {
+            line["event"] == "broadcast" && line["from"] == *name(speaker) && line["text"] == text
+        };
+        let mut deaf: Vec<_> = to.into_iter().collect();
+        while !deaf.is_empty() {
+            assert!(
+                Instant::now() < deadline,
+                "{deaf:?} did not receive the broadcast from {}",
+                name(speaker)
+            );
+            self.tell(speaker, text);
+            deaf = self.missing(from, deaf, ROUNDS, heard).into_iter().collect();
+        }
+    }
+
+    /// Waits until each agent in `who` prints a line that matches `wanted`, starting at line `from` of the
+    /// combined output.
+    ///
+    /// # Panics
+    ///
+    /// Panics on timeout.
+    pub fn wait(
+        &mut self,
+        what: &str,
+        from: usize,
+        who: impl IntoIterator<Item = usize>,
+        within: Duration,
+        wanted: impl Fn(&Value) -> bool,
+    ) {
+        let start = Instant::now();
+        self.wait_quietly(what, from, who, within, wanted);
+        println!("{what}: seen after {:?}", start.elapsed());
+    }
+
+    /// Like [`wait`](Self::wait), but prints nothing on success.
+    ///
+    /// # Panics
+    ///
+    /// Panics on timeout.
+    pub fn wait_quietly(
+        &mut self,
+        what: &str,
+        from: usize,
+        who: impl IntoIterator<Item = usize>,
+        within: Duration,
+        wanted: impl Fn(&Value) -> bool,
+    ) {
+        let missing = self.missing(from, who, within, wanted);
+        let since: Vec<_> =
+            self.read[from..].iter().map(|(agent, line)| format!("{agent}: {line}")).collect();
+        assert!(missing.is_empty(), "{missing:?} did not see that {what}; since then:\n{}", since.join("\n"));
+    }
+
+    /// Returns the agents in `who` that print no matching line before the timeout.
+    fn missing(
+        &mut self,
+        from: usize,
+        who: impl IntoIterator<Item = usize>,
+        within: Duration,
+        wanted: impl Fn(&Value) -> bool,
+    ) -> BTreeSet<usize> {
+        let (mut missing, deadline): (BTreeSet<_>, _) = (who.into_iter().collect(), Instant::now() + within);
+        for next in from.. {
+            while self.read.len() <= next && !missing.is_empty() {
+                match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                    Ok(line) => self.read.push(line),
+                    Err(_) => return missing,
+                }
+            }
+            match self.read.get(next) {
+                Some((agent, line)) if wanted(line) => drop(missing.remove(agent)),
+                Some(_) => {}
+                None => break,
+            }
+        }
+        missing
+    }
+
+    /// Returns the number of lines so far, which is the index of the next line.
+    pub fn now(&mut self) -> usize {
+        self.read.extend(self.lines.try_iter());
+        self.read.len()
+    }
+
+    /// Stops all running agents gracefully. Returns the reporting agent and the member of each event of this
+    /// kind.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an agent exits with an error.
+    pub fn leave(mut self, kind: &str) -> Vec<(usize, String)> {
+        let running: Vec<_> = self.running.keys().copied().collect();
+        for number in &running {
+            self.signal(*number, Signal::SIGTERM);
+        }
+        for number in running {
+            assert_eq!(self.end(number).code(), Some(0), "{}", name(number));
+        }
+        // The channel closes when the processes exit and their reader threads end.
+        drop(self.sender);
+        self.read.extend(self.lines.iter());
+        let of_kind = self.read.iter().filter(|(_, line)| line["event"] == kind);
+        of_kind
+            .map(|(agent, line)| (*agent, line["member"].as_str().unwrap_or_default().to_owned()))
+            .collect()
+    }
+}
+
+/// Returns an agent's node name.
+pub fn name(number: usize) -> String {
+    format!("agent-{number}")
+}
+
+/// Returns a predicate for events of these kinds about agent `number`.
+pub fn about(number: usize, kinds: &'static [&'static str]) -> impl Fn(&Value) -> bool {
+    let name = name(number);
+    move |line| kinds.iter().any(|kind| line["event"] == *kind) && line["member"] == *name
+}
+
+/// Returns the agents in `who` except `than`.
+pub fn others(who: impl IntoIterator<Item = usize>, than: usize) -> Vec<usize> {
+    who.into_iter().filter(|agent| *agent != than).collect()
+}

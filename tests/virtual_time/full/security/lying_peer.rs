@@ -1,0 +1,543 @@
+//! A malicious member with a hand-written link protocol, in a cluster with two honest nodes.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant as StdInstant};
+
+use actix::{Actor, Context, Handler, Message, MessageResult, ResponseFuture};
+use actix_memberlist::network::{Connection, Endpoint, Network};
+use actix_memberlist::{
+    Cluster, Config, EncryptionMode, FromPeer, LinkEvent, MemberState, NodeId, Peer, PeerMessage, Refusal,
+    Upload,
+};
+use allocation_counter::measure;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use memberlist_protocol::link::{Answer, Carrier, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome};
+use memberlist_protocol::membership::Member;
+use memberlist_protocol::wire::encryption::{KeyShare, Opening, SEAL_HEAD, StreamEnd};
+use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageKind};
+use memberlist_protocol::wire::message::{Alive, PayloadAddress, Receipt, Remembered};
+use memberlist_protocol::wire::packet::{Labels, PacketCodec, StreamPreamble};
+use memberlist_protocol::wire::state::State;
+use memberlist_protocol::wire::stream::StreamKind;
+use memberlist_protocol::wire::{link as frames, native as codec};
+use memberlist_tests::malformed::header_of;
+use memberlist_tests::{World, addr, ms, paused, secs};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::sealed_cluster::{key, with_key};
+use super::streams::framed;
+
+/// The instance ID of the malicious member.
+pub(super) const RUN: u64 = 77;
+
+pub(super) const WAIT_TIMEOUT: Duration = secs(10);
+
+pub(super) const MIB: u64 = 1 << 20;
+
+#[derive(Message, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[rtype(result = "()")]
+pub(super) struct Note(pub(super) u64);
+
+impl PeerMessage for Note {
+    const KIND: &'static str = "note/1";
+}
+
+/// A recursive value that can also contain lists of zero-sized elements.
+#[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
+pub(super) enum Tree {
+    Leaf(Vec<()>),
+    Branch(Vec<Tree>),
+    Next(Option<Box<Tree>>),
+    Text(String, Vec<u64>),
+}
+
+#[derive(Message, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[rtype(result = "()")]
+pub(super) struct Plant(pub(super) Tree);
+
+impl PeerMessage for Plant {
+    const KIND: &'static str = "plant/1";
+}
+
+/// A request for a response of the given size in bytes.
+#[derive(Message, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[rtype(result = "Option<Bytes>")]
+pub(super) struct Fetch(pub(super) usize);
+
+impl PeerMessage for Fetch {
+    const KIND: &'static str = "fetch/1";
+}
+
+/// An upload whose body is either read completely or not at all.
+#[derive(Message, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[rtype(result = "u64")]
+pub(super) struct Store {
+    pub(super) read: bool,
+}
+
+impl PeerMessage for Store {
+    const KIND: &'static str = "store/1";
+}
+
+/// The messages that handlers have received, each with the name of its sender.
+pub(super) type ReceivedLog = Rc<RefCell<Vec<(String, String)>>>;
+
+#[derive(Default)]
+pub(super) struct TestHandler {
+    pub(super) book: ReceivedLog,
+    pub(super) refused: Rc<RefCell<Vec<(String, Refusal)>>>,
+}
+
+impl Actor for TestHandler {
+    type Context = Context<Self>;
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        ctx.set_mailbox_capacity(1024);
+    }
+}
+
+impl TestHandler {
+    pub(super) fn write(&self, from: &NodeId, what: String) {
+        self.book.borrow_mut().push((from.name().to_owned(), what));
+    }
+}
+
+impl Handler<FromPeer<Note>> for TestHandler {
+    type Result = ();
+    fn handle(&mut self, m: FromPeer<Note>, _: &mut Context<Self>) {
+        self.write(&m.from, format!("note {}", m.msg.0));
+    }
+}
+
+impl Handler<FromPeer<Plant>> for TestHandler {
+    type Result = ();
+    fn handle(&mut self, m: FromPeer<Plant>, _: &mut Context<Self>) {
+        self.write(&m.from, "plant".into());
+    }
+}
+
+impl Handler<FromPeer<Fetch>> for TestHandler {
+    type Result = MessageResult<FromPeer<Fetch>>;
+    fn handle(&mut self, m: FromPeer<Fetch>, _: &mut Context<Self>) -> Self::Result {
+        MessageResult(Some(Bytes::from(vec![7; m.msg.0])))
+    }
+}
+
+impl Handler<Upload<Store>> for TestHandler {
+    type Result = ResponseFuture<u64>;
+    fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
+        let (book, from) = (self.book.clone(), m.from.name().to_owned());
+        Box::pin(async move {
+            if !m.head.read {
+                // Delay reading the body.
+                sleep(secs(300)).await;
+            }
+            let mut read = 0;
+            while let Some(piece) = m.body.next().await {
+                match piece {
+                    Ok(piece) => read += piece.len() as u64,
+                    Err(_) => {
+                        book.borrow_mut().push((from, "cut".into()));
+                        return 0;
+                    }
+                }
+            }
+            read
+        })
+    }
+}
+
+impl Handler<LinkEvent> for TestHandler {
+    type Result = ();
+    fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
+        match event {
+            LinkEvent::Refused { peer, why, .. } => {
+                self.refused.borrow_mut().push((peer.name().to_owned(), why));
+            }
+            LinkEvent::Removed { by } => self.write(&by, "removed".into()),
+            _ => {}
+        }
+    }
+}
+
+/// A stream between the malicious member and the node, optionally encrypted.
+pub(super) struct Line {
+    pub(super) stream: Box<dyn Connection>,
+    pub(super) seals: Option<memberlist_protocol::wire::encryption::StreamSeals>,
+    pub(super) opened: Vec<u8>,
+}
+
+impl Line {
+    /// Returns the bytes in their wire form, encrypted if the stream is encrypted.
+    pub(super) fn sealed(&mut self, mut bytes: &[u8]) -> Vec<u8> {
+        let Some(seals) = &mut self.seals else { return bytes.to_vec() };
+        let mut out = Vec::new();
+        while !bytes.is_empty() {
+            let len = seals.seal(bytes, &mut out).unwrap();
+            bytes = &bytes[len..];
+        }
+        out
+    }
+
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let out = self.sealed(bytes);
+        self.stream.write_all(&out).await
+    }
+
+    pub(super) async fn read(&mut self, len: usize) -> io::Result<Vec<u8>> {
+        while self.opened.len() < len {
+            match &mut self.seals {
+                None => {
+                    let mut some = [0; 4096];
+                    match self.stream.read(&mut some).await? {
+                        0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                        read => self.opened.extend_from_slice(&some[..read]),
+                    }
+                }
+                Some(seals) => {
+                    let len = self.stream.read_u16_le().await?;
+                    let mut record = vec![0; usize::from(len)];
+                    self.stream.read_exact(&mut record).await?;
+                    seals.open(&mut record).map_err(|_| io::ErrorKind::InvalidData)?;
+                    self.opened.extend_from_slice(&record);
+                }
+            }
+        }
+        Ok(self.opened.drain(..len).collect())
+    }
+
+    pub(super) async fn frame(&mut self) -> io::Result<Vec<u8>> {
+        let len = self.read(4).await?;
+        let len = u32::from_le_bytes(*len.first_chunk().unwrap());
+        self.read(len as usize).await
+    }
+
+    /// Reads until the node closes the stream, and returns how long that takes.
+    pub(super) async fn end(&mut self) -> Duration {
+        let (start, mut some) = (Instant::now(), vec![0; 4096]);
+        let closed = async { while matches!(self.stream.read(&mut some).await, Ok(1..)) {} };
+        assert!(timeout(secs(180), closed).await.is_ok(), "the node did not close the connection");
+        start.elapsed()
+    }
+}
+
+/// Encodes a frame and its payload.
+pub(super) fn said(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    frames::begin(frame, payload.len(), &mut out);
+    out.extend_from_slice(payload);
+    out
+}
+
+/// Encodes the welcome and the clock reading that start each connection.
+pub(super) fn welcomed(lanes: Vec<ReceivedRange>) -> Vec<u8> {
+    let mut bytes = framed(&codec::encode_welcome(&Ok(Welcome { lanes, limits: Limits::of(&config()) })));
+    ClockFrame::Now(5000).begin(0, &mut bytes);
+    bytes
+}
+
+/// Returns a lane's received range: all messages before `next`, or unknown.
+pub(super) fn received(next: Option<u64>) -> ReceivedRange {
+    ReceivedRange { next, refused: Vec::new() }
+}
+
+/// Encodes a welcome that acknowledges no new messages.
+pub(super) fn welcome_to(hello: &Hello) -> Vec<u8> {
+    welcomed(hello.lanes.iter().map(|sent| received(Some(sent.first))).collect())
+}
+
+/// Returns a valid hello that uses `number` for both the link and the connection.
+pub(super) fn hello(from: NodeId, to: NodeId, carrier: Carrier, number: u64) -> Hello {
+    Hello {
+        from,
+        to,
+        carrier,
+        link: number,
+        connection: number,
+        lanes: vec![SentRange { first: 0, next: 0 }; carrier.lanes().len()],
+        answers: 0,
+        welcomed: 0,
+        longest_answer: 1 << 20,
+    }
+}
+
+pub(super) fn payload(value: &impl Serialize) -> Vec<u8> {
+    let mut out = Vec::new();
+    codec::encode_payload(value, &mut out).unwrap();
+    out
+}
+
+/// Two honest nodes and a malicious peer that both accept as a member.
+pub(super) struct AttackScenario {
+    pub(super) world: World,
+    pub(super) endpoint: Arc<dyn Endpoint>,
+    pub(super) guard: PacketCodec,
+    pub(super) id: NodeId,
+    pub(super) book: ReceivedLog,
+    pub(super) refused: Rc<RefCell<Vec<(String, Refusal)>>>,
+    pub(super) notes: u64,
+    pub(super) connection: u64,
+    pub(super) incarnation: u32,
+}
+
+/// Returns a configuration without probes and push/pull, so that only the test's messages are sent.
+pub(super) fn config() -> Config {
+    Config {
+        probe_interval: Duration::ZERO,
+        push_pull_interval: Duration::ZERO,
+        peer_queue_bytes: 1 << 20,
+        ..Config::lan()
+    }
+}
+
+impl AttackScenario {
+    pub(super) async fn new(sealed: bool) -> Self {
+        let mut world = World::new(5, config()).unrecorded();
+        for i in 0..2 {
+            world.add(if sealed { with_key(&world, i, 3) } else { world.builder(i) }).await;
+        }
+        world.join_to(1, 0).await;
+        let at = SocketAddr::from(([10, 9, 9, 9], 7946));
+        let endpoint = world.network.bind(at).await.unwrap();
+        let ring = [key(3)];
+        let ring = sealed.then_some(&ring[..]);
+        let guard = PacketCodec::new(&config(), Labels::new(""), ring, EncryptionMode::Required).unwrap();
+        let id = NodeId::new("liar", RUN);
+        let desk = TestHandler::default();
+        let (book, refused) = (desk.book.clone(), desk.refused.clone());
+        let desk = desk.start();
+        let node = &world.nodes[0];
+        node.serve_from::<Note>(desk.clone().recipient()).unwrap().detach();
+        node.serve_from::<Plant>(desk.clone().recipient()).unwrap().detach();
+        node.serve_from::<Fetch>(desk.clone().recipient()).unwrap().detach();
+        node.serve_upload::<Store>(desk.clone().recipient()).unwrap().detach();
+        node.subscribe_links(desk.recipient()).unwrap().detach();
+        let mut scenario =
+            Self { world, endpoint, guard, id, book, refused, notes: 0, connection: 0, incarnation: 1 };
+        scenario.join().await;
+        let three = |w: &World| w.nodes.iter().all(|node| node.view().alive_count() == 3);
+        scenario.world.wait_until(secs(20), three).await.unwrap();
+        scenario
+    }
+
+    pub(super) async fn join(&mut self) {
+        let mut line = self.open(StreamKind::PushPull).await;
+        let member =
+            Member::new(self.id.clone(), self.endpoint.local_addr(), self.incarnation, StdInstant::now());
+        let me = Remembered { alive: Alive::of(&member), state: MemberState::Alive };
+        line.write(&framed(&State::encode(header_of(self.id.clone()), [me].into_iter(), &[]))).await.unwrap();
+        line.frame().await.unwrap();
+    }
+
+    pub(super) fn node(&self) -> &Cluster {
+        &self.world.nodes[0]
+    }
+
+    pub(super) fn there(&self) -> NodeId {
+        self.node().view().local().id.clone()
+    }
+
+    /// Opens a stream as an honest node does.
+    pub(super) async fn open(&mut self, kind: StreamKind) -> Line {
+        let stream = self.endpoint.dial(addr(0)).await.unwrap();
+        let mut line = Line { stream, seals: None, opened: Vec::new() };
+        match self.guard.open_stream(RUN) {
+            StreamPreamble::Plain(head) => line.write(&[&head[..], &[kind.byte()]].concat()).await.unwrap(),
+            StreamPreamble::Sealed(head, opening) => {
+                line.write(&head).await.unwrap();
+                let half = line.frame().await.unwrap();
+                let half = KeyShare::read(*half.first_chunk().unwrap());
+                line.seals = self.guard.seals().stream(b"", opening, half, StreamEnd::Dialled);
+                line.write(&[kind.byte()]).await.unwrap();
+            }
+            StreamPreamble::HashiCorp => unreachable!("these nodes speak the native wire"),
+        }
+        line
+    }
+
+    /// Accepts the next stream that the node dials, and returns it with its kind. Skips streams that the node
+    /// has abandoned.
+    pub(super) async fn accept(&mut self) -> (Line, StreamKind) {
+        loop {
+            let accepted = poll_fn(|cx| self.endpoint.poll_accept(cx));
+            let (stream, _) = timeout(secs(120), accepted).await.expect("the node should dial").unwrap();
+            if let Ok(accepted) = self.agree(stream).await {
+                return accepted;
+            }
+        }
+    }
+
+    pub(super) async fn agree(&mut self, stream: Box<dyn Connection>) -> io::Result<(Line, StreamKind)> {
+        let mut line = Line { stream, seals: None, opened: Vec::new() };
+        // The wire version and the flags.
+        line.read(2).await?;
+        if self.guard.seals_out() {
+            let opening = line.read(SEAL_HEAD).await?;
+            let opening = Opening::read(*opening.first_chunk().unwrap());
+            let half = self.guard.seals().half(RUN);
+            line.write(&framed(&half.to_bytes())).await?;
+            line.seals = self.guard.seals().stream(b"", opening, half, StreamEnd::Accepted);
+            assert!(line.opened.is_empty(), "no data should precede the response");
+        }
+        let kind = line.read(1).await?[0];
+        Ok((line, StreamKind::of(kind).unwrap()))
+    }
+
+    /// Accepts a link with a welcome that acknowledges no new messages.
+    pub(super) async fn welcome(&mut self) -> (Line, Hello) {
+        let (mut line, hello) = self.greeted().await;
+        line.write(&welcome_to(&hello)).await.unwrap();
+        (line, hello)
+    }
+
+    pub(super) async fn greeted(&mut self) -> (Line, Hello) {
+        loop {
+            let (mut line, kind) = self.accept().await;
+            assert_eq!(kind, StreamKind::Link);
+            if let Ok(hello) = line.frame().await {
+                return (line, codec::decode_hello(&hello).unwrap());
+            }
+        }
+    }
+
+    /// Returns a valid hello for a new link without previous state.
+    pub(super) fn hello(&mut self, carrier: Carrier) -> Hello {
+        self.connection += 1;
+        hello(self.id.clone(), self.there(), carrier, self.connection)
+    }
+
+    pub(super) async fn greet(&mut self, hello: &Hello) -> (Line, Answer) {
+        let mut line = self.open(StreamKind::Link).await;
+        line.write(&framed(&codec::encode_hello(hello))).await.unwrap();
+        let answer = codec::decode_welcome(&line.frame().await.unwrap()).unwrap();
+        if answer.is_ok() {
+            let clock = line.frame().await.unwrap();
+            assert!(matches!(ClockFrame::read(&clock), Some(Ok(ClockFrame::Now(_)))));
+        }
+        (line, answer)
+    }
+
+    /// Opens a connection that the node accepts.
+    pub(super) async fn link(&mut self, carrier: Carrier) -> Line {
+        let hello = self.hello(carrier);
+        let (line, answer) = self.greet(&hello).await;
+        assert!(answer.is_ok(), "{answer:?}");
+        line
+    }
+
+    /// Sends malformed bytes, and asserts that the node closes the stream and counts a drop for `reason`.
+    /// Returns the elapsed time.
+    pub(super) async fn assert_closed(
+        &self,
+        mut line: Line,
+        lie: &str,
+        bytes: &[u8],
+        reason: &str,
+    ) -> Duration {
+        let before = self.dropped(reason);
+        // The node may have closed the stream before all is written.
+        let _ = line.write(bytes).await;
+        let took = line.end().await;
+        assert_eq!(self.dropped(reason), before + 1, "{lie}: {:?}", self.node().metrics().dropped);
+        took
+    }
+
+    pub(super) fn dropped(&self, reason: &str) -> u64 {
+        self.node().metrics().dropped[reason]
+    }
+
+    /// Returns the node's handle to the malicious member.
+    pub(super) fn peer(&self) -> Peer {
+        self.node().peer(&self.id).expect("the peer should be a member")
+    }
+
+    /// Returns the malicious member's messages that reached a handler.
+    pub(super) fn believed(&self) -> Vec<String> {
+        self.book.borrow().iter().filter(|(from, _)| from == "liar").map(|(_, what)| what.clone()).collect()
+    }
+
+    /// Asserts that the node still serves the messages and requests of an honest peer.
+    pub(super) async fn serves(&mut self) {
+        let peer = self.world.nodes[1].peer(&self.there()).expect("the peer should be known");
+        for _ in 0..3 {
+            self.notes += 1;
+            let told = peer.send(&Note(self.notes)).expect("the queue should have capacity");
+            assert_eq!(timeout(secs(1), told).await.expect("timed out"), Ok(()));
+        }
+        let asked = peer.ask(&Fetch(100), secs(1)).await;
+        assert_eq!(asked.unwrap().unwrap().len(), 100);
+    }
+
+    /// Asserts that the honest peer is served, each of its notes arrived once, nothing panicked, and no
+    /// streams leaked.
+    pub(super) async fn assert_unharmed(&mut self) {
+        self.serves().await;
+        sleep(ms(100)).await;
+        let honest: Vec<_> =
+            self.book.borrow().iter().filter(|(from, _)| from == "n001").map(|(_, n)| n.clone()).collect();
+        assert_eq!(honest, (1..=self.notes).map(|n| format!("note {n}")).collect::<Vec<_>>());
+        self.world.nodes[1].ping("n000", addr(0)).await.unwrap();
+        let metrics = self.node().metrics();
+        assert_eq!((metrics.restarts.values().sum::<u64>(), metrics.dropped["panicked"]), (0, 0));
+        assert_eq!(self.node().view().alive_count(), 3);
+    }
+
+    /// Asserts that only the honest peer's link remains open.
+    pub(super) async fn quiet(&mut self) {
+        self.assert_unharmed().await;
+        let metrics = self.node().metrics();
+        assert_eq!((metrics.links_open, metrics.streams_open), (1, 0), "the honest peer's link");
+    }
+
+    /// Rejoins the malicious member as a new instance.
+    pub(super) async fn rejoin_as_new_instance(&mut self) {
+        self.id = NodeId::new("liar", self.id.run() + 1);
+        self.incarnation += 1;
+        self.join().await;
+        let known = |w: &World| w.nodes[0].view().get("liar").is_some_and(|m| m.id == self.id);
+        self.world.wait_until(WAIT_TIMEOUT, known).await.expect("the name should be known");
+    }
+}
+
+/// Runs a test with and without encryption.
+pub(super) fn in_both<F: Future<Output = ()>>(test: impl Fn(AttackScenario) -> F) {
+    for sealed in [false, true] {
+        paused(async { test(AttackScenario::new(sealed).await).await });
+    }
+}
+
+/// Runs a test with and without encryption, and checks that peak memory is at most `most` bytes.
+pub(super) fn in_both_within<F: Future<Output = ()>>(most: u64, test: impl Fn(AttackScenario) -> F) {
+    let memory = measure(|| in_both(test));
+    assert!(memory.bytes_max <= most, "{memory:?}");
+}
+
+pub(super) fn upload(scenario: &AttackScenario, kind: &str, head: &impl Serialize) -> Vec<u8> {
+    let address =
+        codec::encode_address(&PayloadAddress::Direct { from: scenario.id.clone(), to: scenario.there() });
+    framed(&[&address[..], &[kind.len() as u8], kind.as_bytes(), &payload(head)].concat())
+}
+
+/// Begins an upload, and returns the node's receipt.
+pub(super) async fn begin(scenario: &mut AttackScenario, read: bool) -> (Line, Receipt) {
+    let mut line = scenario.open(StreamKind::Upload).await;
+    let first = upload(scenario, Store::KIND, &Store { read });
+    line.write(&first).await.unwrap();
+    let receipt = line.frame().await.unwrap();
+    (line, codec::decode_receipt(receipt[0]).unwrap())
+}
+
+pub(super) fn note(number: u64, n: u64) -> Vec<u8> {
+    tell(Lane::Ordered, number, Note::KIND, &payload(&Note(n)))
+}
+
+pub(super) fn tell(lane: Lane, number: u64, kind: &str, payload: &[u8]) -> Vec<u8> {
+    said(&Frame::Message { lane, number, what: MessageKind::Tell(kind), payload: &[] }, payload)
+}

@@ -1,0 +1,69 @@
+//! Hand-written streams for the tests of stream limits.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use actix_memberlist::network::{Endpoint, Network};
+use actix_memberlist::{Cluster, Config};
+use bytes::Bytes;
+use memberlist_protocol::membership::{Member, MemberState, NodeId};
+use memberlist_protocol::wire::message::{Alive, Remembered};
+use memberlist_protocol::wire::packet::header::Envelope;
+use memberlist_protocol::wire::state::{State, StateHeader};
+use memberlist_protocol::wire::stream::StreamKind;
+use memberlist_tests::World;
+use memberlist_tests::malformed::header_of;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{Rng, SeedableRng};
+
+/// Returns a configuration in which a node initiates no traffic.
+pub(super) fn silent() -> Config {
+    Config { udp_buffer_size: 1400, ..memberlist_tests::silent() }
+}
+
+pub(super) fn at(text: &str) -> SocketAddr {
+    text.parse().expect("an address")
+}
+
+/// Binds an endpoint from which a test opens raw streams.
+pub(super) async fn source(world: &World, addr: &str) -> Arc<dyn Endpoint> {
+    world.network.bind(at(addr)).await.expect("the address should be free")
+}
+
+pub(super) fn head(kind: StreamKind) -> Vec<u8> {
+    Envelope::new("").expect("no label").open_stream(kind).to_vec()
+}
+
+pub(super) fn framed(body: &[u8]) -> Vec<u8> {
+    [&u32::try_from(body.len()).expect("a valid length").to_le_bytes()[..], body].concat()
+}
+
+/// Encodes the push/pull state of a tentative joiner with `members` members.
+pub(super) fn joiner(members: usize) -> Bytes {
+    state_of(members, true)
+}
+
+/// Encodes a push/pull state with `members` members. A `tentative` joiner may still refuse after the
+/// response.
+pub(super) fn state_of(members: usize, tentative: bool) -> Bytes {
+    let header = StateHeader { tentative, ..header_of(NodeId::new("stranger", 1)) };
+    let now = std::time::Instant::now();
+    let member = |i: usize| {
+        let name = if i == 0 { "stranger".to_owned() } else { format!("made-up-{i}") };
+        let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
+        let mut member = Member::new(NodeId::new(name, 1), at, 1, now);
+        // Random bytes are incompressible.
+        let mut meta = [0; 100];
+        Xoshiro256PlusPlus::seed_from_u64(i as u64).fill_bytes(&mut meta);
+        member.meta = Bytes::copy_from_slice(&meta).into();
+        member
+    };
+    let members =
+        (0..members).map(|i| Remembered { alive: Alive::of(&member(i)), state: MemberState::Alive });
+    State::encode(header, members, &[])
+}
+
+pub(super) async fn start(world: &World, name: &str, bind: &str, label: &str, config: Config) -> Cluster {
+    let node = world.renamed(0, name).config(config).bind(at(bind)).label(label);
+    node.rng_seed(name.bytes().map(u64::from).sum()).start().await.expect("the node should start")
+}

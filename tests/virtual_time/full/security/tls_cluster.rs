@@ -1,0 +1,104 @@
+//! TLS clusters with a new certificate authority for each test.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix::{Actor, Context, Handler, Message, ResponseFuture};
+use actix_memberlist::{Cluster, Config, Peer, PeerMessage, Tls, Upload};
+use futures_util::StreamExt;
+use memberlist_tests::certificates::Authority;
+use memberlist_tests::{World, secs};
+use serde::{Deserialize, Serialize};
+
+pub(super) const WAIT_TIMEOUT: Duration = secs(20);
+
+/// The reasons for which a node drops a stream because of TLS.
+pub(super) const REASONS: [&str; 6] =
+    ["tls", "no_tls", "tls_certificate", "tls_alert", "tls_cut", "tls_broken"];
+
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "u64")]
+pub(super) struct Double(pub(super) u64);
+
+impl PeerMessage for Double {
+    const KIND: &'static str = "double/1";
+}
+
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "(u64, bool)")]
+pub(super) struct Store;
+
+impl PeerMessage for Store {
+    const KIND: &'static str = "store/1";
+}
+
+#[derive(Default)]
+pub(super) struct TestHandler {
+    pub(super) heard: Rc<RefCell<Vec<u64>>>,
+}
+
+impl Actor for TestHandler {
+    type Context = Context<Self>;
+}
+
+impl Handler<Double> for TestHandler {
+    type Result = u64;
+    fn handle(&mut self, Double(n): Double, _: &mut Context<Self>) -> u64 {
+        self.heard.borrow_mut().push(n);
+        n * 2
+    }
+}
+
+impl Handler<Upload<Store>> for TestHandler {
+    type Result = ResponseFuture<(u64, bool)>;
+    fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
+        Box::pin(async move {
+            let mut sum = 0;
+            while let Some(piece) = m.body.next().await {
+                match piece {
+                    Ok(piece) => sum += piece.iter().map(|byte| u64::from(*byte)).sum::<u64>(),
+                    Err(_) => return (sum, false),
+                }
+            }
+            (sum, true)
+        })
+    }
+}
+
+pub(super) fn serve(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
+    let desk = TestHandler::default();
+    let heard = desk.heard.clone();
+    let desk = desk.start();
+    node.serve::<Double>(desk.clone().recipient()).expect("the node should be running").detach();
+    node.serve_upload::<Store>(desk.recipient()).expect("the node should be running").detach();
+    heard
+}
+
+pub(super) fn peer(from: &Cluster, to: &Cluster) -> Peer {
+    from.peer(&to.view().local().id).expect("the peer should be known")
+}
+
+/// Adds a node that uses TLS.
+pub(super) async fn start(world: &mut World, tls: &Tls) {
+    world.add(world.builder(world.nodes.len()).tls(tls.clone())).await;
+}
+
+/// Starts a cluster of `n` nodes that use TLS.
+pub(super) async fn cluster(seed: u64, authority: &Authority, n: usize) -> World {
+    let mut world = World::new(seed, Config::lan());
+    for _ in 0..n {
+        start(&mut world, &authority.tls()).await;
+    }
+    world.meet().await;
+    world
+}
+
+pub(super) fn dropped(node: &Cluster, reason: &str) -> u64 {
+    node.metrics().dropped[reason]
+}
+
+/// Counts the streams that a node dropped because of TLS, by reason.
+pub(super) fn faults(node: &Cluster) -> Vec<(&'static str, u64)> {
+    REASONS.map(|reason| (reason, dropped(node, reason))).into_iter().filter(|(_, n)| *n > 0).collect()
+}
